@@ -9,26 +9,30 @@ Importing the package loads neither torch nor monarch; the names below load what
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
+
+from monarch_titan.released import MovedModules
 
 if TYPE_CHECKING:
     from monarch_titan.config.loader import load
-    from monarch_titan.control.controller import RunFailed
     from monarch_titan.control.recovery import Action, RecoveryPolicy
-    from monarch_titan.options.errors import ConfigError
+    from monarch_titan.errors import ConfigError, RunFailed
     from monarch_titan.run import train
     from monarch_titan.training.callbacks import Callback
     from monarch_titan.training.trainer import MonarchTrainer
 
 __version__ = "0.1.0"
 
+sys.meta_path.append(MovedModules())
+
 _HOMES = {
     "Action": "monarch_titan.control.recovery",
     "Callback": "monarch_titan.training.callbacks",
-    "ConfigError": "monarch_titan.options.errors",
+    "ConfigError": "monarch_titan.errors",
     "MonarchTrainer": "monarch_titan.training.trainer",
     "RecoveryPolicy": "monarch_titan.control.recovery",
-    "RunFailed": "monarch_titan.control.controller",
+    "RunFailed": "monarch_titan.errors",
     "load": "monarch_titan.config.loader",
     "train": "monarch_titan.run",
 }

@@ -24,23 +24,26 @@ from monarch_titan.arguments import (
     Parser,
     Version,
     add,
+    choices,
+    completed,
+    configs,
     fail,
     guarded,
     leave_ascii,
     overrides,
     positive,
+    recipe_names,
     write_new,
 )
-from monarch_titan.completion import choices, completed, configs, recipe_names
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.visits import attach, dashboard, export, export_options, host, logs, report, scale, stop
+from monarch_titan.errors import ConfigError
+from monarch_titan.run_commands import attach, dashboard, export, export_options, join, logs, report, scale, stop
 
 if TYPE_CHECKING:
     from rich.console import Console
 
     from monarch_titan.control.events import Event
+    from monarch_titan.monitor.summary import RunSummary
     from monarch_titan.training.trainer import MonarchTrainer
-    from monarch_titan.view.summary import RunSummary
 
 CONFIG = "a TOML file, such as configs/local.toml, or the name of a recipe"
 OVERRIDES = (
@@ -99,12 +102,12 @@ def train(options: argparse.Namespace) -> int:
         return _run_and_report(config)
 
 
-def render(options: argparse.Namespace) -> int:
+def manifests(options: argparse.Namespace) -> int:
     """Print what runs a file or a recipe in Kubernetes, for kubectl apply -f -."""
-    from monarch_titan.run import rendered
+    from monarch_titan.run import kubernetes_manifests
 
     with _described(options) as config:
-        print(rendered(config), end="")
+        print(kubernetes_manifests(config), end="")
     return 0
 
 
@@ -129,8 +132,7 @@ def plan(options: argparse.Namespace) -> int:
     """Say how fast a file or a recipe would train on GPUs that are not there, and what failures would cost."""
     from rich.console import Console
 
-    from monarch_titan.estimate.plan import Assumed, divided, plan
-    from monarch_titan.estimate.plan_text import render
+    from monarch_titan.estimate.plan import Assumed, divided, plan, render
 
     network = None if options.network is None else options.network * 1e9 / 8
     assumed = Assumed(days=options.days, recovery=options.recovery, network=network, speed=options.speed)
@@ -143,7 +145,7 @@ def plan(options: argparse.Namespace) -> int:
 
 def check(options: argparse.Namespace) -> int:
     """Look at this machine's accelerators and their links, and train on them for some minutes."""
-    from monarch_titan.check import check
+    from monarch_titan.gpu_check.check import check
 
     return check(options.accelerators, options.output)
 
@@ -197,7 +199,7 @@ def chaos(options: argparse.Namespace) -> int:
     """Train with failures at random for some minutes, and judge what became of the training."""
     from monarch_titan.control.checkpoints import saved_step
     from monarch_titan.control.events import Step
-    from monarch_titan.view.verdict import Soak, print_verdict
+    from monarch_titan.monitor.chaos_verdict import Soak, print_verdict
 
     soak, over, judged = Soak(), threading.Event(), True
 
@@ -225,7 +227,7 @@ def chaos(options: argparse.Namespace) -> int:
                 f"{PROGRAM}: the same failures again: monarch.faults.seed={config.monarch.faults.seed}", file=sys.stderr
             )
         config.training.steps, config.lr_scheduler.total_steps = CHAOS_STEPS, None
-        config.monarch.check_replicas = "outer_step"
+        config.monarch.compare_replicas = "outer_step"
         config.monarch.faults.mtbf_seconds = options.mtbf
         try:
             _run_in_view(config, lambda console, _: print_verdict(console, soak.verdict()), watch)
@@ -280,7 +282,7 @@ def _described(options: argparse.Namespace, *, notes: bool = True) -> Generator[
         notes: whether to print the notes on it. A run shows them itself, once it has started.
     """
     from monarch_titan.config.loader import find, load_given
-    from monarch_titan.config.rows import ASKS_NOTHING, located
+    from monarch_titan.options.given import ASKS_NOTHING, located
 
     given = find(options.config, options.overrides)
     loaded = load_given(given)
@@ -294,7 +296,7 @@ def _described(options: argparse.Namespace, *, notes: bool = True) -> Generator[
 
 
 def _run_and_report(config: MonarchTrainer.Config) -> int:
-    from monarch_titan.view.report import print_report
+    from monarch_titan.monitor.report import print_report
 
     _run_in_view(config, lambda console, summary: print_report(console, summary, config.dump_folder))
     return 0
@@ -309,7 +311,7 @@ def _run_in_view(
     from rich.console import Console
 
     from monarch_titan import run
-    from monarch_titan.view.terminal import shown, terminal
+    from monarch_titan.monitor.terminal import shown, terminal
 
     # The run sends this process's own output to a file; the view keeps a way to the terminal.
     with terminal() as output, shown(Console(file=output), print_end) as view:
@@ -325,14 +327,14 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--version", action=Version, nargs=0, help="show the version and exit")
     verbs = parser.add_subparsers(required=True, metavar="VERB")
-    for function in (train, validate, plan, render):
+    for function in (train, validate, plan, manifests):
         verb = add(verbs, function)
         completed(verb.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
         overrides(verb, OVERRIDES)
         if function is train:
             verb.add_argument("--dry-run", action="store_true", help="print what would be submitted, and end")
         if function is plan:
-            verb.add_argument("--gpu", metavar="NAME", help="such as MI325X; default: monarch.gpu")
+            verb.add_argument("--gpu", metavar="NAME", help="such as MI325X; default: monarch.target_gpu")
             verb.add_argument("--hosts", type=int, metavar="N", help="in all; default: those of the file's replicas")
             network = "from a GPU to other replicas; default: a network card for each"
             verb.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
@@ -367,7 +369,7 @@ def _parser() -> argparse.ArgumentParser:
     verb.add_argument("--mtbf", type=positive, default=60.0, metavar="SECONDS", help=mtbf)
     verb.add_argument("--minutes", type=positive, default=30.0, metavar="MINUTES", help="of training (default 30)")
     overrides(verb, OVERRIDES)
-    for function in (scale, stop, attach, dashboard, logs, report, export, host):
+    for function in (scale, stop, attach, dashboard, logs, report, export, join):
         verb = add(verbs, function)
         verb.add_argument("run_dir", type=Path, metavar="RUN_DIR", help="the dump_folder of a run")
         if function is scale:

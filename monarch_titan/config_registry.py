@@ -13,9 +13,9 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
 from monarch_titan.cli import run_and_report
-from monarch_titan.config.base import BYTE_TOKENIZER, as_monarch
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
-from monarch_titan.data.local_text import LocalTextDataLoader
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER, as_monarch
 from monarch_titan.training.trainer import MonarchTrainer
 
 __all__ = ["deepseek_v3_debug_diloco", "llama3_debug_diloco"]

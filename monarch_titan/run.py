@@ -16,30 +16,36 @@ from typing import Any
 from rich.console import Console
 
 from monarch_titan import upstream
-from monarch_titan.config.base import BYTE_TOKENIZER
 from monarch_titan.config.checks import check, check_here
 from monarch_titan.config.notes import notes
+from monarch_titan.config.resume import (
+    check_continued,
+    check_weights,
+    checkpoint_folders,
+    checkpoint_to_resume,
+    first_weights,
+    resume_point,
+)
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control import requests
-from monarch_titan.control.checkpoints import Found, ledger, step_folder
-from monarch_titan.control.controller import Controller, RunFailed
+from monarch_titan.control.checkpoints import ResumePoint, ledger, step_folder
+from monarch_titan.control.controller import Controller
+from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.event_log import EventLog
 from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
 from monarch_titan.control.faults import Injector
 from monarch_titan.control.files import output_to, write_whole
-from monarch_titan.control.ledger import DataLedger
-from monarch_titan.control.signals import Interrupted, interruptible, terminable
-from monarch_titan.control.waits import alongside, on_a_thread, outside_loops
-from monarch_titan.estimate.here import check_memory
-from monarch_titan.estimate.weights import check_continued, check_weights, first_weights
-from monarch_titan.observers.choice import chosen
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.training import cpu
-from monarch_titan.training.resuming import beginning, checkpoint_folders, checkpoint_to_resume
+from monarch_titan.control.requests import Interrupted, interruptible, terminable
+from monarch_titan.control.tasks import alongside, on_a_thread, outside_loops
+from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.estimate.job import check_memory
+from monarch_titan.monitor.observers import chosen
+from monarch_titan.monitor.report import print_report
+from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.terminal import messages, shown
+from monarch_titan.titan.v3 import cpu
+from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER
 from monarch_titan.training.trainer import MonarchTrainer
-from monarch_titan.view.report import print_report
-from monarch_titan.view.summary import RunSummary
-from monarch_titan.view.terminal import messages, shown
 
 PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
 
@@ -92,7 +98,7 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     folder = Path(config.dump_folder).absolute()
     folder.mkdir(parents=True, exist_ok=True)
     with terminable(), _occupied(folder):
-        checkpoint = beginning(config, folder)
+        checkpoint = resume_point(config, folder)
         if checkpoint.step:
             saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
             check_continued(config, step_folder(saved, checkpoint.step))
@@ -103,16 +109,16 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
 
 def planned(config: MonarchTrainer.Config) -> list[str]:
     """What ``train`` would submit to the scheduler, as a person would type it. Raises ConfigError."""
-    from monarch_titan.launch import choice
+    from monarch_titan.launch import launcher
 
     check(config)
     check_here(config, create=False)
-    return choice.planned(config.monarch, Path(config.dump_folder).absolute())
+    return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
 
 
-def rendered(config: MonarchTrainer.Config) -> str:
+def kubernetes_manifests(config: MonarchTrainer.Config) -> str:
     """Manifests of a run whose controller is in Kubernetes, too. Raises ConfigError."""
-    from monarch_titan.launch.render import render
+    from monarch_titan.launch.kubernetes import render
 
     config.monarch.scheduler = "kubernetes"
     check(config, files=False)
@@ -144,7 +150,7 @@ def _occupied(folder: Path) -> Generator[None]:
 def _recorded(
     config: MonarchTrainer.Config,
     folder: Path,
-    checkpoint: Found,
+    checkpoint: ResumePoint,
     observers: Iterable[Callable[[Event], None]],
 ) -> RunSummary:
     """Train with every event written down, the last one however it ends."""
@@ -207,7 +213,7 @@ def _rank_tokens(config: MonarchTrainer.Config) -> int:
     return batch * training.seq_len // ranks
 
 
-def _resumed(checkpoint: Found) -> Resumed:
+def _resumed(checkpoint: ResumePoint) -> Resumed:
     return Resumed(
         step=checkpoint.step,
         outer_step=checkpoint.outer_step,
@@ -217,12 +223,12 @@ def _resumed(checkpoint: Found) -> Resumed:
     )
 
 
-async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: Found, events: EventLog) -> None:
+async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, events: EventLog) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
     monarch = config.monarch
     forks = monarch.fork_server is not False and monarch.scheduler == "local"
     upstream.set_monarch_environment(forks=monarch.fork_server is not False, here=monarch.scheduler == "local")
-    from monarch_titan.launch.choice import launcher, tls_environment
+    from monarch_titan.launch.launcher import launcher, tls_environment
 
     os.environ.update(tls_environment(monarch))
     from monarch_titan.actors.cluster import MonarchCluster
@@ -240,7 +246,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: Found, e
             num_replicas=monarch.num_replicas,
             replicas_needed=monarch.replicas_needed,
             ranks_per_replica=monarch.ranks_per_replica,
-            policy=monarch.recovery.own(),
+            policy=monarch.recovery.load_policy(),
             log=events,
             outer_steps=config.fault_tolerance.enable,
             load_step=checkpoint.step or None,
@@ -289,7 +295,7 @@ async def _newest_checkpoint(config: MonarchTrainer.Config, folder: Path, began:
     return found.step or None
 
 
-def _ledger(config: MonarchTrainer.Config, folder: Path, checkpoint: Found) -> DataLedger:
+def _ledger(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint) -> DataLedger:
     """Where the data stands: at the checkpoint that the run goes on from, if there is one."""
     if not checkpoint.step or "dataloader" in config.checkpoint.exclude_from_loading:
         return DataLedger()

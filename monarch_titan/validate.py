@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from monarch_titan.config import era
+from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, load_given
-from monarch_titan.config.rows import Row, leaves, located, place
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.given import Given
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, located, with_location
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -33,7 +32,7 @@ class Examination:
     config: MonarchTrainer.Config | None
     """None if a key was refused."""
 
-    rows: list[Row]
+    rows: list[OptionStatus]
     errors: list[str]
     """What makes the run impossible, a line each."""
 
@@ -47,7 +46,7 @@ class Examination:
     """What this machine lacks to train it; empty if nothing."""
 
 
-def examine(given: Given) -> Examination:
+def examine(given: SourcedValue) -> Examination:
     """Apply what was given key by key; unlike ``load`` it goes on after the first mistake.
 
     As long as there are wrong keys or types, nothing else is looked for: TorchTitan takes long to load.
@@ -56,12 +55,12 @@ def examine(given: Given) -> Examination:
     loaded: Loaded | None = None
     native = given
     try:
-        if era.is_era(given):
+        if legacy.is_legacy(given):
             dialect = "TOML era (TorchTitan 0.1 to 0.2)"
-            translation = era.translate(given)
+            translation = legacy.translate(given)
             native, rows = translation.native, translation.rows
         else:
-            rows = [Row.applied(key, key, item) for key, item in leaves(given)]
+            rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
         loaded = load_given(given)
     except ConfigError as error:
         rows = _with_refused(rows, native)
@@ -78,7 +77,7 @@ def examine(given: Given) -> Examination:
     )
 
 
-def _with_refused(rows: list[Row], native: Given) -> list[Row]:
+def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[OptionStatus]:
     """The rows, with those refused that cannot be applied by themselves to what ``[torchtitan]`` names."""
     values = dict(leaves(native))
     chosen = {name: item for name, item in native.value.items() if name == "torchtitan"}
@@ -90,14 +89,14 @@ def _with_refused(rows: list[Row], native: Given) -> list[Row]:
         alone, reason = values.get(row.new), ""
         if row.status == "applied" and alone is not None and not row.new.startswith("torchtitan."):
             for name in reversed(row.new.split(".")):
-                alone = Given(value={name: alone}, source=alone.source, line=alone.line)
+                alone = SourcedValue(value={name: alone}, source=alone.source, line=alone.line)
             one = dataclasses.replace(native, value=chosen | alone.value)
             reason = _reason(apply, one).removeprefix(f"{row.where}: ")
         result.append(dataclasses.replace(row, status="refused", reason=reason) if reason else row)
     return result
 
 
-def _least(given: Given, refused: bool) -> Callable[[Given], object]:
+def _least(given: SourcedValue, refused: bool) -> Callable[[SourcedValue], object]:
     """The fastest way to find mistakes: without TorchTitan, if it is known that there are some to be found so."""
     try:
         return check_keys if check_keys(given) and refused else build
@@ -105,7 +104,7 @@ def _least(given: Given, refused: bool) -> Callable[[Given], object]:
         return check_keys
 
 
-def _reason(apply: Callable[[Given], object], given: Given) -> str:
+def _reason(apply: Callable[[SourcedValue], object], given: SourcedValue) -> str:
     """Why something cannot be applied; empty if it can."""
     try:
         apply(given)
@@ -114,7 +113,9 @@ def _reason(apply: Callable[[Given], object], given: Given) -> str:
     return ""
 
 
-def _measured(config: MonarchTrainer.Config, rows: list[Row], source: str) -> tuple[Estimate | None, list[str]]:
+def _measured(
+    config: MonarchTrainer.Config, rows: list[OptionStatus], source: str
+) -> tuple[Estimate | None, list[str]]:
     """The job at its full size, and what makes it impossible."""
     from monarch_titan.config.checks import check
     from monarch_titan.estimate.job import measure
@@ -126,7 +127,7 @@ def _measured(config: MonarchTrainer.Config, rows: list[Row], source: str) -> tu
                 return None, []
             estimate = measure(config)
             if shortage := estimate.shortage():
-                return estimate, [place(shortage, rows, source)]
+                return estimate, [with_location(shortage, rows, source)]
     except ConfigError as error:
         return None, str(error).splitlines()
     return estimate, []
@@ -134,8 +135,8 @@ def _measured(config: MonarchTrainer.Config, rows: list[Row], source: str) -> tu
 
 def _missing(config: MonarchTrainer.Config) -> str:
     from monarch_titan.config.checks import check_here
-    from monarch_titan.estimate.here import check_memory
-    from monarch_titan.estimate.weights import check_weights
+    from monarch_titan.config.resume import check_weights
+    from monarch_titan.estimate.job import check_memory
 
     try:
         check_weights(config)
@@ -164,7 +165,7 @@ def print_examination(found: Examination, source: str, console: Console) -> None
     console.print(Text(", ".join(f"{number} {status}" for status, number in count.items()) + "."), soft_wrap=True)
 
 
-def _line(row: Row) -> Text:
+def _line(row: OptionStatus) -> Text:
     """One row: ``applied  training.dataset -> dataloader.dataset = "c4"  (reason)``."""
     name = row.old if not row.new or row.old == row.new else f"{row.old} -> {row.new}" if row.old else row.new
     text = Text.assemble((f"{row.status:<12}", STYLES[row.status]), f"{name} = {_shown(row.value)}")

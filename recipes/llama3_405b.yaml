@@ -13,4 +13,4 @@ fault_tolerance:
   semi_sync_method: diloco
   sync_steps: 20
 monarch:
-  gpu: MI325X
+  target_gpu: MI325X

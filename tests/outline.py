@@ -1,4 +1,4 @@
-"""``python -m tests.outline`` writes ``config/torchtitan_0_3.py``: TorchTitan's options without TorchTitan.
+"""``python -m tests.outline`` writes ``titan/v3/schema.py``: TorchTitan's options without TorchTitan.
 
 ``tests/unit/test_outline.py`` compares the file with the TorchTitan that is installed.
 """
@@ -20,13 +20,14 @@ from types import UnionType
 from typing import Any, Literal, Union
 from unittest import mock
 
-from monarch_titan.config import base, outline
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import expressible
 from monarch_titan.options.sections import Base
-from monarch_titan.training.converters import CONVERTERS
+from monarch_titan.titan.v3 import base_config as base
+from monarch_titan.titan.v3 import options as outline
+from monarch_titan.titan.v3.quantization import CONVERTERS
 
-FILE = Path(outline.__file__).with_name("torchtitan_0_3.py")
+FILE = Path(outline.__file__).with_name("schema.py")
 MODULES = ("llama3", "deepseek_v3", "qwen3", "gpt_oss", "flux", "muse_glimmer", "torchft.llama3", "monarch_titan")
 """Those whose configurations can be made with the packages that the tests need."""
 

@@ -12,13 +12,11 @@ import cloudpickle
 import monarch.actor
 
 from monarch_titan.actors.forkserver import ForkServer
-from monarch_titan.actors.processes import Bootstrap, LighthouseProcess, ReplicaProcesses
+from monarch_titan.actors.processes import LighthouseProcess, ProcessStarter, ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
+from monarch_titan.control.contracts import Allocation, Launch
 from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted
-from monarch_titan.control.hosts import Allocation
-from monarch_titan.control.replica import Launch
-from monarch_titan.launch.mesh import MeshAllocation, MeshLauncher
-from monarch_titan.launch.ports import reserved_port
+from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -65,7 +63,7 @@ class MonarchCluster:
         if self._fork_server is not None:
             self._fork_server.start()
         monarch_section = self._config.monarch
-        self._bootstrap = monarch.actor.unhandled_fault_hook = Bootstrap(
+        self._bootstrap = monarch.actor.unhandled_fault_hook = ProcessStarter(
             self._fork_server,
             needs_it=bool(monarch_section.fork_server),
             alone=monarch_section.shards * monarch_section.ranks_per_replica + monarch_section.spares == 1,
@@ -104,7 +102,7 @@ class MonarchCluster:
         setup = Setup(
             config=self._pickled,
             lighthouse=self._lighthouse_address,
-            pause_seconds=self._config.monarch.recovery.pause_seconds,
+            stall_timeout_seconds=self._config.monarch.recovery.stall_timeout_seconds,
             spare=spare,
             dump_folder=self._folder,
             log_bytes=self._config.monarch.log_megabytes * 10**6,

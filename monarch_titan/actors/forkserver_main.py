@@ -30,7 +30,7 @@ from setproctitle import getproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import MODULE_VARIABLE, READY, ForkServerError
-from monarch_titan.actors.watch import end_with_parent
+from monarch_titan.actors.process_exit import end_with_parent
 
 logger = logging.getLogger(__name__)
 

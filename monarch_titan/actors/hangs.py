@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable
 from typing import Any, TypeVar
 
-from monarch_titan.actors.watch import awaited
+from monarch_titan.actors.process_exit import awaited
 
 T = TypeVar("T")
 
@@ -15,12 +15,12 @@ T = TypeVar("T")
 SIGN_SECONDS = 1.0
 
 
-async def hung_rank(trainers: Any, ranks: list[int], pause_seconds: float) -> tuple[int | None, str]:
+async def hung_rank(trainers: Any, ranks: list[int], stall_timeout_seconds: float) -> tuple[int | None, str]:
     """Wait until a rank has hung.
 
     Args:
         trainers: the mesh of TrainerActors.
-        pause_seconds: limit for the first sign of life, which a rank gives when its libraries are loaded.
+        stall_timeout_seconds: limit for the first sign of life, which a rank gives when its libraries are loaded.
 
     Returns:
         Which rank, None if all answer and only a step does not end, and the cause to tell the user.
@@ -28,7 +28,8 @@ async def hung_rank(trainers: Any, ranks: list[int], pause_seconds: float) -> tu
     stuck: asyncio.Queue[tuple[str, float]] = asyncio.Queue()
     excused = set(ranks)
     silences = [
-        asyncio.create_task(_silence(trainers.slice(gpus=rank), rank, pause_seconds, excused, stuck)) for rank in ranks
+        asyncio.create_task(_silence(trainers.slice(gpus=rank), rank, stall_timeout_seconds, excused, stuck))
+        for rank in ranks
     ]
     found = asyncio.create_task(stuck.get())
     try:
@@ -47,7 +48,7 @@ async def hung_rank(trainers: Any, ranks: list[int], pause_seconds: float) -> tu
 
 
 async def _silence(
-    trainer: Any, rank: int, pause_seconds: float, excused: set[int], stuck: asyncio.Queue[tuple[str, float]]
+    trainer: Any, rank: int, stall_timeout_seconds: float, excused: set[int], stuck: asyncio.Queue[tuple[str, float]]
 ) -> str:
     """Wait until a rank gives no sign of life; tells ``stuck`` of one whose step does not end.
 
@@ -56,9 +57,9 @@ async def _silence(
     """
     try:
         # It says by itself when it can be asked: what hangs right after that has given a sign, too.
-        sign = await _answer(trainer.first_sign.call_one(), pause_seconds)
+        sign = await _answer(trainer.first_sign.call_one(), stall_timeout_seconds)
     except TimeoutError:
-        return f"it hung: its libraries were not loaded within {pause_seconds:.0f} s"
+        return f"it hung: its libraries were not loaded within {stall_timeout_seconds:.0f} s"
     except Exception:
         return await asyncio.Future()
     late = False

@@ -8,6 +8,6 @@ from monarch_titan import upstream
 upstream.install_cpu_device()
 
 
-import monarch_titan.data.byte_tokenizer  # noqa: E402
-import monarch_titan.data.local_text  # noqa: E402
+import monarch_titan.titan.byte_tokenizer  # noqa: E402
+import monarch_titan.titan.text_loader  # noqa: E402
 import monarch_titan.training.trainer  # noqa: E402, F401

@@ -1,4 +1,7 @@
-"""What the controller launches: a replica's processes and the lighthouse's, as Monarch meshes that it owns."""
+"""What the controller launches: a replica's processes and the lighthouse's, as Monarch meshes that it owns.
+
+The process that runs TorchFT's quorum server.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,17 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from monarch.actor import Channel, HostMesh, MeshFailure, default_bootstrap_cmd
+from monarch.actor import Actor, Channel, HostMesh, MeshFailure, concurrent_endpoint, default_bootstrap_cmd
+from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import ForkServer, ForkServerError
-from monarch_titan.actors.lighthouse import LighthouseActor
+from monarch_titan.actors.process_exit import ExitCodes, awaited, place_of_processes, watched
 from monarch_titan.actors.replica import ReplicaActor
 from monarch_titan.actors.trainer import Setup
-from monarch_titan.actors.watch import ExitCodes, awaited, place_of_processes, watched
-from monarch_titan.control.replica import Failure, Launch, Order, RankDied
-from monarch_titan.control.waits import cancel
-from monarch_titan.launch.mesh import MeshAllocation
+from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
+from monarch_titan.control.tasks import cancel
+from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.options.sections import Lighthouse
 
 logger = logging.getLogger(__name__)
@@ -36,7 +39,7 @@ STOP_SECONDS = 20.0
 REPORT_SECONDS = 5.0
 
 
-class Bootstrap:
+class ProcessStarter:
     """Starts Monarch's processes and knows how they died: their fork server does, or else Monarch reports it.
 
     Set as Monarch's ``unhandled_fault_hook``, by which the owner of a mesh hears of its dead processes.
@@ -138,7 +141,7 @@ class Bootstrap:
 class ReplicaProcesses:
     """A launched replica or spare: its trainer processes and the process of its ReplicaActor."""
 
-    def __init__(self, trainers: Any, lent: MeshAllocation, each: int, bootstrap: Bootstrap) -> None:
+    def __init__(self, trainers: Any, lent: MeshAllocation, each: int, bootstrap: ProcessStarter) -> None:
         self._trainers, self._lent, self._each, self._bootstrap = trainers, lent, each, bootstrap
         self._proc: Any = None
         self._actor: Any = None
@@ -146,7 +149,13 @@ class ReplicaProcesses:
 
     @classmethod
     async def launch(
-        cls, lent: MeshAllocation, setup: Setup, launch: Launch | None, each: int, port: Channel, bootstrap: Bootstrap
+        cls,
+        lent: MeshAllocation,
+        setup: Setup,
+        launch: Launch | None,
+        each: int,
+        port: Channel,
+        bootstrap: ProcessStarter,
     ) -> ReplicaProcesses:
         """Start ``each`` processes on each of the hosts, a spare's without ``launch``; training starts with run()."""
         command, hosts = await bootstrap.command(lent), lent.hosts
@@ -193,7 +202,7 @@ class ReplicaProcesses:
             await self._lent.end_of(rank // self._each, pid)
             await self.tell(RankDied(rank))
 
-        pids = await awaited(self._actor.elsewhere.call_one())
+        pids = await awaited(self._actor.remote_pids.call_one())
         await asyncio.gather(*(tell(rank, pid) for rank, pid in pids.items()))
 
     async def _exit_code(self, pid: int | None) -> int | None:
@@ -232,12 +241,12 @@ class ReplicaProcesses:
 class LighthouseProcess:
     """The process of a LighthouseActor."""
 
-    def __init__(self, proc: Any, actor: Any, bootstrap: Bootstrap, pid: int) -> None:
+    def __init__(self, proc: Any, actor: Any, bootstrap: ProcessStarter, pid: int) -> None:
         self._proc, self._actor, self._bootstrap, self.pid = proc, actor, bootstrap, pid
 
     @classmethod
     async def launch(
-        cls, host: HostMesh, hostname: str, port: int, min_replicas: int, options: Lighthouse, bootstrap: Bootstrap
+        cls, host: HostMesh, hostname: str, port: int, min_replicas: int, options: Lighthouse, bootstrap: ProcessStarter
     ) -> LighthouseProcess:
         """Start a quorum server that others reach under ``hostname`` on ``port``."""
         proc = host.spawn_procs(name="lighthouse", bootstrap_command=await bootstrap.command())
@@ -308,3 +317,31 @@ def _explained(error: Exception) -> str:
     if code is not None:
         return upstream.describe_exit(code)
     return (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
+
+
+class LighthouseActor(Actor):
+    """Holds a ``LighthouseServer`` for as long as its process lives."""
+
+    @concurrent_endpoint
+    async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> None:
+        """Serve under this name on ``port``."""
+        from torchft.coordination import LighthouseServer
+
+        setproctitle("monarch-titan: lighthouse")
+        self.server = LighthouseServer(
+            bind=f"{hostname if hostname == upstream.LOOPBACK else '[::]'}:{port}",
+            min_replicas=min_replicas,
+            join_timeout_ms=options.join_timeout_ms,
+            quorum_tick_ms=options.quorum_tick_ms,
+            heartbeat_timeout_ms=options.heartbeat_timeout_ms,
+        )
+
+    @concurrent_endpoint
+    async def process(self) -> tuple[str, int]:
+        """Where it runs and its id."""
+        return place_of_processes(), os.getpid()
+
+    @concurrent_endpoint
+    async def run(self) -> None:
+        """Never returns: an outstanding call is how Monarch tells the caller that the process is gone."""
+        await asyncio.Event().wait()

@@ -1,4 +1,7 @@
-"""The process that drives one replica's trainers and says why they failed."""
+"""The process that drives one replica's trainers and says why they failed.
+
+Where the ranks of a replica find one another.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,18 @@ import os
 import signal
 from typing import Any
 
-from monarch.actor import Actor, Channel, MeshFailure, ProcMesh, concurrent_endpoint
+from monarch.actor import Actor, Channel, MeshFailure, ProcMesh, concurrent_endpoint, endpoint
+from monarch.spmd import SPMDActor
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import hung_rank
-from monarch_titan.actors.rendezvous import meet
+from monarch_titan.actors.process_exit import MemoryKills, awaited, last_lines, place_of_processes, watched
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
-from monarch_titan.actors.watch import MemoryKills, awaited, last_lines, place_of_processes, watched
+from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, Order, RankDied
+from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
-from monarch_titan.control.ledger import Positions
-from monarch_titan.control.replica import DataPositions, Failure, Launch, LighthouseRestarts, Order, RankDied
+from monarch_titan.launch.contracts import ADDRESS, reserved_port
 
 # How long to wait for the death of a process to explain an exception.
 CAUSE_SECONDS = 0.7
@@ -123,7 +127,7 @@ class ReplicaActor(Actor):
 
     async def _train_all(self, ranks: list[int]) -> Failure | None:
         died = asyncio.create_task(self.process_died.wait())
-        hung = asyncio.create_task(hung_rank(self.trainers, ranks, self.setup.pause_seconds))
+        hung = asyncio.create_task(hung_rank(self.trainers, ranks, self.setup.stall_timeout_seconds))
         trains = {asyncio.create_task(self._train(rank)): rank for rank in ranks}
         pending: set[asyncio.Task[Any]] = {died, hung, *trains}
         try:
@@ -160,7 +164,7 @@ class ReplicaActor(Actor):
             return Cause(text="its process died")
 
     @concurrent_endpoint
-    async def elsewhere(self) -> dict[int, int]:
+    async def remote_pids(self) -> dict[int, int]:
         """Rank -> process id of those on other hosts than this one, once all are up."""
         await self.up.wait()
         return {rank: pid for rank, pid in self.pids.items() if rank not in self.here}
@@ -178,9 +182,9 @@ class ReplicaActor(Actor):
         # When a process dies, the other ranks may be the first to fail, with a broken connection.
         if not await self._process_dies(CAUSE_SECONDS):
             # Whoever waited too long may have waited for another rank of its own.
-            waited, elsewhere = cause is not None and cause.timed_out, len(self.here) < len(self.pids)
-            silent = await self._silent_ranks() if waited or elsewhere else []
-            if not (silent and elsewhere and await self._process_dies(REMOTE_CAUSE_SECONDS)):
+            waited, remote_pids = cause is not None and cause.timed_out, len(self.here) < len(self.pids)
+            silent = await self._silent_ranks() if waited or remote_pids else []
+            if not (silent and remote_pids and await self._process_dies(REMOTE_CAUSE_SECONDS)):
                 if silent and waited:
                     return self._end_hung(silent[0], HUNG)
                 return self._made(rank, None if cause is None else cause.text)
@@ -249,3 +253,20 @@ class ReplicaActor(Actor):
             for rank, part in zip(ranks, own, strict=True)
         )
         await asyncio.gather(*map(awaited, told))
+
+
+async def meet(trainers: ProcMesh) -> None:
+    """Tell trainers of each other, as torchrun would. The first of them is on this host."""
+    rendezvous = trainers.spawn("rendezvous", Rendezvous)
+    port = await rendezvous.flatten("gpus").slice(gpus=0).reserve_port.call_one()
+    await rendezvous.setup_env.call(os.environ[ADDRESS], port)
+
+
+class Rendezvous(SPMDActor):
+    """Sets the environment of a rank."""
+
+    @endpoint
+    def reserve_port(self) -> int:
+        """For the store that rank 0 serves once its libraries are loaded, or, in a spare, once it is needed."""
+        port, self._reserved = reserved_port()
+        return port

@@ -21,10 +21,8 @@ from monarch.actor import Actor, Channel, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
-from monarch_titan.actors.watch import place_of_processes
-from monarch_titan.control.files import Log, lossy
-from monarch_titan.control.ledger import KnownPositions, of_rank
-from monarch_titan.control.replica import (
+from monarch_titan.actors.process_exit import place_of_processes
+from monarch_titan.control.contracts import (
     DataPositions,
     EndEarly,
     JoinQuorum,
@@ -34,8 +32,10 @@ from monarch_titan.control.replica import (
     Order,
     PeerGone,
 )
-from monarch_titan.control.waits import in_a_line
-from monarch_titan.launch.mesh import ADDRESS
+from monarch_titan.control.data_positions import KnownPositions, of_rank
+from monarch_titan.control.files import Log, lossy
+from monarch_titan.errors import one_line
+from monarch_titan.launch.contracts import ADDRESS
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -45,7 +45,7 @@ class Setup:
     config: bytes
     """Pickled MonarchTrainer.Config: unpickling imports TorchTitan, which must come after the CPU device."""
     lighthouse: str
-    pause_seconds: float
+    stall_timeout_seconds: float
     """Longest time that a rank may give no sign of life until it says something else."""
     spare: int | None
     """Number of the spare, None for what is launched as a replica."""
@@ -128,12 +128,12 @@ class TrainerActor(Actor):
             case DataPositions(positions):
                 self.positions.learn(of_rank(positions, self.rank))
             case PeerGone(replica, attempt) if self.context is not None:
-                from monarch_titan.training.peers import member_name
+                from monarch_titan.training.process_groups import member_name
 
                 # Whoever waits for it lets go, which takes NCCL seconds; this thread says meanwhile that we live.
                 await asyncio.to_thread(self.context.members.gone, member_name(replica, attempt))
             case EndEarly() if self.context is not None:
-                self.context.ends = True
+                self.context.end_requested = True
             case JoinQuorum():
                 attended: Future[None] = Future()
                 self.context.commands.put(attended)
@@ -189,12 +189,11 @@ class TrainerActor(Actor):
         from torchtitan.tools.logging import init_logger
 
         import monarch_titan.actors.preload  # noqa: F401
-        from monarch_titan.training.context import Place
-        from monarch_titan.training.progress import Progress
+        from monarch_titan.training.context import Assignment, Progress
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
             upstream.stay_on_this_machine()
-        multiprocessing.set_forkserver_preload(["monarch_titan.actors.workers"])
+        multiprocessing.set_forkserver_preload(["monarch_titan.actors.dataloader_worker"])
         # Its sockets go where the run's are: a trainer that is killed removes none, and their names must be short.
         sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
@@ -207,7 +206,7 @@ class TrainerActor(Actor):
         )
         if self.setup.spare is not None:
             setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")
-        self.place = Place(Progress(config.monarch.recovery))
+        self.place = Assignment(Progress(config.monarch.recovery))
         self.loaded.set()
         self._give_place()
         return config.build(place=self.place)
@@ -244,4 +243,4 @@ def _cause(error: BaseException) -> Cause:
     with contextlib.suppress(OSError):  # a full disk must not take the place of what went wrong
         traceback.print_exception(error)
     cause = upstream.root_of(error)
-    return Cause(text=in_a_line(cause), timed_out=isinstance(cause, TimeoutError))
+    return Cause(text=one_line(cause), timed_out=isinstance(cause, TimeoutError))

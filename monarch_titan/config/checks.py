@@ -16,19 +16,18 @@ from typing import TYPE_CHECKING
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.config.base import nearest
-from monarch_titan.config.data import check_data, check_tokenizer
-from monarch_titan.config.float8_comm import check_float8_comm, check_kernels
-from monarch_titan.config.parallelism import check_parallelism, check_without_accelerator
+from monarch_titan.config.data_checks import check_data, check_tokenizer
+from monarch_titan.config.float8_checks import check_float8_comm, check_kernels
 from monarch_titan.control.checkpoints import MODELS
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.waits import in_a_line
+from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import own_devices
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.rules import at_least, positive, require
+from monarch_titan.options.given import at_least, positive, require
+from monarch_titan.titan.v3.base_config import nearest
+from monarch_titan.titan.v3.quantization import enabled_converters
+from monarch_titan.titan.v3.rules import check_parallelism, check_without_accelerator
 from monarch_titan.training import callbacks
-from monarch_titan.training.converters import enabled_converters
 from monarch_titan.training.fragments import own_optimizer
 
 if TYPE_CHECKING:
@@ -168,10 +167,10 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
     rule = 'be 1 with monarch.scheduler "local", which is one machine'
     local = monarch.scheduler == "local"
     require(not local or monarch.hosts_per_replica == 1, "monarch.hosts_per_replica", rule, monarch.hosts_per_replica)
-    if names := monarch.hosts.names:
+    if names := monarch.ssh.names:
         needed = (monarch.num_replicas + monarch.spares) * monarch.hosts_per_replica
         rule = f"name at least {needed} hosts, for all replicas and spares, or none"
-        require(len(names) >= needed, "monarch.hosts.names", rule, names)
+        require(len(names) >= needed, "monarch.ssh.names", rule, names)
     given = {name: getattr(monarch.tls, name) for name in ("cert", "key", "ca")}
     for name, file in given.items():
         rule = "name a file that is there, as the others of monarch.tls must"
@@ -192,13 +191,13 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
     most = max(recovery.max_failures, RecoveryPolicy().respawns)  # a program may have set max_failures alone
     require(1 <= recovery.respawns <= most, f"{path}.respawns", rule, recovery.respawns)
     at_least(0, recovery, path, "backoff_seconds", "max_backoff_seconds", "commit_retries")
-    positive(recovery, path, "hang_seconds", "pause_seconds")
-    at_least(1, recovery, path, "hang_steps", "straggler_factor")
+    positive(recovery, path, "hang_timeout_seconds", "stall_timeout_seconds")
+    at_least(1, recovery, path, "hang_timeout_factor", "straggler_factor")
     try:
-        action = recovery.own().next(1, "its process died")
+        action = recovery.load_policy().next(1, "its process died")
     except Exception as error:
         rule = "name a class derived from monarch_titan.RecoveryPolicy"
-        raise ConfigError(f"{path}.policy must {rule}, got {recovery.policy!r}: {in_a_line(error)}") from error
+        raise ConfigError(f"{path}.policy must {rule}, got {recovery.policy!r}: {one_line(error)}") from error
     rule = "name a class whose next() returns a monarch_titan.Action"
     require(isinstance(action, Action), f"{path}.policy", rule, recovery.policy)
 
@@ -212,7 +211,7 @@ def _check_outer_optimizer(ours: FaultTolerance) -> None:
         made = own_optimizer(ours)([torch.zeros(1)])
     except Exception as error:
         rule = f"name an optimizer that takes lr={outer.lr} and {path}.options ({outer.options})"
-        raise ConfigError(f"{path}.optimizer must {rule}, got {outer.optimizer!r}: {in_a_line(error)}") from error
+        raise ConfigError(f"{path}.optimizer must {rule}, got {outer.optimizer!r}: {one_line(error)}") from error
     rule = "name a class derived from torch.optim.Optimizer"
     require(isinstance(made, torch.optim.Optimizer), f"{path}.optimizer", rule, outer.optimizer)
 
@@ -221,9 +220,9 @@ def _check_callbacks(monarch: Monarch) -> None:
     for index, path in enumerate(monarch.callbacks):
         place, rule = f"monarch.callbacks.{index}", "name a class derived from monarch_titan.Callback"
         try:
-            callback = callbacks.found(path)
+            callback = callbacks.load_callback(path)
         except Exception as error:
-            raise ConfigError(f"{place} must {rule}, got {path!r}: {in_a_line(error)}") from error
+            raise ConfigError(f"{place} must {rule}, got {path!r}: {one_line(error)}") from error
         options, arguments = callbacks.options(monarch, path), inspect.signature(callback)
         try:
             arguments.bind(**options)
@@ -276,8 +275,8 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     rule = f"be divisible by {path}.num_fragments ({ours.num_fragments})"
     require(ours.sync_steps % ours.num_fragments == 0, f"{path}.sync_steps", rule, ours.sync_steps)
     _check_delay(ours)
-    if config.monarch.share_validation and config.validator.enable:
-        rule = f"be a multiple of {path}.sync_steps ({ours.sync_steps}) with monarch.share_validation"
+    if config.monarch.shard_validation and config.validator.enable:
+        rule = f"be a multiple of {path}.sync_steps ({ours.sync_steps}) with monarch.shard_validation"
         require(config.validator.freq % ours.sync_steps == 0, "validator.freq", rule, config.validator.freq)
 
 

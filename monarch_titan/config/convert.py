@@ -16,12 +16,11 @@ from typing import Any
 import tomlkit
 from tomlkit.items import AoT, Comment, Item, Key, Table, Whitespace
 
-from monarch_titan.config import era
+from monarch_titan.config import legacy
 from monarch_titan.config.loader import load_given
-from monarch_titan.config.rows import Row
 from monarch_titan.config.sources import gather, parse, with_overrides
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.given import Given
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import OptionStatus, SourcedValue
 
 BASE = "torchtitan"
 
@@ -46,9 +45,9 @@ def convert(path: Path) -> str:
     Raises ConfigError if the file is wrong, is in 0.3.0's names already, or means something that they cannot say.
     """
     given = gather(path)
-    if not era.is_era(given):
+    if not legacy.is_legacy(given):
         raise ConfigError(f"{path}: this file is in TorchTitan 0.3.0's names already.")
-    translation = era.translate(given)
+    translation = legacy.translate(given)
     translation.raise_refused()
     text = _Converter(tomlkit.parse(path.read_bytes().decode("utf-8-sig")), translation).text()
     before = load_given(given).config
@@ -64,7 +63,7 @@ def _comparable(config: Any) -> str:
 
 
 class _Converter:
-    def __init__(self, document: tomlkit.TOMLDocument, translation: era.Translation) -> None:
+    def __init__(self, document: tomlkit.TOMLDocument, translation: legacy.Translation) -> None:
         self._document = document
         self._native = translation.native
         self._rows = defaultdict(list)
@@ -119,7 +118,7 @@ class _Converter:
         self._sections[home].lines.extend(above)
         above.clear()
 
-    def _write(self, row: Row, item: Item | None, remark: str) -> None:
+    def _write(self, row: OptionStatus, item: Item | None, remark: str) -> None:
         path, value = row.new, row.value
         if listed := re.fullmatch(r"(.+)\.\d+", path):  # one item of a list, such as betas: the whole list is said
             path = listed[1]
@@ -158,7 +157,7 @@ def _inline(value: Any) -> str:
     return tomlkit.item("null" if value is None else value).as_string()
 
 
-def _at(given: Given, path: str) -> Any:
+def _at(given: SourcedValue, path: str) -> Any:
     for name in path.split("."):
         given = given.value[name] if isinstance(given.value, dict) else given.value[int(name)]
     return given.plain()

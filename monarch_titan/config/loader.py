@@ -2,6 +2,8 @@
 
 Precedence: the base configuration or the TOML era's defaults < ``extends`` < the file < the command line. What can be
 checked without TorchTitan is checked before it is imported, which takes seconds.
+
+Defaults that follow other options: one that the user has not given does not contradict one that is given.
 """
 
 from __future__ import annotations
@@ -12,21 +14,21 @@ import os
 from collections.abc import Generator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.config import era, torchtitan_0_3
-from monarch_titan.config.base import base_config, choose_classes
-from monarch_titan.config.following import follow
+from monarch_titan.config import legacy
+from monarch_titan.config.legacy import ERA
 from monarch_titan.config.notes import notes
-from monarch_titan.config.outline import CLASSES, outline
-from monarch_titan.config.rows import Row, leaves
 from monarch_titan.config.sources import gather, with_overrides
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.given import Given, give
-from monarch_titan.options.overlay import lay
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves
+from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.training.converters import check_converters
+from monarch_titan.titan.v3 import schema
+from monarch_titan.titan.v3.base_config import base_config, select_components
+from monarch_titan.titan.v3.options import CLASSES, outline
+from monarch_titan.titan.v3.quantization import check_converters
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -43,7 +45,7 @@ class Loaded:
     """A configuration and how each key of its file became a part of it."""
 
     config: MonarchTrainer.Config
-    rows: list[Row]
+    rows: list[OptionStatus]
     notes: list[str]
     """What was applied and may not do what it seems to."""
 
@@ -62,7 +64,7 @@ def load(path: str | os.PathLike[str], *overrides: str) -> MonarchTrainer.Config
     return load_given(find(path, overrides)).config
 
 
-def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Given:
+def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> SourcedValue:
     """What a file or a recipe says, with ``key=value`` arguments laid over it.
 
     Raises ConfigError if it is neither.
@@ -77,45 +79,45 @@ def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Given:
     return with_overrides(give(tree, f"recipe {path.name}"), rest)
 
 
-def load_given(given: Given) -> Loaded:
+def load_given(given: SourcedValue) -> Loaded:
     """The configuration of what was given, in either dialect."""
-    if era.is_era(given):
-        translation = era.translate(given)
+    if legacy.is_legacy(given):
+        translation = legacy.translate(given)
         _check_own_sections(translation.native)
         translation.raise_refused()
         given, rows = translation.native, translation.rows
     else:
-        rows = [Row.applied(key, key, item) for key, item in leaves(given)]
+        rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
         _check_own_sections(given)
     check_keys(given)
     config = build(given)
     return Loaded(config=config, rows=rows, notes=notes(config))
 
 
-def check_keys(given: Given) -> bool:
+def check_keys(given: SourcedValue) -> bool:
     """Raise ConfigError for a wrong key or type without loading TorchTitan; 0.3.0's names only.
 
     Returns whether that could be done: of a configuration function that is not TorchTitan's own, only ``build`` knows
     the options.
     """
     chosen = given.value.get("torchtitan")
-    config = outline(lay(Base(), chosen, "torchtitan")) if chosen else None
+    config = outline(apply(Base(), chosen, "torchtitan")) if chosen else None
     if config is None:
         return False
     with _blamed_on(given.value.get("activation_checkpoint", given)):
-        choose_classes(config, given.plain(), CLASSES)
+        select_components(config, given.plain(), CLASSES)
     assert chosen is not None
     if "converters" in chosen.value:
-        check_converters(chosen.value["converters"], vars(torchtitan_0_3))
-    lay(config, _with_model_alone(_without_mode(given)))
+        check_converters(chosen.value["converters"], vars(schema))
+    apply(config, _with_model_alone(_without_mode(given)))
     return True
 
 
-def build(given: Given) -> MonarchTrainer.Config:
+def build(given: SourcedValue) -> MonarchTrainer.Config:
     """The base configuration that ``[torchtitan]`` names, with everything laid over it; 0.3.0's names only."""
     given = _with_home(given)
     chosen = given.value.get("torchtitan")
-    base = lay(Base(), chosen, "torchtitan") if chosen else Base()
+    base = apply(Base(), chosen, "torchtitan") if chosen else Base()
     if not (base.module and (base.config or base.flavor)):
         raise ConfigError(
             f'{given.source}: add what to start from: a table [torchtitan] with module = "llama3" and '
@@ -128,15 +130,15 @@ def build(given: Given) -> MonarchTrainer.Config:
         config.fault_tolerance = FaultTolerance(enable=False)  # nobody spoke of replicas: plain TorchTitan
     content = given.plain()
     with _blamed_on(given.value.get("activation_checkpoint", given)):
-        choose_classes(config, content)
+        select_components(config, content)
     if "converters" in chosen.value:
         check_converters(chosen.value["converters"])
-    config = lay(config, _with_model_alone(_without_mode(given)))
+    config = apply(config, _with_model_alone(_without_mode(given)))
     follow(config, given)
     return _with_ranks(config, given)
 
 
-def _with_home(given: Given) -> Given:
+def _with_home(given: SourcedValue) -> SourcedValue:
     """``~/`` at the beginning of a value is the user's home, as in a shell, whichever option it is."""
     value = given.value
     if isinstance(value, dict):
@@ -148,7 +150,7 @@ def _with_home(given: Given) -> Given:
     return dataclasses.replace(given, value=value)
 
 
-def _with_ranks(config: MonarchTrainer.Config, given: Given) -> MonarchTrainer.Config:
+def _with_ranks(config: MonarchTrainer.Config, given: SourcedValue) -> MonarchTrainer.Config:
     """As many ranks as the degrees of parallelism need, where nobody says how many there are: torchrun did before."""
     section = given.value.get("monarch")
     if (section is not None and "procs_per_host" in section.value) or config.monarch.ranks_per_replica > 1:
@@ -164,7 +166,7 @@ def _with_ranks(config: MonarchTrainer.Config, given: Given) -> MonarchTrainer.C
     return config
 
 
-def _without_mode(given: Given) -> Given:
+def _without_mode(given: SourcedValue) -> SourcedValue:
     """``given`` without ``activation_checkpoint.mode``, which chose a class and is no field of it."""
     section = given.value.get("activation_checkpoint")
     if section is None or not isinstance(section.value, dict) or "mode" not in section.value:
@@ -179,7 +181,7 @@ def _without_mode(given: Given) -> Given:
     return dataclasses.replace(given, value=value)
 
 
-def _with_model_alone(given: Given) -> Given:
+def _with_model_alone(given: SourcedValue) -> SourcedValue:
     """``given`` with ``checkpoint.last_save_model_only`` where a model is to be exported: TorchTitan asks for both.
 
     Nothing is lost by it, because a run saves a state to continue from as well.
@@ -192,17 +194,17 @@ def _with_model_alone(given: Given) -> Given:
     return dataclasses.replace(given, value=given.value | {"checkpoint": section})
 
 
-def _check_own_sections(given: Given) -> None:
+def _check_own_sections(given: SourcedValue) -> None:
     for name, section in SECTIONS.items():
         item = given.value.get(name)
         if item is not None and not isinstance(item.value, dict):
             raise ConfigError(f"{item.where}: {name} must be a table, got {item.plain()!r}.")
         if item is not None:
-            lay(section(), item, name)
+            apply(section(), item, name)
 
 
 @contextlib.contextmanager
-def _blamed_on(table: Given) -> Generator[None]:
+def _blamed_on(table: SourcedValue) -> Generator[None]:
     """Put the place of the option that a message begins with before it."""
     try:
         yield
@@ -211,3 +213,63 @@ def _blamed_on(table: Given) -> Generator[None]:
         names = option.split(".")[1:] if isinstance(table.value, dict) else []
         where = table.value[names[0]].where if names and names[0] in table.value else table.where
         raise ConfigError(f"{where}: {error}") from error
+
+
+def follow(config: MonarchTrainer.Config, given: SourcedValue) -> None:
+    """Adapt in place the defaults of our sections to the options that were given.
+
+    An option counts as given where a file, the command line or a configuration function sets it. A run's
+    ``config.toml`` holds defaults, too: they follow options that are laid over that file.
+    """
+
+    def free(path: str, *leaders: str) -> bool:
+        """Whether an option has its default, while some of those that lead it were given."""
+        followed, leading = _at(given, path), {name: _at(given, name) for name in leaders}
+        sources = {item.source for name, item in leading.items() if item is not None and item.plain() != _default(name)}
+        if followed is not None and followed.source == ERA:
+            return bool(sources)
+        return (
+            _value(config, path) == _default(path)
+            and bool(sources)
+            and (followed is None or followed.source not in sources)
+        )
+
+    recovery, ours = config.monarch.recovery, config.fault_tolerance
+    if free("monarch.recovery.respawns", "monarch.recovery.max_failures") and recovery.max_failures > 0:
+        recovery.respawns = min(recovery.respawns, recovery.max_failures)
+    if free("monarch.recovery.max_backoff_seconds", "monarch.recovery.backoff_seconds"):
+        recovery.max_backoff_seconds = max(recovery.max_backoff_seconds, recovery.backoff_seconds)
+    if free("monarch.recovery.stall_timeout_seconds", "monarch.recovery.hang_timeout_seconds"):
+        recovery.stall_timeout_seconds = max(recovery.stall_timeout_seconds, recovery.hang_timeout_seconds)
+    outer = "fault_tolerance.outer_optimizer"
+    if free(f"{outer}.nesterov", f"{outer}.momentum") and ours.outer_optimizer.momentum == 0:
+        ours.outer_optimizer.nesterov = False
+    fragments, delay = ours.num_fragments, ours.fragment_sync_delay
+    leaders = ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay")
+    if free("fault_tolerance.sync_steps", *leaders) and ours.semi_sync_method == "diloco" and fragments > 0:
+        interval = max(-(-ours.sync_steps // fragments), delay + 1)  # steps between two fragments
+        ours.sync_steps = interval * fragments
+    shared = config.monarch.shard_validation and config.validator.enable and ours.sync_steps > 0
+    if shared and _at(given, "validator.freq") is None:
+        config.validator.freq = -(-config.validator.freq // ours.sync_steps) * ours.sync_steps
+
+
+def _at(given: SourcedValue, path: str) -> SourcedValue | None:
+    """The option of this path, if it was given."""
+    for name in path.split("."):
+        found = given.value.get(name) if isinstance(given.value, dict) else None
+        if found is None:
+            return None
+        given = found
+    return given
+
+
+def _default(path: str) -> Any:
+    section, _, rest = path.partition(".")
+    return _value(SECTIONS[section](), rest)
+
+
+def _value(config: Any, path: str) -> Any:
+    for name in path.split("."):
+        config = getattr(config, name)
+    return config

@@ -7,9 +7,9 @@ import os
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
-from monarch_titan.config.data import never_ends
-from monarch_titan.options.float8_paths import idle
-from monarch_titan.training.converters import skipped_in_vain
+from monarch_titan.config.data_checks import never_ends
+from monarch_titan.options.sections import unused_paths
+from monarch_titan.titan.v3.quantization import skipped_in_vain
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -23,7 +23,7 @@ RANKS_A_CORE = 4
 
 def notes(config: MonarchTrainer.Config) -> list[str]:
     """All that there is to say."""
-    needless = [f"float8_comm.{path} has nothing to carry here: {why}" for path, why in idle(config).items()]
+    needless = [f"float8_comm.{path} has nothing to carry here: {why}" for path, why in unused_paths(config).items()]
     return [
         *skipped_in_vain(config),
         *needless,

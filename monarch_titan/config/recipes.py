@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
 """Environment variable with folders of a user's own recipes and groups."""

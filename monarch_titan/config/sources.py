@@ -16,14 +16,14 @@ from typing import Any
 
 import tomli
 
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.given import Given, give, merge
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import SourcedValue, give, merge
 
 COMMAND_LINE = "command line"
 EXTENDS = "extends"
 
 
-def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Given:
+def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> SourcedValue:
     """A file over the files that it extends, with ``key=value`` arguments laid on top and the environment read.
 
     Raises ConfigError, whose message names the file and the line or the command line.
@@ -31,14 +31,14 @@ def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Given
     return with_overrides(_extended(Path(path), ()), overrides)
 
 
-def with_overrides(given: Given, overrides: Iterable[str]) -> Given:
+def with_overrides(given: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
     """``given`` with ``key=value`` arguments laid over it in turn and the environment read."""
     for override in overrides:
         given = merge(given, parse_override(override))
     return _with_environment(given)
 
 
-def _extended(path: Path, above: tuple[Path, ...]) -> Given:
+def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
     """A file over its bases; ``above`` are the files that led here."""
     given = read(path)
     bases = given.value.pop(EXTENDS, None)
@@ -48,7 +48,7 @@ def _extended(path: Path, above: tuple[Path, ...]) -> Given:
     if not all(isinstance(item.value, str) for item in items):
         raise ConfigError(f"{bases.where}: extends must be a file or a list of files, got {bases.plain()!r}.")
     above = (*above, path.resolve())
-    under: Given | None = None
+    under: SourcedValue | None = None
     for item in items:
         base = path.parent / item.value
         if base.resolve() in above:
@@ -66,7 +66,7 @@ def _extended(path: Path, above: tuple[Path, ...]) -> Given:
 # Files ---------------------------------------------------------------------------------------------------------------
 
 
-def read(path: str | os.PathLike[str]) -> Given:
+def read(path: str | os.PathLike[str]) -> SourcedValue:
     """The content of one TOML file, each value with the line it stands on."""
     source = os.fspath(path)
     try:
@@ -80,7 +80,7 @@ def read(path: str | os.PathLike[str]) -> Given:
     return parse(text, source)
 
 
-def parse(text: str, source: str) -> Given:
+def parse(text: str, source: str) -> SourcedValue:
     """TOML text as a tree that remembers where each value stands."""
     try:
         content = tomli.loads(text)
@@ -111,7 +111,7 @@ def _lines(text: str) -> dict[str, int]:
 # The command line and the environment --------------------------------------------------------------------------------
 
 
-def parse_override(override: str) -> Given:
+def parse_override(override: str) -> SourcedValue:
     """One ``key=value`` of a command line as the table that it stands for."""
     key, equals, text = override.partition("=")
     wrong = f"{COMMAND_LINE}: {override!r}"
@@ -119,7 +119,7 @@ def parse_override(override: str) -> Given:
         raise ConfigError(f"{wrong} is not of the form key=value, as in training.steps=100.")
     given = dataclasses.replace(give(_parse_value(key, text, wrong), COMMAND_LINE), text=text)
     for name in reversed(key.split(".")):
-        given = Given(value={name: given}, source=COMMAND_LINE)
+        given = SourcedValue(value={name: given}, source=COMMAND_LINE)
     return given
 
 
@@ -168,7 +168,7 @@ class _Spelled:
         return value
 
 
-def _with_environment(given: Given) -> Given:
+def _with_environment(given: SourcedValue) -> SourcedValue:
     """``given`` with every ``${oc.env:NAME}`` read; a value that is nothing else takes the type of its text."""
     match given.value:
         case dict():
@@ -184,7 +184,7 @@ def _with_environment(given: Given) -> Given:
     return given
 
 
-def _variable(reference: str, given: Given) -> str:
+def _variable(reference: str, given: SourcedValue) -> str:
     """The text behind ``oc.env:NAME`` or ``oc.env:NAME,default``."""
     kind, _, name = reference.partition(":")
     name, comma, default = name.partition(",")

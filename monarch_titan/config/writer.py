@@ -8,8 +8,8 @@ from typing import Any
 
 import tomlkit
 
-from monarch_titan.config.base import base_config, checkpointing_modes, choose_classes
 from monarch_titan.options.overlay import expressible
+from monarch_titan.titan.v3.base_config import base_config, checkpointing_modes, select_components
 
 NO_BASE = "Made in Python: to train this file, name the configuration function that it started from in [torchtitan]."
 
@@ -28,7 +28,7 @@ def to_toml(config: Any) -> str:
         named = {"hf_assets_path": config.hf_assets_path, "dataloader": {"dataset": config.dataloader.dataset}}
         named |= {"activation_checkpoint": {"mode": mode}}
         named |= {"validator": {"dataloader": {"dataset": getattr(validates, "dataset", None)}}}
-        choose_classes(base, named)
+        select_components(base, named)
     exchanged: list[str] = []
     if base is not None and _model(config) != _model(base):
         exchanged.append("model_spec")

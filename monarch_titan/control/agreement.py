@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
+from monarch_titan.control.contracts import Failure
 from monarch_titan.control.events import Event, OuterStepCommitted, ReplicasDiffer, ReplicaState
-from monarch_titan.control.record import ReplicaRecord
-from monarch_titan.control.replica import Failure
-from monarch_titan.control.waits import Changes
+from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.tasks import ConditionSignal
 
 # Outer steps that are compared. A month of them would fill the memory.
 KEPT = 2
@@ -30,7 +30,7 @@ class Agreement:
     def __init__(
         self,
         records: Sequence[ReplicaRecord],
-        changes: Changes,
+        changes: ConditionSignal,
         log: Callable[[Event], None],
         fail: Callable[[str], None],
     ) -> None:
@@ -64,7 +64,7 @@ class Agreement:
         others = f"replica{'s' if len(differ.right) > 1 else ''} {', '.join(map(str, differ.right))}"
         for wrong in differ.wrong:
             cause = f"its state {after} is not that of {others}"
-            self._records[wrong].attempt.condemned = Failure(cause=cause, rank=differ.rank)
+            self._records[wrong].attempt.forced_failure = Failure(cause=cause, rank=differ.rank)
         self._changes.notify()
 
 

@@ -29,8 +29,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.files import write_whole
-from monarch_titan.control.ledger import DataLedger
 
 MODELS = "model"
 """Folder of a replica with what is not for going on from."""
@@ -43,12 +43,12 @@ ASIDE = re.compile(r"_aside_\d+$")
 """End of the name of a folder with steps that were set aside."""
 
 
-class Damaged(Exception):
+class CheckpointCorrupt(Exception):
     """A checkpoint that cannot be loaded; the message says why."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Seal:
+class RankManifest:
     """What one rank says of its part of a checkpoint."""
 
     rank: int
@@ -67,7 +67,7 @@ class Seal:
     """Replicas that were there to save their part; 0 where that is not known."""
 
     @classmethod
-    def of(cls, folder: Path, names: Sequence[str], **values: int | str) -> Seal:
+    def of(cls, folder: Path, names: Sequence[str], **values: int | str) -> RankManifest:
         """Read the files back and hash them."""
         files = {name: ((folder / name).stat().st_size, _sha256(folder / name)) for name in names}
         return cls(files=files, **values)  # type: ignore[arg-type]
@@ -78,7 +78,7 @@ class Seal:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Found:
+class ResumePoint:
     """The checkpoint to go on from."""
 
     step: int = 0
@@ -146,8 +146,8 @@ def newest(
     folders: Sequence[Path],
     step: int | None = None,
     since: float = 0.0,
-    seals_of: Callable[[Path], list[Seal]] | None = None,
-) -> Found:
+    seals_of: Callable[[Path], list[RankManifest]] | None = None,
+) -> ResumePoint:
     """The newest step that is whole for every replica that was there, else the newest that is for any, else step 0.
 
     A run that was killed while it saved lacks parts of one step. Where the one before lacks some, too, a replica could
@@ -163,7 +163,7 @@ def newest(
     if step is not None:
         steps = [known for known in steps if known == step]
     ignored: list[str] = []
-    partial: Found | None = None
+    partial: ResumePoint | None = None
     for candidate in steps:
         told = len(ignored)
         found = _whole(folders, candidate, ignored, seals_of or _verified)
@@ -177,7 +177,7 @@ def newest(
         partial = dataclasses.replace(found, ignored=list(ignored))
         if len(ignored) == told:
             ignored.append(f"step-{candidate}: saved by {len(found.replicas)} of {there} replicas")
-    return partial or Found(ignored=ignored)
+    return partial or ResumePoint(ignored=ignored)
 
 
 def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
@@ -185,9 +185,9 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
 
     Only that replica's files are read: for the model alone, one is as good as all.
     """
-    damaged: dict[Path, Damaged] = {}
+    damaged: dict[Path, CheckpointCorrupt] = {}
 
-    def seals_of(part: Path) -> list[Seal]:
+    def seals_of(part: Path) -> list[RankManifest]:
         if part in damaged:
             raise damaged[part]
         return _verified(part, read=False)
@@ -196,7 +196,7 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
         part = step_folder(folders[found.replicas[0]], found.step)
         try:
             _verified(part)
-        except Damaged as damage:
+        except CheckpointCorrupt as damage:
             damaged[part] = damage
         else:
             return part, found.ignored
@@ -204,17 +204,17 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
 
 
 def _whole(
-    folders: Sequence[Path], step: int, ignored: list[str], seals_of: Callable[[Path], list[Seal]]
-) -> Found | None:
+    folders: Sequence[Path], step: int, ignored: list[str], seals_of: Callable[[Path], list[RankManifest]]
+) -> ResumePoint | None:
     """What is whole of one step; adds a line to ``ignored`` for each part that is there and is not."""
-    groups: dict[tuple[tuple[int, str], ...], dict[int, Seal]] = {}
+    groups: dict[tuple[tuple[int, str], ...], dict[int, RankManifest]] = {}
     for replica, folder in enumerate(folders):
         part = step_folder(folder, step)
         if not part.is_dir():
             continue
         try:
             seals = seals_of(part)
-        except Damaged as damage:
+        except CheckpointCorrupt as damage:
             ignored.append(f"{folder.parent.name}/{folder.name}/{part.name}: {damage}")
             continue
         groups.setdefault(tuple((seal.outer_step, seal.state) for seal in seals), {})[replica] = seals[0]
@@ -226,7 +226,7 @@ def _whole(
         folder = folders[replica]
         ignored.append(f"{folder.parent.name}/{folder.name}/step-{step}: not of the same run as the others")
     seal = next(iter(agreed.values()))
-    return Found(
+    return ResumePoint(
         step=step,
         outer_step=seal.outer_step,
         replicas=sorted(agreed),
@@ -237,7 +237,7 @@ def _whole(
     )
 
 
-def _verified(folder: Path, *, read: bool = True) -> list[Seal]:
+def _verified(folder: Path, *, read: bool = True) -> list[RankManifest]:
     """The seals of all ranks, every file of theirs compared, or only its size. Raises Damaged."""
     first = read_seal(folder, 0)
     seals = [first, *(read_seal(folder, rank) for rank in range(1, first.ranks))]
@@ -247,18 +247,18 @@ def _verified(folder: Path, *, read: bool = True) -> list[Seal]:
     return seals
 
 
-def _verify(folder: Path, seal: Seal, name: str, *, read: bool = True) -> None:
+def _verify(folder: Path, seal: RankManifest, name: str, *, read: bool = True) -> None:
     """Raise Damaged unless a file is as it was sealed."""
     path, (size, sha256) = folder / name, seal.files.get(name, (-1, ""))
     try:
         same = path.stat().st_size == size and (not read or _sha256(path) == sha256)
     except OSError as error:
-        raise Damaged(f"{name} cannot be read ({error.strerror})") from error
+        raise CheckpointCorrupt(f"{name} cannot be read ({error.strerror})") from error
     if not same:
-        raise Damaged(f"{name} is not as it was written")
+        raise CheckpointCorrupt(f"{name} is not as it was written")
 
 
-def irreplaceable(folders: Sequence[Path]) -> Path | None:
+def newest_worth_keeping(folders: Sequence[Path]) -> Path | None:
     """The newest step that a run which begins anew would write over and that took training to get, if there is one.
 
     That is a state that was whole once, or a model that was saved alone: half of what a killed run was writing is not.
@@ -327,21 +327,21 @@ def _positions(folder: Path, step: int) -> dict[int, dict[int, dict[int, Any]]]:
             for rank in range(read_seal(part, 0).ranks):
                 _verify(part, read_seal(part, rank), positions_path(part, rank).name)
                 found[rank] = read_positions(part, rank)
-        except Damaged:
+        except CheckpointCorrupt:
             continue
         return found
     return {}
 
 
-def read_seal(folder: Path, rank: int) -> Seal:
+def read_seal(folder: Path, rank: int) -> RankManifest:
     """A rank's seal of a step's folder. Raises Damaged."""
     path = seal_path(folder, rank)
     try:
-        return Seal(**json.loads(path.read_text(encoding="utf-8")))
+        return RankManifest(**json.loads(path.read_text(encoding="utf-8")))
     except FileNotFoundError:
-        raise Damaged(f"rank {rank} had not finished writing a full state") from None
+        raise CheckpointCorrupt(f"rank {rank} had not finished writing a full state") from None
     except (OSError, ValueError, TypeError) as error:
-        raise Damaged(f"{path.name} cannot be read") from error
+        raise CheckpointCorrupt(f"{path.name} cannot be read") from error
 
 
 def _steps(folder: Path, since: float = 0.0) -> set[int]:

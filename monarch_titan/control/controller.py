@@ -6,9 +6,22 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
-from monarch_titan.control.absences import Absences
+from monarch_titan.control.absent_shards import AbsentShards
 from monarch_titan.control.agreement import Agreement
-from monarch_titan.control.cluster import Cluster
+from monarch_titan.control.contracts import (
+    Allocation,
+    Cluster,
+    DataPositions,
+    Failure,
+    HostsLost,
+    LaunchError,
+    LighthouseRestarts,
+    Order,
+    PeerGone,
+    Pool,
+)
+from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
     Event,
     OuterStep,
@@ -26,25 +39,18 @@ from monarch_titan.control.events import (
     Step,
     TrainerFinished,
 )
-from monarch_titan.control.finish import Finish
-from monarch_titan.control.hosts import Allocation, HostsLost, LaunchError, Pool
-from monarch_titan.control.launches import Launches
-from monarch_titan.control.ledger import DataLedger
 from monarch_titan.control.lighthouse import Lighthouse
-from monarch_titan.control.record import Attempt, ReplicaRecord
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.replica import DataPositions, Failure, LighthouseRestarts, Order, PeerGone
+from monarch_titan.control.replica_launcher import ReplicaLauncher
+from monarch_titan.control.replica_record import Attempt, ReplicaRecord
 from monarch_titan.control.requests import Refused
 from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.spares import Running, Spares
 from monarch_titan.control.stragglers import Stragglers
-from monarch_titan.control.waits import Changes, cancel, in_a_line, tell, to_its_end
+from monarch_titan.control.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
+from monarch_titan.errors import RunFailed, one_line
 
 T = TypeVar("T")
-
-
-class RunFailed(RuntimeError):
-    """The run cannot go on or did not end well; the message says why."""
 
 
 class Controller:
@@ -95,20 +101,20 @@ class Controller:
             )
             for replica_id in range(max_replicas or num_replicas)
         ]
-        self._changes = Changes()
-        self._end = Finish(self._records, self._changes)
+        self._changes = ConditionSignal()
+        self._end = EndBarrier(self._records, self._changes)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         hosts = Pool(cluster)
         self._num_spares = spares
         self._spares = Spares(cluster, hosts, policy, self._changes, log)
         self._ledger = ledger or DataLedger()
-        self._absences = Absences(self._records, self._ledger, self._changes)
+        self._absences = AbsentShards(self._records, self._ledger, self._changes)
         self._agreement = Agreement(self._records, self._changes, log, self._fail_with)
         self._stragglers = Stragglers(policy.straggler_factor)
         self._lighthouse = Lighthouse(
             cluster.start_lighthouse, lambda: self._needed, self._announce_to_all, policy, self._changes, log
         )
-        self._launches = Launches(
+        self._launches = ReplicaLauncher(
             cluster, hosts, self._spares, self._lighthouse, self._records, self._ledger, self._changes
         )
         self._launches.load_step, self._launches.find_checkpoint = load_step, find_checkpoint
@@ -239,12 +245,12 @@ class Controller:
                 if running is not None:
                     record.replica = running.replica
                     self._changes.notify()
-                    await tell(running.replica.tell(order) for order in self._launches.news(running.launch))
+                    await broadcast(running.replica.tell(order) for order in self._launches.news(running.launch))
                 failure = None if running is None else await self._end_of(record, running)
             except (LaunchError, HostsLost) as error:
                 failure = Failure(cause=str(error), hopeless=isinstance(error, LaunchError))
             except Exception as error:
-                failure = Failure(cause=in_a_line(error))
+                failure = Failure(cause=one_line(error))
             if self._released:
                 return Action.GIVE_UP
             if failure is None:
@@ -255,7 +261,7 @@ class Controller:
             record.replica = None
             if running is not None:
                 ended = (cancel(running.end), running.replica.stop(), self._tell_peers(record, attempt))
-                await to_its_end(asyncio.gather(*ended))
+                await finish_uncancelled(asyncio.gather(*ended))
 
     async def _keep_spare(self, number: int) -> None:
         """Have a spare once all replicas have been launched that have hosts."""
@@ -265,7 +271,7 @@ class Controller:
 
     async def _end_of(self, record: ReplicaRecord, running: Running) -> Failure | None:
         """Wait until a replica ends or has to: None when it was released or may leave, or what went wrong."""
-        over = lambda: record.attempt.condemned is not None or record.attempt.dismissed  # noqa: E731
+        over = lambda: record.attempt.forced_failure is not None or record.attempt.dismissed  # noqa: E731
         stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(running.hosts.lost())
         moves = asyncio.create_task(self._move(record, running.hosts))
         try:
@@ -275,7 +281,7 @@ class Controller:
             if lost.done():
                 await self._launches.give_back(record)
                 return Failure(cause=lost.result())
-            return record.attempt.condemned
+            return record.attempt.forced_failure
         finally:
             await cancel(running.end, stopped, lost, moves)
 
@@ -297,7 +303,7 @@ class Controller:
     async def _tell_all(self, order: Order, but: ReplicaRecord | None = None) -> None:
         """Tell all that run. One that is being launched learns it afterwards."""
         running = [record.replica for record in self._records if record is not but and record.replica is not None]
-        await tell(replica.tell(order) for replica in running)
+        await broadcast(replica.tell(order) for replica in running)
 
     def _left(self, record: ReplicaRecord) -> Action:
         """Account for a replica that is not wanted any more where it was."""
@@ -324,7 +330,7 @@ class Controller:
                 action = self._policy.next(record.failures, cause)
             except Exception as error:
                 action = RecoveryPolicy.next(self._policy, record.failures)
-                cause += f" ({type(self._policy).__name__}.next raised {in_a_line(error)})"
+                cause += f" ({type(self._policy).__name__}.next raised {one_line(error)})"
         self._log(
             ReplicaFailed(
                 replica=record.replica_id,
@@ -382,4 +388,4 @@ async def _or_run_fails(lighthouse: Awaitable[T]) -> T:
     try:
         return await lighthouse
     except Exception as error:
-        raise RunFailed(f"the lighthouse cannot be started: {in_a_line(error)}") from error
+        raise RunFailed(f"the lighthouse cannot be started: {one_line(error)}") from error

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from monarch_titan.control.events import Event, ObserverFailed, Step, WriteFailed, to_json
-from monarch_titan.control.waits import in_a_line
+from monarch_titan.errors import one_line
 
 KEEPS_UP_SECONDS = 5.0
 """How long a run that ends waits for those who watch it."""
@@ -112,7 +112,7 @@ class _Watcher:
                     self._observer(event)
                 except Exception as error:  # noqa: BLE001 (of whoever watches)
                     traceback.print_exc()
-                    self.error = in_a_line(error)
+                    self.error = one_line(error)
             self.events.task_done()
 
     def wait(self) -> str:

@@ -292,7 +292,7 @@ class OuterStep(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaState(Event):
-    """Hashes of one rank's state, to compare replicas bit for bit (``monarch.check_replicas``)."""
+    """Hashes of one rank's state, to compare replicas bit for bit (``monarch.compare_replicas``)."""
 
     replica: int
     rank: int

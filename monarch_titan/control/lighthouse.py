@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from monarch_titan.control.cluster import LighthouseServer
+from monarch_titan.control.contracts import LighthouseServer
 from monarch_titan.control.events import Event, LighthouseFailed
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.waits import Changes, cancel, in_a_line, to_its_end
+from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.errors import one_line
 
 
 class Lighthouse:
@@ -27,7 +28,7 @@ class Lighthouse:
         needed: Callable[[], int],
         announce: Callable[[], Awaitable[None]],
         policy: RecoveryPolicy,
-        changes: Changes,
+        changes: ConditionSignal,
         log: Callable[[Event], None],
     ) -> None:
         self._start, self._needed, self._announce = start, needed, announce
@@ -49,7 +50,7 @@ class Lighthouse:
                 if cause is not None:
                     self._log(LighthouseFailed(cause=cause))
             finally:
-                await to_its_end(server.stop())
+                await finish_uncancelled(server.stop())
             server = await self._next()
 
     async def _next(self) -> LighthouseServer:
@@ -63,7 +64,7 @@ class Lighthouse:
                 failures += 1
                 if failures == self._policy.max_failures:
                     raise
-                self._log(LighthouseFailed(cause=f"it cannot be started: {in_a_line(error)}"))
+                self._log(LighthouseFailed(cause=f"it cannot be started: {one_line(error)}"))
             await asyncio.sleep(self._policy.delay(failures))
 
     async def _end_of(self, server: LighthouseServer) -> str | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from enum import Enum
 
-from monarch_titan.control.imported import imported
+from monarch_titan.control.import_path import imported
 
 
 class Action(Enum):
@@ -38,26 +38,26 @@ class RecoveryPolicy:
     commit_retries: int = 3
     """Outer steps in a row that may fail to commit before the trainer stops with the cause."""
 
-    hang_seconds: float = 10.0
+    hang_timeout_seconds: float = 10.0
     """A rank that gives no sign of life for this long has hung, unless its steps take long."""
 
-    hang_steps: float = 10.0
+    hang_timeout_factor: float = 10.0
     """A step that takes this many times as long as the longest of the last 100 has hung, and so has a rank that gives
-    no sign of life for that long; ``hang_seconds`` where that is more."""
+    no sign of life for that long; ``hang_timeout_seconds`` where that is more."""
 
     straggler_factor: float = 3.0
     """A replica that trains this many times as long for an outer step as its peers, twice in a row, is reported: they
     wait for it."""
 
-    pause_seconds: float = 600.0
+    stall_timeout_seconds: float = 600.0
     """Longest time for what has no usual length: loading libraries, starting until the end of the second step, a batch
-    that is late, saving, validating. By default at least ``hang_seconds``."""
+    that is late, saving, validating. By default at least ``hang_timeout_seconds``."""
 
     policy: str = ""
     """Import path of a class of your own, derived from ``monarch_titan.RecoveryPolicy``, that decides what follows a
     failure."""
 
-    def own(self) -> RecoveryPolicy:
+    def load_policy(self) -> RecoveryPolicy:
         """The one that ``policy`` names, with these options. Raises what importing it does, and TypeError where it is
         none."""
         if not self.policy:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from monarch_titan.control.events import Event, Scaled
-from monarch_titan.control.record import ReplicaRecord
+from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.requests import Refused
-from monarch_titan.control.waits import Changes
+from monarch_titan.control.tasks import ConditionSignal
 
 
 class Scaling:
@@ -22,7 +22,7 @@ class Scaling:
         self,
         records: Sequence[ReplicaRecord],
         replicas_needed: Callable[[int], int],
-        changes: Changes,
+        changes: ConditionSignal,
         log: Callable[[Event], None],
     ) -> None:
         self._records, self._needed, self._changes, self._log = records, replicas_needed, changes, log
@@ -82,7 +82,9 @@ class Scaling:
             return False  # the next one moves when this one is back
         # What it has trained belongs to the others once they have taken an outer step together, all of them.
         together = all(peer.outer_step >= record.outer_step for peer in others if peer.attempt.has_state)
-        given = (len(record.committed) == record.ranks and together and record.went_on) or not record.attempt.has_state
+        given = (
+            len(record.committed) == record.ranks and together and record.stepped_since_commit
+        ) or not record.attempt.has_state
         joined = [peer for peer in self._records if peer.joined and peer is not record]
         enough = sum(peer.sound for peer in joined) >= self._needed(len(joined))
         return (given and enough) or all(peer.held for peer in others)

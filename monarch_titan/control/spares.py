@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from monarch_titan.control.cluster import Cluster
+from monarch_titan.control.contracts import Allocation, Cluster, Failure, Launch, LaunchError, Pool, Replica
 from monarch_titan.control.events import Event, SpareFailed
-from monarch_titan.control.hosts import Allocation, LaunchError, Pool
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.replica import Failure, Launch, Replica
-from monarch_titan.control.waits import Changes, cancel, in_a_line, to_its_end
+from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.errors import one_line
 
 # A spare that is told its place answers at once or is of no use.
 ASSIGN_SECONDS = 5.0
@@ -56,7 +55,7 @@ class Spares:
         cluster: Cluster,
         hosts: Pool,
         policy: RecoveryPolicy,
-        changes: Changes,
+        changes: ConditionSignal,
         log: Callable[[Event], None],
     ) -> None:
         self._cluster, self._hosts = cluster, hosts
@@ -120,12 +119,12 @@ class Spares:
         except LaunchError as error:
             return Failure(cause=str(error), hopeless=True), False
         except Exception as error:
-            return Failure(cause=in_a_line(error)), False
+            return Failure(cause=one_line(error)), False
         try:
             replica = await self._cluster.launch_spare(number, hosts)
         except Exception as error:
             await hosts.release()
-            return Failure(cause=in_a_line(error)), False
+            return Failure(cause=one_line(error)), False
         spare = Spare(number, replica, asyncio.ensure_future(replica.run()), hosts)
         self._waiting.append(spare)
         left = asyncio.create_task(spare.left.wait())
@@ -139,7 +138,7 @@ class Spares:
             left.cancel()
             if spare.settled is None:
                 self._waiting = [other for other in self._waiting if other is not spare]
-                await to_its_end(asyncio.gather(cancel(left, spare.end), replica.stop()))
+                await finish_uncancelled(asyncio.gather(cancel(left, spare.end), replica.stop()))
                 await hosts.release()
 
 
@@ -148,5 +147,5 @@ def _failure(spare: Spare) -> Failure:
     if not spare.end.done():
         return Failure(cause=f"it gave no answer within {ASSIGN_SECONDS:g} s")
     if (error := spare.end.exception()) is not None:
-        return Failure(cause=in_a_line(error))
+        return Failure(cause=one_line(error))
     return spare.end.result() or Failure(cause="it left unasked")

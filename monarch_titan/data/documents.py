@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, ClassVar, Protocol
 
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 UTF_8 = "utf-8"
 

@@ -25,26 +25,32 @@ Worker processes split their rank's shard the same way.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
-from torchtitan.components.dataloader import ParallelAwareDataloader
-from torchtitan.components.tokenizer import BaseTokenizer
-from torchtitan.tools.logging import logger
 
-from monarch_titan.data.documents import UTF_8, Unusable
-from monarch_titan.data.left_out import LeftOut, Reading
+from monarch_titan.data.documents import Unusable
+from monarch_titan.data.skipped_rows import LeftOut, Reading
 from monarch_titan.data.text_files import Corpus
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 # When more than this share of all documents read are broken, and of so many if there were fewer, that is no exception.
 BROKEN, MANY = 0.1, 1000
 
 Sample: TypeAlias = tuple[dict[str, torch.Tensor], torch.Tensor]
+
+
+logger = logging.getLogger(__name__)
+
+
+class Tokenizer(Protocol):
+    """The part of TorchTitan's tokenizers that the dataset uses."""
+
+    def encode(self, text: str, /, *, add_bos: bool, add_eos: bool) -> list[int]: ...
 
 
 def _pack(pieces: list[torch.Tensor]) -> Sample:
@@ -83,7 +89,7 @@ class LocalTextDataset(IterableDataset):
     def __init__(
         self,
         corpus: Corpus,
-        tokenizer: BaseTokenizer,
+        tokenizer: Tokenizer,
         *,
         seq_len: int,
         shard: int = 0,
@@ -229,69 +235,3 @@ class LocalTextDataset(IterableDataset):
     def why(self, row: int) -> str:
         """Where a row is that was left out, and what is known of the reason."""
         return str(self._corpus.why_unusable(row) or f"document {row} cannot be tokenized")
-
-
-class LocalTextDataLoader(ParallelAwareDataloader):
-    """Batches of packed text from files on this machine; TorchTitan's trainer and validator build it.
-
-    Yields ``({"input", "positions"}, labels)``, each an int64 tensor of shape ``[local_batch_size, seq_len]``.
-
-    Raises:
-        ConfigError: a ValueError, when ``dataset_path`` cannot be read.
-    """
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(ParallelAwareDataloader.Config):
-        dataset: str = "local_text"
-        """Always ``local_text``: documents from files. ``dataset_path`` is a ``.txt``, ``.md`` or ``.py`` file (one
-        document), a ``.jsonl`` file (a document a line, in the field "text"), a ``.parquet`` file (a document a row,
-        in the column "text") or a folder with such files. Without it, documents are the sources of Python's standard
-        library."""
-
-        encoding: str = UTF_8
-        """Of text and ``.jsonl`` files that do not begin with the mark of a Unicode encoding, such as ``cp1252``."""
-
-        infinite: bool = True
-        """Whether to start again, in another order, when all documents have been read."""
-
-    def __init__(
-        self,
-        config: Config,
-        *,
-        dp_world_size: int,
-        dp_rank: int,
-        tokenizer: BaseTokenizer,
-        seq_len: int,
-        local_batch_size: int,
-        snapshot_every_n_steps: int | None = 1,
-        **kwargs,
-    ) -> None:
-        if config.dataset != "local_text":
-            raise ConfigError(f"dataloader.dataset must be 'local_text' for local files, got {config.dataset!r}.")
-        corpus = Corpus(config.dataset_path, config.encoding)
-        if dp_rank == 0 and len(corpus) < dp_world_size * max(1, config.num_workers):
-            logger.warning(
-                f"dataloader.dataset_path holds {len(corpus)} documents for {dp_world_size} ranks with "
-                f"{config.num_workers} workers: each tokenizes all of them and takes its share of the samples."
-            )
-        dataset = LocalTextDataset(
-            corpus,
-            tokenizer,
-            seq_len=seq_len,
-            shard=dp_rank,
-            num_shards=dp_world_size,
-            infinite=config.infinite,
-            workers=config.num_workers,
-        )
-        self.texts = dataset
-        super().__init__(
-            dataset,
-            dp_rank=dp_rank,
-            dp_world_size=dp_world_size,
-            batch_size=local_batch_size,
-            num_workers=config.num_workers,
-            persistent_workers=config.persistent_workers,
-            pin_memory=config.pin_memory,
-            prefetch_factor=config.prefetch_factor,
-            snapshot_every_n_steps=snapshot_every_n_steps,
-        )

@@ -6,6 +6,8 @@
 
 The meshes, the pipeline's split and the sharding are TorchTitan's own (config/shards.py); bytes are counted in
 config/memory.py, activations estimated in config/activations.py.
+
+Whether the memory of this machine holds the replicas that are to train on its CPU, before any process starts.
 """
 
 from __future__ import annotations
@@ -13,15 +15,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.config.parallelism import check_parallelism
-from monarch_titan.estimate.gpus import capacity
-from monarch_titan.options.errors import ConfigError
+import psutil
+
+from monarch_titan import upstream
+from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.throughput import capacity
+from monarch_titan.titan.v3.meta_model import MetaModel
+from monarch_titan.titan.v3.rules import check_parallelism
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from monarch_titan.estimate.memory import Memory
-    from monarch_titan.estimate.meta_model import MetaModel, Part
+    from monarch_titan.titan.v3.meta_model import MetaModel, Part
     from monarch_titan.training.trainer import MonarchTrainer
 
 GIB = 2**30
@@ -87,7 +93,7 @@ class Estimate:
         return f"{line}; experts: {experts}" if self.active != self.parameters else line
 
     def shortage(self) -> str | None:
-        """What does not fit in the memory of ``monarch.gpu``, and what would help; None if it fits or none is named."""
+        """What does not fit in the memory of ``monarch.target_gpu``, and what would help; None if it fits or none is named."""
         if self.gpu is None:
             return None
         size, kind = capacity(self.gpu), self.worst
@@ -96,7 +102,7 @@ class Estimate:
         item, most = max(kind.memory.items.items(), key=lambda pair: pair[1])
         help_ = self.advice.get(item, [])
         return (
-            f'monarch.gpu "{self.gpu}" has {_gib(size)}, and rank {kind.rank} of each replica needs '
+            f'monarch.target_gpu "{self.gpu}" has {_gib(size)}, and rank {kind.rank} of each replica needs '
             f"{_gib(kind.memory.total)}: most of it, {_gib(most)}, for its {item}."
             + (f" Smaller with: {'; '.join(help_)}." if help_ else "")
         )
@@ -112,9 +118,9 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     check_parallelism(config)
     if not hasattr(config.model_spec.model, "layers"):
         raise ConfigError(f"torchtitan.config must give a language model to be measured, got {config.model_spec.name}.")
-    if (gpu := config.monarch.gpu) is not None:
+    if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
-    from monarch_titan.estimate.meta_model import MetaModel
+    from monarch_titan.titan.v3.meta_model import MetaModel
 
     model, kinds, notes = MetaModel(config), [], []
     for rank in model.first_ranks():
@@ -141,7 +147,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
 
 def _kind(model: MetaModel, part: Part) -> Kind:
     from monarch_titan.estimate.memory import rank_memory
-    from monarch_titan.estimate.meta_model import local
+    from monarch_titan.titan.v3.meta_model import local
 
     return Kind(
         rank=part.rank,
@@ -176,7 +182,7 @@ def _idle(config: MonarchTrainer.Config) -> list[str]:
 
 
 def _padding(part: Part) -> list[str]:
-    from monarch_titan.estimate.meta_model import is_short
+    from monarch_titan.titan.v3.meta_model import is_short
 
     short = [name for module in part.modules for name, parameter in module.named_parameters() if is_short(parameter)]
     if not short:
@@ -266,3 +272,23 @@ def _count_text(number: int) -> str:
         if number >= scale:
             return f"{number / scale:,.2f}{unit}"
     return f"{number:,}"
+
+
+COPIES = 3
+"""Of a parameter's bytes that training takes at least: itself, its gradient and a state of the optimizer."""
+
+
+def check_memory(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError where parameters, gradients and optimizer states alone are more than there is room for."""
+    monarch, spec = config.monarch, config.model_spec
+    if monarch.scheduler != "local" or upstream.accelerator() is not None or not hasattr(spec.model, "layers"):
+        return
+    size = sum(parameter.numel() * parameter.element_size() for parameter in MetaModel(config).whole.parameters())
+    needed = COPIES * size * monarch.num_replicas * config.parallelism.data_parallel_replicate_degree
+    memory = psutil.virtual_memory().total + psutil.swap_memory().total
+    if needed > memory:
+        raise ConfigError(
+            f"{spec.name} {spec.flavor} must fit into the memory of this machine, which has no GPU: "
+            f"{monarch.num_replicas} replicas (monarch.num_replicas) need at least {needed / 2**30:,.0f} GiB, got "
+            f"{memory / 2**30:,.0f} GiB."
+        )

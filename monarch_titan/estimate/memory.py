@@ -21,9 +21,9 @@ import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
 
-from monarch_titan.estimate.activations import activation_bytes, logit_bytes
-from monarch_titan.estimate.meta_model import Part, fsdp_units, gathered_numel, local
-from monarch_titan.training.converters import enabled_converters
+from monarch_titan.titan.v3.meta_model import Part, fsdp_units, gathered_numel, local
+from monarch_titan.titan.v3.model_size import activation_bytes, logit_bytes
+from monarch_titan.titan.v3.quantization import enabled_converters
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -131,7 +131,7 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
         case method:
             raise AssertionError(f"a method without a count: {method}")
     float8, exchange = config.float8_comm, FP32 * (fragment + 1)
-    if float8.replicas and float8.error_feedback and fragment >= float8.min_numel:
+    if float8.between_replicas and float8.error_feedback and fragment >= float8.min_numel:
         # The residual, and the sum as it comes off the wire (float8/collectives.py). Other wire buffers are small.
         return (copies + 1) * FP32 * numel, exchange + fragment * 33 // 32
     return copies * FP32 * numel, exchange

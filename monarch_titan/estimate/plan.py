@@ -1,19 +1,25 @@
-"""What a job would do on GPUs that are not there: ``monarch-titan plan``."""
+"""What a job would do on GPUs that are not there: ``monarch-titan plan``.
+
+What ``monarch-titan plan`` prints.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import copy
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from monarch_titan.estimate.gpus import Gpu, known
+from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import Estimate, measure
-from monarch_titan.estimate.throughput import LINE, Costs, Layout, exchange, sensitivity, step
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.rules import require
+from monarch_titan.estimate.throughput import LINE, Costs, Gpu, Layout, exchange, known, sensitivity, step
+from monarch_titan.options.given import require
 
 if TYPE_CHECKING:
+    from rich.console import RenderableType
+    from rich.table import Table
+
     from monarch_titan.options.sections import FaultTolerance
     from monarch_titan.training.trainer import MonarchTrainer
 
@@ -100,17 +106,17 @@ class Plan:
 def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, assumed: Assumed) -> Plan:
     """Work a job out. Raises ConfigError where it does not fit together, or not on so many hosts."""
     monarch = config.monarch
-    monarch.gpu = gpu or monarch.gpu
-    if monarch.gpu is None:
-        raise ConfigError("monarch.gpu must name the GPU to plan for, or --gpu, got none.")
+    monarch.target_gpu = gpu or monarch.target_gpu
+    if monarch.target_gpu is None:
+        raise ConfigError("monarch.target_gpu must name the GPU to plan for, or --gpu, got none.")
     if hosts is not None:
         each = monarch.hosts_per_replica
         require(hosts > 0, "--hosts", "be greater than 0", hosts)
         require(hosts % each == 0, "--hosts", f"be a multiple of monarch.hosts_per_replica ({each})", hosts)
         monarch.num_replicas, monarch.min_replicas = hosts // each, None
-    found = _worked_out(config, known(monarch.gpu), assumed)
+    found = _worked_out(config, known(monarch.target_gpu), assumed)
     most = max(found.gpu.peak, found.gpu.float8) / found.costs.operations(found.layout.seq_len)
-    rule = f"be at most {most:,.0f}, which is all that {monarch.gpu} can compute"
+    rule = f"be at most {most:,.0f}, which is all that {monarch.target_gpu} can compute"
     require((assumed.speed or 0) <= most, "--speed", rule, assumed.speed)
     return found
 
@@ -132,12 +138,12 @@ def divided(config: MonarchTrainer.Config, found: Plan) -> list[Plan]:
 
 
 def _worked_out(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumed) -> Plan:
-    from monarch_titan.estimate.costs import costs
+    from monarch_titan.titan.v3.model_size import costs
 
     estimate, monarch, ours = measure(config), config.monarch, config.fault_tolerance
     model, arranged, replicas = costs(estimate.model), layout(config, estimate), monarch.num_replicas
     sync_steps = 1 if ours.semi_sync_method == "none" else ours.sync_steps
-    sent = FLOAT8_BYTES if config.float8_comm.replicas else 4
+    sent = FLOAT8_BYTES if config.float8_comm.between_replicas else 4
 
     def network(kind: Gpu) -> float:
         return kind.network if assumed.network is None else assumed.network * kind.network / gpu.network
@@ -186,7 +192,7 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
     from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
     from torchtitan.models.common.token_dispatcher import DeepEPTokenDispatcher, HybridEPTokenDispatcher
 
-    from monarch_titan.training.converters import enabled_converters
+    from monarch_titan.titan.v3.quantization import enabled_converters
 
     training, parallelism, degrees, float8 = config.training, config.parallelism, estimate.degrees, config.float8_comm
     pipelined, data = degrees["pp"] > 1, degrees["dp_replicate"] * degrees["dp_shard"]
@@ -222,5 +228,109 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         once_a_host=any(any(config.model_spec.model.traverse(kind)) for kind in grouping),
         gathered_bytes=1 if float8.all_gather else parameter,
         reduced_bytes=1 if float8.reduce_scatter else gradient,
-        dispatched_bytes=1.5 if float8.dispatch else 2,  # tokens come back in bf16
+        dispatched_bytes=1.5 if float8.expert_dispatch else 2,  # tokens come back in bf16
     )
+
+
+SYNC_STEPS = (5, 20, 50, 100, 200, 500)
+"""To compare. DiLoCo was published with 100 to 500."""
+BAR = 24
+"""Characters of the longest bar."""
+
+
+def render(found: Plan, divided: Sequence[Plan] = ()) -> RenderableType:
+    """The speed, where a step's time goes, what replicas and failures cost, and what it all depends on.
+
+    Args:
+        divided: the same hosts in other numbers of replicas.
+    """
+    from rich.console import Group
+    from rich.text import Text
+
+    estimate, replicas = found.estimate, found.estimate.num_replicas
+    everything = found.speed * replicas * found.layout.ranks
+    parts = [
+        *map(Text, estimate.layout.split("; ")),
+        Text(f"{estimate.gpu}, {found.network * 8 / 1e9:,.0f} Gbit/s from each to other replicas"),
+        *([Text(shortage, style="red")] if (shortage := estimate.shortage()) else []),
+        Text(),
+        Text(f"{found.speed:,.0f} tokens/s a GPU, {everything:,.0f} in all; MFU {found.mfu:.0%}", style="bold"),
+    ]
+    if found.assumed.speed is None:
+        parts += [Text(), _step(found)]
+    if replicas > 1:
+        parts += [Text(), *map(Text, _together(found))]
+    if found.waiting and found.sync_steps > 1:
+        parts += [Text(), _losses(found)]
+    if len(divided) > 1:
+        parts += [Text(), _divided(divided, found)]
+    if found.assumed.speed is None:
+        parts += [Text(), _sensitivity(found)]
+    return Group(*parts)
+
+
+def _table(*heads: str) -> Table:
+    """A table whose first column is of words and the others of numbers."""
+    from rich.table import Table
+
+    table = Table(box=None, pad_edge=False)
+    for index, head in enumerate(heads):
+        table.add_column(head, justify="right" if index else "left")
+    return table
+
+
+def _step(found: Plan) -> RenderableType:
+    table = _table("a step", f"{found.step:.2f} s", "")
+    for name, seconds in sorted(found.times.items(), key=lambda pair: -pair[1]):
+        table.add_row(name, f"{seconds:.2f} s", f"{seconds / found.step:.0%}")
+    return table
+
+
+def _together(found: Plan) -> Iterator[str]:
+    replicas, assumed = found.estimate.num_replicas, found.assumed
+    days = 1 / (DAY * found.failures * replicas)
+    averaged, window = f"models every {found.sync_steps} steps", f"{found.sync_steps} steps"
+    if found.sync_steps == 1:
+        averaged, window = "gradients at every step", "a step"
+    yield (
+        f"{replicas} replicas average their {averaged}, and wait {found.waiting:.2f} s for that: "
+        f"{found.efficiency:.2%} of the speed of one alone"
+    )
+    waits = f"all replicas {assumed.recovery:g} s" if found.others_wait else f"{assumed.recovery:g} s"
+    yield (
+        f"a failure every {days:.1f} days, with one in {assumed.days:g} days on each host. It costs its replica "
+        f"{window} and {waits}, and all of them {found.copying:.1f} s to copy a state: {1 - found.kept:.2%} of all work"
+    )
+    saved = found.failures * assumed.recovery * (replicas if found.others_wait else 1)
+    yield f"a hot spare would need {1 / replicas:.0%} more GPUs, and save at most {saved:.2%} of the work"
+
+
+def _losses(found: Plan) -> RenderableType:
+    """What other numbers of steps between two averages would cost."""
+    losses = {steps: found.lost(steps) for steps in sorted({*SYNC_STEPS, found.sync_steps})}
+    least, most = min(losses, key=lambda steps: sum(losses[steps])), max(map(sum, losses.values()))
+    table = _table("sync_steps", "lost to averages █", "to failures ░", "")
+    table.columns[-1].justify = "left"
+    for steps, (averages, failures) in losses.items():
+        name = f"{steps}, least in all" if steps == least else str(steps)
+        bar = "█" * round(BAR * averages / most) + "░" * round(BAR * failures / most)
+        table.add_row(name, f"{averages:.2%}", f"{failures:.2%}", bar)
+    return table
+
+
+def _divided(plans: Sequence[Plan], found: Plan) -> RenderableType:
+    table = _table("replicas x hosts", "tokens/s a GPU, after failures", "memory of a GPU")
+    for each in plans:
+        estimate = each.estimate
+        name = f"{estimate.num_replicas} x {estimate.hosts_per_replica}{', as here' if each is found else ''}"
+        size = f"{estimate.worst.memory.total / 2**30:,.0f} GiB"
+        table.add_row(name, f"{each.speed * each.kept:,.0f}", size)
+    return table
+
+
+def _sensitivity(found: Plan) -> RenderableType:
+    table = _table("10% more of", "adds to the speed", "")
+    table.columns[-1].justify = "left"
+    for name, more in sorted(found.grows.items(), key=lambda pair: -pair[1]):
+        table.add_row(name, f"{10 * more:.1f}%", "█" * round(BAR * more))
+    return table

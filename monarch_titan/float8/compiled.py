@@ -3,6 +3,8 @@
 A wheel of ``make wheel`` has them. Any other installation compiles them in seconds and keeps them in a cache folder:
 ``MONARCH_TITAN_CACHE``, or ``~/.cache/monarch-titan``. The hosts that a run borrows use the run's folder, which all of
 them see.
+
+Which GPU this machine has, found out without touching it: a driver that was touched does not survive a fork.
 """
 
 from __future__ import annotations
@@ -11,6 +13,8 @@ import fcntl
 import functools
 import hashlib
 import os
+import re
+import subprocess
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -109,3 +113,32 @@ def _compile(architecture: str) -> Path:
     except build.BuildError as error:
         raise NoCodeObjects(f"FP8 operations could not be compiled for {architecture}: {error}") from error
     return folder
+
+
+TOPOLOGY = Path("/sys/class/kfd/kfd/topology/nodes")
+"""Where the kernel tells of AMD's GPUs."""
+
+SMI = ("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
+
+
+def architecture() -> str | None:
+    """Of the first one, as the folders of code are called: ``gfx942``, ``sm_90``; None where nobody says."""
+    return _amds() or _nvidias()
+
+
+def _amds() -> str | None:
+    for properties in sorted(TOPOLOGY.glob("*/properties")):
+        found = re.search(r"^gfx_target_version (\d+)$", properties.read_text(), re.MULTILINE)
+        if found and (version := int(found[1])):  # a CPU has 0
+            major, minor, stepping = version // 10000, version // 100 % 100, version % 100
+            return f"gfx{major}{minor:x}{stepping:x}"
+    return None
+
+
+def _nvidias() -> str | None:
+    try:
+        said = subprocess.run(SMI, capture_output=True, text=True, timeout=30, check=True).stdout
+    except (OSError, subprocess.SubprocessError):
+        return None
+    found = re.match(r"(\d+)\.(\d+)", said)
+    return f"sm_{found[1]}{found[2]}" if found else None

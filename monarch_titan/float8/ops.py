@@ -16,9 +16,10 @@ from typing import Any
 
 import torch
 
-from monarch_titan.float8 import checks, cpu, reference
+from monarch_titan.float8 import checks, reference
+from monarch_titan.float8 import kernels as cpu
 from monarch_titan.float8.format import Layout
-from monarch_titan.float8.launcher import Launcher
+from monarch_titan.float8.gpu_kernels import Launcher
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,7 @@
-"""Kubernetes: an indexed Job for each replica, which every cluster knows and Kueue can queue."""
+"""Kubernetes: an indexed Job for each replica, which every cluster knows and Kueue can queue.
+
+What runs ``train`` itself in Kubernetes: its Job, what that may do, and the run's configuration.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +14,9 @@ from typing import Any, TypeVar
 
 import yaml
 
-from monarch_titan.control.hosts import LaunchError
-from monarch_titan.control.waits import on_a_thread
-from monarch_titan.launch.mesh import HOST_NAME
-from monarch_titan.launch.scheduler import CommandFailed, JobEnded, in_an_image
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.tasks import on_a_thread
+from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, in_an_image
 from monarch_titan.options.schedulers import Kubernetes as Options
 
 T = TypeVar("T")
@@ -104,7 +106,7 @@ class Kubernetes:
         pod |= {"restartPolicy": "Never", "automountServiceAccountToken": False}
         labels = {**OURS, "app.kubernetes.io/instance": job}
         template["metadata"]["labels"] |= labels
-        queue = {"kueue.x-k8s.io/queue-name": options.queue} if options.queue else {}
+        queue = {"kueue.x-k8s.io/queue-name": options.kueue_queue} if options.kueue_queue else {}
         return {
             "apiVersion": "batch/v1",
             "kind": "Job",
@@ -159,8 +161,8 @@ def pod_template(options: Options) -> dict[str, Any]:
         container["image"] = options.image
     if options.resources:
         container.setdefault("resources", {}).setdefault("limits", {}).update(options.resources)
-    if options.claim:
-        claim = {"name": "run", "persistentVolumeClaim": {"claimName": options.claim}}
+    if options.pvc:
+        claim = {"name": "run", "persistentVolumeClaim": {"claimName": options.pvc}}
         template["spec"].setdefault("volumes", []).append(claim)
         container.setdefault("volumeMounts", []).append({"name": "run", "mountPath": options.mount})
     return template
@@ -181,3 +183,58 @@ def _waits(pod: Any) -> str:
         if condition.type == "PodScheduled" and condition.status == "False":
             return f"{condition.reason}: {condition.message}"
     return "" if pod.status.phase == "Running" else "its pods start"
+
+
+CONFIG = "/config/run.toml"
+CANNOT_BE_RUN = 2
+"""Exit code of ``train`` that another attempt would end with, too."""
+
+
+def render(toml: str, options: Options, run: str) -> str:
+    """Manifests for ``kubectl apply``, of a run with this configuration."""
+    return yaml.safe_dump_all(_manifests(toml, options, label(run)), sort_keys=False)
+
+
+def _manifests(toml: str, options: Options, run: str) -> list[dict[str, Any]]:
+    def made(version: str, kind: str, **more: Any) -> dict[str, Any]:
+        metadata = {"name": run, "namespace": options.namespace, "labels": dict(OURS)}
+        return {"apiVersion": version, "kind": kind, "metadata": metadata, **more}
+
+    rbac, jobs = "rbac.authorization.k8s.io", {"apiGroups": ["batch"], "resources": ["jobs"]}
+    rules = [
+        {**jobs, "verbs": ["create", "get", "delete"]},
+        {"apiGroups": [""], "resources": ["pods", "events"], "verbs": ["list"]},
+    ]
+    account = {"kind": "ServiceAccount", "name": run, "namespace": options.namespace}
+    reached = {"from": [{"podSelector": {"matchLabels": dict(OURS)}}]}
+    policy = {"podSelector": {"matchLabels": dict(OURS)}, "policyTypes": ["Ingress"], "ingress": [reached]}
+    manifests = [
+        made("v1", "ServiceAccount"),
+        made(f"{rbac}/v1", "Role", rules=rules),
+        made(f"{rbac}/v1", "RoleBinding", subjects=[account], roleRef={"apiGroup": rbac, "kind": "Role", "name": run}),
+        made("v1", "ConfigMap", data={"run.toml": toml}),
+        made("networking.k8s.io/v1", "NetworkPolicy", spec=policy),
+        made("batch/v1", "Job", spec=_controller(options, run)),
+    ]
+    if options.storage:
+        storage = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": options.storage}}}
+        manifests.insert(0, made("v1", "PersistentVolumeClaim", spec=storage))
+        manifests[0]["metadata"]["name"] = options.pvc
+    return manifests
+
+
+def _controller(options: Options, run: str) -> dict[str, Any]:
+    template = pod_template(options)
+    pod = template["spec"]
+    container = pod["containers"][0]
+    container |= {
+        "name": "controller",
+        "command": ["monarch-titan", "train", CONFIG],
+        "resources": {"requests": {"cpu": "2", "memory": "8Gi"}},  # no accelerator
+    }
+    container.setdefault("volumeMounts", []).append({"name": "config", "mountPath": CONFIG.rpartition("/")[0]})
+    pod.setdefault("volumes", []).append({"name": "config", "configMap": {"name": run}})
+    pod |= {"restartPolicy": "Never", "serviceAccountName": run}
+    template["metadata"]["labels"] |= OURS
+    hopeless = {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [CANNOT_BE_RUN]}}
+    return {"backoffLimit": 100, "podFailurePolicy": {"rules": [hopeless]}, "template": template}

@@ -10,8 +10,8 @@ from typing import Any
 
 import yaml
 
-from monarch_titan.control.waits import on_a_thread, start
-from monarch_titan.launch.scheduler import JobEnded, in_an_image
+from monarch_titan.control.tasks import on_a_thread, start
+from monarch_titan.launch.contracts import JobEnded, in_an_image
 from monarch_titan.options.schedulers import SkyPilot as Options
 
 

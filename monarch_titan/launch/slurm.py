@@ -8,8 +8,8 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from monarch_titan.control.hosts import LaunchError
-from monarch_titan.launch.scheduler import CommandFailed, JobEnded, output_of
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.launch.contracts import CommandFailed, JobEnded, output_of
 from monarch_titan.options.schedulers import Slurm as Options
 
 NEVER = {

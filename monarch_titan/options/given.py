@@ -1,20 +1,29 @@
-"""Values as a user gave them, each with the place where it stands."""
+"""Values as a user gave them, each with the place where it stands.
+
+How a rule that an option breaks is told: the option, the rule and the value.
+
+What became of every key of a file, and where a message about an option belongs.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import json
+import re
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Given:
+class SourcedValue:
     """A value as the user gave it, and where."""
 
     value: Any
-    """A scalar, a ``list[Given]`` or, for a table, a ``dict[str, Given]``."""
+    """A scalar, a ``list[SourcedValue]`` or, for a table, a ``dict[str, SourcedValue]``."""
 
     source: str
     """The file, or ``command line``."""
@@ -48,10 +57,10 @@ class Given:
         return list(dict.fromkeys(inner)) or [self.source]
 
 
-def give(content: Any, source: str, lines: dict[str, int] | None = None) -> Given:
-    """Plain tables, lists and values as ``Given``; ``lines`` holds the line of every dotted path that has one."""
+def give(content: Any, source: str, lines: dict[str, int] | None = None) -> SourcedValue:
+    """Attach a source to plain tables, lists and values; ``lines`` maps dotted paths to line numbers."""
 
-    def walk(value: Any, option: str, line: int | None) -> Given:
+    def walk(value: Any, option: str, line: int | None) -> SourcedValue:
         line = (lines or {}).get(option, line)  # an item of an inline table has the line of the table
         if isinstance(value, dict):
             value = {
@@ -59,12 +68,12 @@ def give(content: Any, source: str, lines: dict[str, int] | None = None) -> Give
             }
         elif isinstance(value, list):
             value = [walk(item, f"{option}.{index}", line) for index, item in enumerate(value)]
-        return Given(value=value, source=source, line=line)
+        return SourcedValue(value=value, source=source, line=line)
 
     return walk(content, "", None)
 
 
-def merge(under: Given, over: Given) -> Given:
+def merge(under: SourcedValue, over: SourcedValue) -> SourcedValue:
     """``under`` with ``over`` laid on it."""
     if not isinstance(over.value, dict) or not isinstance(under.value, dict | list):
         return over
@@ -78,3 +87,77 @@ def merge(under: Given, over: Given) -> Given:
     if added := [key for key in merged.value if key not in indexed]:
         raise ConfigError(f"{over.where}: there is no item {added[0]!r} in a list of {len(indexed)}.")
     return dataclasses.replace(under, value=list(merged.value.values()))
+
+
+def require(holds: bool, option: str, rule: str, value: Any) -> None:
+    """Raise ConfigError unless a rule holds: ``option must rule, got value.``"""
+    if not holds:
+        raise ConfigError(f"{option} must {rule}, got {json.dumps(value, ensure_ascii=False, default=str)}.")
+
+
+def at_least(lowest: float, section: Any, path: str, *names: str) -> None:
+    for name in names:
+        value = getattr(section, name)
+        require(value >= lowest, f"{path}.{name}", f"be at least {lowest}", value)
+
+
+def positive(section: Any, path: str, *names: str) -> None:
+    for name in names:
+        value = getattr(section, name)
+        require(value > 0, f"{path}.{name}", "be greater than 0", value)
+
+
+ASKS_NOTHING = "it asks for nothing"
+"""The reason why a value is not applied that would change nothing if it were."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OptionStatus:
+    """What became of one key."""
+
+    old: str
+    """As the user wrote it; empty for a default."""
+
+    new: str
+    """The path in 0.3.0's configuration; empty if there is none."""
+
+    value: Any
+    status: Literal["applied", "default", "not applied", "refused"]
+    reason: str = ""
+    where: str = ""
+
+    @classmethod
+    def applied(cls, old: str, new: str, item: SourcedValue, reason: str = "") -> OptionStatus:
+        return cls(old=old, new=new, value=item.plain(), status="applied", reason=reason, where=item.where)
+
+
+def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, SourcedValue]]:
+    """Every key that holds a value or an empty table, by its dotted path."""
+    for name, item in given.value.items():
+        path = f"{prefix}{name}"
+        if isinstance(item.value, dict) and item.value:
+            yield from leaves(item, f"{path}.")
+        else:
+            yield path, item
+
+
+@contextlib.contextmanager
+def located(rows: Sequence[OptionStatus], source: str) -> Generator[None]:
+    """Put the file and the line of the option that a ConfigError is about before its message.
+
+    Whether options fit together is found when all are applied, and by then nobody knows where they came from.
+    """
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(with_location(str(error), rows, source)) from error
+
+
+def with_location(message: str, rows: Sequence[OptionStatus], source: str) -> str:
+    """A message with the file and the line of the option that it is about before it."""
+    for option in re.findall(r"[\w-]+(?:\.[\w-]+)+|\w+(?= must)", message):
+        for row in reversed(rows):
+            if row.where and row.new and (option == row.new or option.startswith(f"{row.new}.")):
+                written = f"{row.where}: {message}"
+                return written if row.old == row.new else written.replace(option, f"{row.old} ({option} now)", 1)
+    return f"{source}: {message}"

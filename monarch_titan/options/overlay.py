@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.options.given import Given
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import SourcedValue
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ DERIVED = {
 SCALARS = {bool: "true or false", int: "an integer", float: "a number", str: "a string"}
 
 
-def lay(config: T, given: Given, option: str = "") -> T:
+def apply(config: T, given: SourcedValue, option: str = "") -> T:
     """A copy of a dataclass with a table laid over it.
 
     Args:
@@ -67,7 +67,7 @@ def expressible(hint: Any) -> bool:
     return False
 
 
-def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: Given, option: str) -> T:
+def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: SourcedValue, option: str) -> T:
     try:
         return make(**values)
     except (ValueError, AssertionError) as error:
@@ -75,7 +75,7 @@ def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: Given
         raise ConfigError(f"{' and '.join(given.sources())}: {section}{error}") from error
 
 
-def _convert(given: Given, hint: Any, current: Any, option: str) -> Any:
+def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
     """The value for a field of type ``hint`` that holds ``current``."""
     if _kinds(hint)[1] and given.value in (None, "null"):
         return None
@@ -89,11 +89,11 @@ def _convert(given: Given, hint: Any, current: Any, option: str) -> Any:
     return _scalar(given, hint, option)
 
 
-def _table(given: Given, hint: Any, current: Any, option: str) -> Any:
+def _table(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
     kinds, _ = _kinds(hint)
     # The value that is there says which of several dataclasses is meant: fields are typed with a base class.
     if dataclasses.is_dataclass(current):
-        return lay(current, given, option)
+        return apply(current, given, option)
     classes = [kind for kind in kinds if dataclasses.is_dataclass(kind)]
     if len(classes) == 1:
         return _create(classes[0], given, option)
@@ -111,7 +111,7 @@ def _table(given: Given, hint: Any, current: Any, option: str) -> Any:
     raise _wrong(given, hint, option)
 
 
-def _items_of(given: Given, kind: Any, current: list[Any], option: str) -> list[Any]:
+def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -> list[Any]:
     """``current`` with the items that a table names by index laid over."""
     result = list(current)
     for key, item in given.value.items():
@@ -121,7 +121,7 @@ def _items_of(given: Given, kind: Any, current: list[Any], option: str) -> list[
     return result
 
 
-def _create(cls: type[T], given: Given, option: str) -> T:
+def _create(cls: type[T], given: SourcedValue, option: str) -> T:
     """A new dataclass from a table that must hold every field without a default."""
     if missing := [name for name in _needed(cls) if name not in given.value]:
         raise ConfigError(f"{given.where}: {option} needs {' and '.join(missing)}.")
@@ -133,7 +133,7 @@ def _create(cls: type[T], given: Given, option: str) -> T:
     return _rebuild(cls, values, given, option)
 
 
-def _list(given: Given, hint: Any, option: str) -> Any:
+def _list(given: SourcedValue, hint: Any, option: str) -> Any:
     for kind in _kinds(hint)[0]:
         if kind is Any:
             return given.plain()
@@ -148,7 +148,7 @@ def _list(given: Given, hint: Any, option: str) -> Any:
     raise _wrong(given, hint, option)
 
 
-def _scalar(given: Given, hint: Any, option: str) -> Any:
+def _scalar(given: SourcedValue, hint: Any, option: str) -> Any:
     value, (kinds, _) = given.value, _kinds(hint)
     for kind in kinds:
         if kind is Any:
@@ -179,7 +179,7 @@ def _alike(new: Any, old: Any) -> Any:
     return new
 
 
-def _wrong(given: Given, hint: Any, option: str) -> ConfigError:
+def _wrong(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     shown = textwrap.shorten(json.dumps(given.plain(), ensure_ascii=False, default=str), 80, placeholder=" ...")
     option = f"{given.said} ({option} now)" if given.said else option
     return ConfigError(f"{given.where}: {option} must be {_rule(hint)}, got {shown}.")

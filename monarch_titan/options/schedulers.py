@@ -29,7 +29,7 @@ class Slurm:
 
 
 @dataclass(kw_only=True, slots=True)
-class Hosts:
+class Ssh:
     """Machines without a scheduler."""
 
     names: list[str] = field(default_factory=list)
@@ -52,16 +52,16 @@ class Kubernetes:
     resources: dict[str, str] = field(default_factory=dict)
     """Limits of each pod, such as ``{"amd.com/gpu" = "8"}``."""
 
-    queue: str = ""
+    kueue_queue: str = ""
     """Of Kueue, which then decides when a replica gets its pods."""
 
-    claim: str = ""
+    pvc: str = ""
     """PersistentVolumeClaim that all pods have at ``mount``: for the run's folder, the data and the tokenizer."""
 
     mount: str = "/runs"
 
     storage: str = ""
-    """Size of the claim that ``monarch-titan render`` makes, such as ``2Ti``; without it the claim is there already."""
+    """Size of the claim that ``monarch-titan manifests`` makes, such as ``2Ti``; without it the claim is there already."""
 
     template: str = ""
     """YAML file with a pod template for all else: environment, tolerations, other volumes. Its first container is

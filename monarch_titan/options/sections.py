@@ -1,19 +1,46 @@
-"""The ``[torchtitan]``, ``[fault_tolerance]``, ``[float8_comm]`` and ``[monarch]`` sections.
+"""Where a run is told of besides its own folder: the sections ``[monarch.telemetry]`` and ``[monarch.tracker]``.
+
+The ``[torchtitan]``, ``[fault_tolerance]``, ``[float8_comm]`` and ``[monarch]`` sections.
 
 Plain dataclasses, so that the controller and the views read them without loading torch. Every field can be set in
 TOML, as ``section.field=value`` on the command line of ``monarch-titan``, and as ``--section.field value`` on
 TorchTitan's own.
+
+Which paths of ``[float8_comm]`` have nothing to carry in a configuration.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from monarch_titan.control.faults import Faults
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.options.schedulers import Hosts, Kubernetes, SkyPilot, Slurm, Tls
-from monarch_titan.options.watching import Telemetry, Tracker
+from monarch_titan.options.schedulers import Kubernetes, SkyPilot, Slurm, Ssh, Tls
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+
+@dataclass(kw_only=True, slots=True)
+class Telemetry:
+    """For those who operate the machines."""
+
+    prometheus: str = ""
+    """Address at which Prometheus finds the run's metrics, such as ``127.0.0.1:9400``; none by default."""
+
+    opentelemetry: bool = False
+    """Send a span for each outer step and each recovery to where the variables ``OTEL_EXPORTER_OTLP_*`` say."""
+
+
+@dataclass(kw_only=True, slots=True)
+class Tracker:
+    """For those who compare runs. Which trackers there are is ``metrics.enable_tensorboard`` and
+    ``metrics.enable_wandb``."""
+
+    replicas: bool = False
+    """Whether each replica has a run of its own there, too, beside that of the whole."""
+
 
 DAY = 86_400
 
@@ -99,7 +126,7 @@ class FaultTolerance:
 
     replicas_per_region: int = 0
     """Replicas that are near each other, where not all are: the first so many, the next so many and so on. With
-    ``float8_comm.replicas`` each region sums before regions exchange, over gloo, and so many times less crosses the
+    ``float8_comm.between_replicas`` each region sums before regions exchange, over gloo, and so many times less crosses the
     lines between them."""
 
     process_group_timeout_ms: int = 30_000
@@ -117,11 +144,11 @@ class Float8Comm:
     reduce_scatter: bool = False
     """Gradients that FSDP reduces inside a replica."""
 
-    replicas: bool = False
+    between_replicas: bool = False
     """What replicas exchange: the pseudo-gradients of outer steps, or the gradients of every step where
     ``fault_tolerance.semi_sync_method`` is ``none``."""
 
-    dispatch: bool = False
+    expert_dispatch: bool = False
     """Tokens on their way to experts on other ranks. Their way back stays in bfloat16."""
 
     format: Literal["e4m3", "int8"] = "e4m3"
@@ -161,14 +188,14 @@ class Monarch:
     description: str = ""
     """What the run is for, in a sentence; kept in ``config.toml``."""
 
-    scheduler: Literal["local", "slurm", "hosts", "kubernetes", "skypilot"] = "local"
+    scheduler: Literal["local", "slurm", "ssh", "kubernetes", "skypilot"] = "local"
     """Where replicas run: on this machine, as jobs of ``slurm`` or ``kubernetes``, on clusters of ``skypilot``, or on
-    ``hosts`` without a scheduler."""
+    ``ssh`` hosts without a scheduler."""
 
-    address: str | None = None
+    controller_address: str | None = None
     """Address at which the hosts of a cluster reach this machine; by default that of its default route."""
 
-    gpu: str | None = None
+    target_gpu: str | None = None
     """Accelerator of the job, such as ``MI325X``, for what ``validate`` says about memory. Nothing else reads it."""
 
     num_replicas: int = 1
@@ -183,7 +210,7 @@ class Monarch:
     ``fixed`` the others take more micro-batches a step from their own shards, as many in all as ``num_replicas``
     would. An outer step weighs replicas alike, an average of gradients by micro-batches."""
 
-    share_validation: bool = False
+    shard_validation: bool = False
     """Whether replicas divide the validation data among them, so that each takes as many times less. ``validator.freq``
     is then a multiple of ``fault_tolerance.sync_steps``: after an outer step all have the same parameters."""
 
@@ -212,7 +239,7 @@ class Monarch:
     seconds, half of the memory. By default it is tried: it cannot be done where importing the libraries touches an
     accelerator, whose driver does not survive a fork, and then ``controller.log`` says so."""
 
-    check_replicas: Literal["end", "outer_step"] = "end"
+    compare_replicas: Literal["end", "outer_step"] = "end"
     """When replicas are compared bit for bit: before the run is called a success, or also after every outer step."""
 
     log_megabytes: int = 100
@@ -231,7 +258,7 @@ class Monarch:
     slurm: Slurm = field(default_factory=Slurm)
     kubernetes: Kubernetes = field(default_factory=Kubernetes)
     skypilot: SkyPilot = field(default_factory=SkyPilot)
-    hosts: Hosts = field(default_factory=Hosts)
+    ssh: Ssh = field(default_factory=Ssh)
     tls: Tls = field(default_factory=Tls)
     lighthouse: Lighthouse = field(default_factory=Lighthouse)
     recovery: RecoveryPolicy = field(default_factory=RecoveryPolicy)
@@ -267,3 +294,21 @@ class Monarch:
     def shards(self) -> int:
         """Parts that the data is divided into, one for each replica that there can be."""
         return self.num_replicas if self.max_replicas is None else self.max_replicas
+
+
+def unused_paths(config: MonarchTrainer.Config) -> dict[str, str]:
+    """Paths that are switched on and have nothing to carry, and why: the same file may be for more ranks."""
+    comm, degrees, alone = config.float8_comm, config.parallelism, {}
+    tp, cp, ep = degrees.tensor_parallel_degree, degrees.context_parallel_degree, degrees.expert_parallel_degree
+    shards = degrees.data_parallel_shard_degree
+    if shards == -1:
+        others = degrees.data_parallel_replicate_degree * tp * cp * degrees.pipeline_parallel_degree
+        shards = config.monarch.ranks_per_replica // max(1, others)
+    if shards * cp == 1 and not (ep > 1 and tp > ep):
+        why = "each rank has all parameters, dp_shard * cp = 1"
+        alone |= {"all_gather": why, "reduce_scatter": why}
+    if ep == 1:
+        alone["expert_dispatch"] = "parallelism.expert_parallel_degree is 1"
+    if not config.fault_tolerance.enable:
+        alone["between_replicas"] = "fault_tolerance.enable is false"
+    return {path: why for path, why in alone.items() if getattr(comm, path)}

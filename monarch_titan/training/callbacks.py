@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan.components.metrics import BaseLogger
 
-from monarch_titan.control.imported import imported
-from monarch_titan.training.decisions import Decision
-from monarch_titan.training.optimizers import set_rates
+from monarch_titan.control.import_path import imported
+from monarch_titan.titan.v3.optimizers import set_rates
+from monarch_titan.training.global_request import GlobalRequest
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
@@ -89,7 +89,7 @@ class Callback:
         return self.trainer.callbacks.lr_factor
 
 
-def found(path: str) -> type[Callback]:
+def load_callback(path: str) -> type[Callback]:
     """The class at an import path. Raises what importing it does, and TypeError where it is none."""
     callback = imported(path)
     if not (isinstance(callback, type) and issubclass(callback, Callback)):
@@ -97,9 +97,9 @@ def found(path: str) -> type[Callback]:
     return callback
 
 
-def made(config: Monarch, paths: Iterable[str]) -> dict[str, Callback]:
+def build_callbacks(config: Monarch, paths: Iterable[str]) -> dict[str, Callback]:
     """Callbacks of a run, by their import path."""
-    return {path: found(path)(**options(config, path)) for path in paths}
+    return {path: load_callback(path)(**options(config, path)) for path in paths}
 
 
 def options(config: Monarch, path: str) -> dict[str, Any]:
@@ -125,10 +125,10 @@ class Callbacks:
 
     def __init__(self, trainer: MonarchTrainer) -> None:
         self._trainer = trainer
-        self._each = made(trainer.config.monarch, trainer.config.monarch.callbacks)
+        self._each = build_callbacks(trainer.config.monarch, trainer.config.monarch.callbacks)
         for callback in self._each.values():
             callback.trainer = trainer
-        self._asked = self._told = Decision()
+        self._asked = self._told = GlobalRequest()
         self._healed = False
         self.lr_factor = 1.0
         self.ended = False
@@ -172,15 +172,15 @@ class Callbacks:
         """Wish something of all replicas."""
         self._asked = replace(self._asked, **wishes)
 
-    def tell(self) -> Decision:
+    def tell(self) -> GlobalRequest:
         """What has been asked for so far; it is remembered until it is agreed on."""
         self._told = self._asked
         return self._told
 
-    def decided(self, agreed: Decision) -> None:
+    def decided(self, agreed: GlobalRequest) -> None:
         """Do what all have agreed on, in an outer step that committed, and forget what was told for it."""
         if self._asked == self._told:
-            self._asked = Decision()
+            self._asked = GlobalRequest()
         if agreed.lr_factor:
             self._set_lr_factor(agreed.lr_factor)
 
@@ -211,7 +211,7 @@ class Callbacks:
         self._set_lr_factor(state["lr_factor"])
 
 
-class Shown(BaseLogger):
+class CallbackLogger(BaseLogger):
     """A logger that shows callbacks what it is given."""
 
     def __init__(self, logger: BaseLogger, callbacks: Callbacks) -> None:

@@ -38,7 +38,7 @@ from torchtitan.components.checkpointer import DATALOADER, CheckpointManager
 from monarch_titan import upstream
 from monarch_titan.control.checkpoints import (
     MODELS,
-    Seal,
+    RankManifest,
     read_options,
     read_positions,
     read_seal,
@@ -49,8 +49,8 @@ from monarch_titan.control.checkpoints import (
 )
 from monarch_titan.control.events import WriteFailed
 from monarch_titan.options.overlay import derive
+from monarch_titan.titan.export import Export
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.export import Export
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
@@ -135,7 +135,7 @@ class ReplicaCheckpoints(CheckpointManager):
     @property
     def _heals(self) -> bool:
         """Whether a peer's state will replace our own."""
-        return self.trainer.manager is not None and self.trainer.manager.needs_state
+        return self.trainer.manager is not None and self.trainer.manager.must_heal
 
     def undrawn(self, data: Iterable[Any]) -> Iterable[Any]:
         """``data`` without the random number that is drawn when an iterator over it is made, but for the very first.
@@ -290,7 +290,7 @@ class ReplicaCheckpoints(CheckpointManager):
             names.append(write_positions(folder, rank, positions))
             if rank == 0:
                 names.append(write_options(folder, self.trainer.recorded_options))
-            seal = Seal.of(
+            seal = RankManifest.of(
                 *(folder, names), rank=rank, ranks=ranks, replicas=replicas, outer_step=outer_step, state=state,
                 batches=batches, members=members,
             )  # fmt: skip
@@ -315,7 +315,7 @@ class _Part:
         self.random: bytes | None = None
         """Of this rank, as loaded."""
 
-    def expect(self, seal: Seal, reads_on: bool, names: Iterable[str]) -> None:
+    def expect(self, seal: RankManifest, reads_on: bool, names: Iterable[str]) -> None:
         """Have ``state_dict`` give what that checkpoint has, by name, and is to be loaded: not the data's place, if not
         so."""
         self._reads_on = reads_on

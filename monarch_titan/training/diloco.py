@@ -39,20 +39,19 @@ import torch
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from monarch_titan import upstream
-from monarch_titan.control import waits
-from monarch_titan.training.buffers import FloatBuffers
-from monarch_titan.training.exchange import Attempt, Exchange
-from monarch_titan.training.fragments import Fragment, outer_optimizer, split
+from monarch_titan.control import tasks
+from monarch_titan.training.exchange import Exchange, PendingSum
+from monarch_titan.training.fragments import FloatBuffers, Fragment, outer_optimizer, split
 from monarch_titan.training.tensors import digest
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance, Float8Comm
-    from monarch_titan.training.batches import Position, SeenBatches, Shards
+    from monarch_titan.training.data_position import CommittedBatches, Position, Shards
     from monarch_titan.training.quorum import ReplicaManager
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Outcome:
+class SyncResult:
     """How an attempt at an outer step ended."""
 
     committed: bool
@@ -75,7 +74,7 @@ class _Pending:
     position: Position
     seconds: float
     """That it has taken so far."""
-    attempt: Callable[[], Attempt]
+    attempt: Callable[[], PendingSum]
     """Waits for the exchange."""
 
 
@@ -85,7 +84,7 @@ def _own_stream(device: int) -> torch.Stream:
     return torch.Stream(device)
 
 
-def _on_its_own_stream(call: Callable[[], Attempt]) -> Callable[[], Attempt]:
+def _on_its_own_stream(call: Callable[[], PendingSum]) -> Callable[[], PendingSum]:
     """``call``, behind what an accelerator has been given until now and beside what it will be given.
 
     On the stream of the thread that trains, the next step would wait for the exchange.
@@ -96,7 +95,7 @@ def _on_its_own_stream(call: Callable[[], Attempt]) -> Callable[[], Attempt]:
     stream = _own_stream(device)
     stream.wait_stream(torch.accelerator.current_stream())
 
-    def run() -> Attempt:
+    def run() -> PendingSum:
         torch.accelerator.set_device_index(device)
         with stream:
             result = call()
@@ -125,8 +124,8 @@ class OuterSync:
         model_parts: list[torch.nn.Module],
         config: FaultTolerance,
         batches: Shards,
-        seen: SeenBatches,
-        report: Callable[[Outcome], None],
+        seen: CommittedBatches,
+        report: Callable[[SyncResult], None],
         at_end: Callable[[], bool],
         float8: Float8Comm | None = None,
     ) -> None:
@@ -180,9 +179,9 @@ class OuterSync:
                 self._begin()
             if self._is_due():
                 self._finish()
-            self.settle()
+            self.sync_remaining_fragments()
 
-    def settle(self) -> None:
+    def sync_remaining_fragments(self) -> None:
         """At the end, take an outer step for each fragment that has been trained since its own."""
         while self._at_end() and self._settled < len(self.fragments):
             if self._pending is None:
@@ -214,7 +213,7 @@ class OuterSync:
             self._buffers.write(floats)
         self._seen.write(counts, position.shard, position.drawn)
 
-        def exchange() -> Attempt:
+        def exchange() -> PendingSum:
             return self._exchange.sum(buffer, fragment.numel, fragment.residual)
 
         self._pending = _Pending(
@@ -223,7 +222,7 @@ class OuterSync:
             contributed=contributed,
             position=position,
             seconds=time.monotonic() - begin,
-            attempt=exchange if self._is_due() else waits.start(_on_its_own_stream(exchange), "outer step").result,
+            attempt=exchange if self._is_due() else tasks.start(_on_its_own_stream(exchange), "outer step").result,
         )
 
     def _sizes(self, fragment: Fragment) -> list[int]:
@@ -251,7 +250,7 @@ class OuterSync:
             fragment.step(pending.buffer)
             fragment.restore(0.0 if self._at_end() else self._alpha)
         self._report(
-            Outcome(
+            SyncResult(
                 committed=committed,
                 contributed=pending.contributed,
                 participants=self._manager.num_participants(),

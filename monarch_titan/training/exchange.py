@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(kw_only=True, slots=True)
-class Attempt:
+class PendingSum:
     """A sum that counts only if the attempt commits."""
 
     buffer: torch.Tensor
@@ -49,7 +49,7 @@ class Exchange:
 
     def __init__(self, manager: ReplicaManager, config: Float8Comm | None) -> None:
         self._manager = manager
-        self._config = config if config is not None and config.replicas else None
+        self._config = config if config is not None and config.between_replicas else None
         self.format = Format() if config is None else Format(element=config.format)
 
     def quantizes(self, numel: int) -> bool:
@@ -62,16 +62,16 @@ class Exchange:
             return None
         return torch.zeros(numel, dtype=torch.float32, device=device)
 
-    def sum(self, buffer: torch.Tensor, numel: int, residual: torch.Tensor | None = None) -> Attempt:
+    def sum(self, buffer: torch.Tensor, numel: int, residual: torch.Tensor | None = None) -> PendingSum:
         """Sum a buffer over the quorum, its first ``numel`` elements perhaps in FP8. Errors are the manager's to tell.
 
         The buffer is in use until ``commit``; the residual changes only there.
         """
         if self._config is None or not self.quantizes(numel):
             self._manager.allreduce(buffer, reduce_op=ReduceOp.SUM).wait()
-            return Attempt(buffer=buffer, bytes=buffer.nbytes)
+            return PendingSum(buffer=buffer, bytes=buffer.nbytes)
         values, exact = buffer[:numel], buffer[numel:]
-        attempt = Attempt(buffer=buffer, bytes=exact.nbytes, residual=residual)
+        attempt = PendingSum(buffer=buffer, bytes=exact.nbytes, residual=residual)
 
         def run(wire: Wire | Regions) -> None:
             if isinstance(wire, Regions):

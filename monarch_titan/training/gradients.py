@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.training.diloco import Outcome
+from monarch_titan.training.diloco import SyncResult
 from monarch_titan.training.exchange import Exchange
 from monarch_titan.training.tensors import digest, local, sharded
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Float8Comm
-    from monarch_titan.training.batches import SeenBatches, Shards
+    from monarch_titan.training.data_position import CommittedBatches, Shards
     from monarch_titan.training.quorum import ReplicaManager
 
 
-class Overtaken(Exception):
+class StepSuperseded(Exception):
     """The peers have committed this step, and their state is now ours: train the next one."""
 
 
@@ -48,15 +48,15 @@ class GradientSync:
         manager: ReplicaManager,
         model_parts: list[torch.nn.Module],
         batches: Shards,
-        seen: SeenBatches,
-        report: Callable[[Outcome], None],
+        seen: CommittedBatches,
+        report: Callable[[SyncResult], None],
         float8: Float8Comm | None = None,
     ) -> None:
         self._manager, self._model_parts = manager, model_parts
         self._batches, self._seen, self._report = batches, seen, report
         self._exchange = Exchange(manager, float8)
         self._in_quorum = False
-        self._outcome: Outcome | None = None
+        self._outcome: SyncResult | None = None
         self.weight = 1.0
         """Micro-batches of this step, of which 1.0 are those of a replica when none is away."""
 
@@ -90,7 +90,7 @@ class GradientSync:
                 self._join()
                 if self._manager.healed:
                     self._in_quorum = True
-                    raise Overtaken
+                    raise StepSuperseded
 
     def _attempt(self, gradients: list[torch.Tensor]) -> bool:
         begin = time.monotonic()
@@ -111,7 +111,7 @@ class GradientSync:
             weights = tail[0] if tail[0] > 0 else 1.0  # nobody's batch may count
             for gradient, total in zip(gradients, sums, strict=True):
                 gradient.copy_((total / weights).view(gradient.shape))
-        outcome = Outcome(
+        outcome = SyncResult(
             committed=committed,
             contributed=weight > 0,
             participants=self._manager.num_participants(),
@@ -131,7 +131,7 @@ class GradientSync:
             self._report(self._outcome)
         self._outcome = None
 
-    def settle(self) -> None:
+    def sync_remaining_fragments(self) -> None:
         """Nothing: each step ends with equal parameters."""
 
     def state_dict(self) -> dict[str, Any]:

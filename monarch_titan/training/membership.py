@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState
 from monarch_titan.training import healing
-from monarch_titan.training.batches import Batches, Position, SeenBatches, Shards
 from monarch_titan.training.checkpoints import random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.decisions import Decision
-from monarch_titan.training.diloco import Outcome, OuterSync
+from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
+from monarch_titan.training.diloco import OuterSync, SyncResult
+from monarch_titan.training.global_request import GlobalRequest
 from monarch_titan.training.gradients import GradientSync
 from monarch_titan.training.quorum import PeersFinished, ReplicaManager
-from monarch_titan.training.readers import patience
 from monarch_titan.training.tensors import digest
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ class Membership:
         config = trainer.config
         self._every_step = config.fault_tolerance.semi_sync_method == "none"
         interval = 1 if self._every_step else config.fault_tolerance.sync_steps // config.fault_tolerance.num_fragments
-        self.seen = SeenBatches(config.monarch.shards, context.replica, patience(interval))
+        self.seen = CommittedBatches(config.monarch.shards, context.replica, patience(interval))
         self.seen.wishes = self._wishes
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         manager.register_state_dict_fn("steps", self._end_at, lambda: config.training.steps)
@@ -82,17 +81,17 @@ class Membership:
     def _end_at(self, step: int) -> None:
         self.trainer.config.training.steps = step
 
-    def _wishes(self) -> Decision:
+    def _wishes(self) -> GlobalRequest:
         """What any rank of this replica asks of all: at an outer step, its ranks say the same."""
         asked = self.trainer.callbacks.tell()
-        return replace(asked, ends=asked.ends or self.context.ends).on_all_ranks(self.trainer.device)
+        return replace(asked, ends=asked.ends or self.context.end_requested).on_all_ranks(self.trainer.device)
 
     def catch_up(self) -> None:
         """Join the peers' next outer step at once, rather than train a window that healing throws away.
 
         Gradients averaged every step need no such step: the quorum before the first one heals.
         """
-        if self.manager.needs_state and isinstance(self.sync, OuterSync):
+        if self.manager.must_heal and isinstance(self.sync, OuterSync):
             with self.until_peers_finished():
                 self.sync.join()
             if self.committed:  # as its peers do at this step
@@ -129,7 +128,7 @@ class Membership:
     def end_step(self) -> None:
         self.sync.end_step()
 
-    def report(self, outcome: Outcome) -> None:
+    def report(self, outcome: SyncResult) -> None:
         """Tell the controller how an outer step ended, and where the data stands when it committed."""
         context, outer_step = self.context, self.manager.current_step()
         self.committed, first_batch = outcome.committed, self.batches.present.began
@@ -141,7 +140,7 @@ class Membership:
         if outcome.committed:
             self._trained = context.progress.trained
             self.report_position(outer_step, outcome.position)
-            if self.trainer.config.monarch.check_replicas == "outer_step":
+            if self.trainer.config.monarch.compare_replicas == "outer_step":
                 context.report(self.state())
         if context.rank == 0:
             context.report(

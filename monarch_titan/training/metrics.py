@@ -1,17 +1,26 @@
-"""Where a trainer's figures go: to the controller, and to a tracker of its own where that is wanted."""
+"""Where a trainer's figures go: to the controller, and to a tracker of its own where that is wanted.
+
+Where ``[float8_comm]`` reaches into a trainer: the model's FSDP modules and its token dispatchers.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+import torch
 from torchtitan.components.metrics import BaseLogger
 
 from monarch_titan.control.events import Metrics, Step, Validation, WriteFailed
-from monarch_titan.training import float8_comm
+from monarch_titan.float8.counters import counter
+from monarch_titan.options.sections import Float8Comm, unused_paths
 from monarch_titan.training.context import ReplicaContext
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
 
 
 def wandb_names(context: ReplicaContext, given: Mapping[str, str]) -> dict[str, str]:
@@ -37,7 +46,7 @@ class StepReporter(BaseLogger):
         self._logger, self._context = logger, context
         self._log_freq, self._world_size = log_freq, world_size
         self._refused = False
-        self._float8 = float8_comm.Traffic()
+        self._float8 = Traffic()
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         """Called by TorchTitan every ``metrics.log_freq`` steps and after each validation, with the loss averaged over
@@ -74,3 +83,49 @@ class StepReporter(BaseLogger):
 
     def close(self) -> None:
         self._logger.close()
+
+
+PATHS = ("all_gather", "reduce_scatter", "dispatch")
+"""Those inside a replica."""
+
+REPORTED = ("bytes", "plain_bytes", "seconds")
+
+
+def adapt(config: MonarchTrainer.Config) -> None:
+    """Switch off what has nothing to carry, and have TorchTitan swap the token dispatchers of a model.
+
+    A second call changes nothing.
+    """
+    for path in unused_paths(config):
+        setattr(config.float8_comm, path, False)
+    if not config.float8_comm.expert_dispatch:
+        return
+    from monarch_titan.titan.v3.float8_comm import OVERRIDE
+
+    entry = (OVERRIDE, {"element": config.float8_comm.format})
+    if entry not in config.override.imports:
+        config.override.imports = [*config.override.imports, entry]
+
+
+def install(model: torch.nn.Module, config: Float8Comm) -> None:
+    """Let a model that is sharded already communicate in FP8, where that is switched on."""
+    if config.all_gather or config.reduce_scatter:
+        from monarch_titan.float8 import fsdp
+
+        fsdp.install(model, config)
+
+
+class Traffic:
+    """What the paths of this process have carried from one question to the next."""
+
+    def __init__(self) -> None:
+        self._before: dict[str, dict[str, float]] = {}
+
+    def since(self) -> dict[str, dict[str, float]]:
+        """Of each path that carried something, as ``Step`` events say it."""
+        moved = {}
+        for path in PATHS:
+            now, before = dataclasses.asdict(counter(path).total()), self._before.get(path, {})
+            self._before[path] = now
+            moved[path] = {name: round(value - before.get(name, 0), 4) for name, value in now.items()}
+        return {path: {name: of[name] for name in REPORTED} for path, of in moved.items() if of["messages"]}

@@ -16,9 +16,8 @@ from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.groups import process_group
-from monarch_titan.training.peers import member_name
-from monarch_titan.training.transfer import StateServer
+from monarch_titan.training.process_groups import member_name, process_group
+from monarch_titan.training.state_transport import StateServer
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +39,7 @@ class PeersFinished(Exception):
     """The peers had trained all steps: their state is now ours, and there is nothing left to train."""
 
 
-class NeverCommits(RuntimeError):
+class TooManyFailedCommits(RuntimeError):
     """Outer steps failed to commit too often in a row."""
 
 
@@ -82,7 +81,7 @@ class ReplicaManager(torchft.Manager):
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, context.members.enter)
         self.held = False
         """Whether this replica has trained all steps and only helps others."""
-        self.needs_state = context.heals
+        self.must_heal = context.heals
         """Whether the next quorum is useless to us unless a peer gives us its state."""
         self.healed = False
         """Whether the last quorum replaced our state by a peer's."""
@@ -96,7 +95,7 @@ class ReplicaManager(torchft.Manager):
         """What went wrong first since the last vote: that its group was given up then hides it."""
         self._peer_was_held = False
         self.register_state_dict_fn("held", self._note_peer, lambda: self.held)
-        if self.needs_state:
+        if self.must_heal:
             self._present_as_behind()
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
@@ -118,7 +117,7 @@ class ReplicaManager(torchft.Manager):
         deadline = time.monotonic() + self._quorum_timeout_seconds
         while True:
             self._quorum_once(allow_heal, shrink_only, timeout)
-            if not self.needs_state or self.healed:
+            if not self.must_heal or self.healed:
                 break
             if time.monotonic() > deadline:
                 raise TimeoutError(
@@ -126,7 +125,7 @@ class ReplicaManager(torchft.Manager):
                     f"({self._quorum_timeout_seconds})."
                 )
             time.sleep(ASK_AGAIN_SECONDS)
-        self.needs_state = False
+        self.must_heal = False
         if self.healed and self._peer_was_held:
             raise PeersFinished("the peers had trained all steps")
 
@@ -143,7 +142,7 @@ class ReplicaManager(torchft.Manager):
         assert rank is not None, "a synchronous quorum has no members that only watch"
         self.rank_and_size = (rank, self.num_participants())
         if not self.held:
-            self.context.report(QuorumFormed(**ids, has_state=self.healed or not self.needs_state))
+            self.context.report(QuorumFormed(**ids, has_state=self.healed or not self.must_heal))
         if self.context.rank == 0:
             self.context.report(
                 Quorum(
@@ -157,10 +156,10 @@ class ReplicaManager(torchft.Manager):
 
     def _check_healed(self) -> None:
         """Where the quorum lost a member before all our ranks had healed, none of them has: its peers form another."""
-        if not self.healed and not (self.needs_state and self.context.members.lost_within(WORD_SECONDS)):
+        if not self.healed and not (self.must_heal and self.context.members.lost_within(WORD_SECONDS)):
             # Our peers count on us in their next collective: fail now rather than let them wait.
             raise RuntimeError(f"could not take the state of a peer: {_first_line(self.errored())}")
-        if self.needs_state:
+        if self.must_heal:
             healed = self.client.should_commit(
                 self.context.rank, self.current_step(), self.healed, timeout=self._vote_timeout
             )
@@ -186,7 +185,7 @@ class ReplicaManager(torchft.Manager):
         except Exception as error:  # noqa: BLE001 (of any kind, as in TorchFT's: a group may go while it is used)
             self.report_error(error)
 
-    def attend(self) -> bool:
+    def help_peer_heal(self) -> bool:
         """While held: take part in one quorum so that a peer can heal. True when it was we who healed."""
         self.held = True
         try:
@@ -205,7 +204,7 @@ class ReplicaManager(torchft.Manager):
         self._cause = self._cause or self.errored()
         self._failed_in_a_row = 0 if committed else self._failed_in_a_row + 1
         if self._failed_in_a_row > self._commit_retries:
-            raise NeverCommits(
+            raise TooManyFailedCommits(
                 f"{self._failed_in_a_row} outer steps in a row did not commit "
                 f"(monarch.recovery.commit_retries = {self._commit_retries}); the last one: {self.why_not()}"
             )

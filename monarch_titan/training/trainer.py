@@ -22,22 +22,22 @@ from torchtitan.trainer import Trainer
 
 from monarch_titan import upstream
 from monarch_titan.control.events import RowsLeftOut, TrainerFinished, WriteFailed
-from monarch_titan.control.waits import in_a_line
+from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.training import cpu, float8_comm
-from monarch_titan.training.callbacks import Callbacks, Shown
+from monarch_titan.titan.hugging_face import find_experts
+from monarch_titan.titan.v3 import cpu
+from monarch_titan.titan.v3.changes import DOCUMENTS, recorded
+from monarch_titan.titan.v3.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.v3.quantization import convert_model
+from monarch_titan.training import metrics as float8_comm
+from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints import ReplicaCheckpoints, of_replica
-from monarch_titan.training.context import Place, ReplicaContext
-from monarch_titan.training.converters import convert_model
-from monarch_titan.training.ends import Together, TogetherConfig
-from monarch_titan.training.gradients import Overtaken
-from monarch_titan.training.hugging_face import find_experts
+from monarch_titan.training.context import Assignment, ReplicaContext
+from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, SharedConfig, shard_by_replica
+from monarch_titan.training.gradients import StepSuperseded
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.training.quorum import ReplicaManager
-from monarch_titan.training.recorded import DOCUMENTS, recorded
-from monarch_titan.training.sharding import SharedConfig, shard_by_replica
 from monarch_titan.training.tensors import on_all_ranks
 
 SHOWN_ROWS = 3
@@ -78,7 +78,7 @@ class MonarchTrainer(Trainer):
 
     config: Config
 
-    def __init__(self, config: Config, *, place: Place | None = None) -> None:
+    def __init__(self, config: Config, *, place: Assignment | None = None) -> None:
         self.place = place
         self.context: ReplicaContext | None = None
         self.manager: ReplicaManager | None = None
@@ -98,10 +98,10 @@ class MonarchTrainer(Trainer):
         if isinstance(self.checkpointer, ReplicaCheckpoints):
             self.checkpointer.trainer = self
             find_experts(getattr(self.checkpointer, "sd_adapter", None))
-        if config.validator.enable and config.monarch.share_validation and self.manager is not None:
+        if config.validator.enable and config.monarch.shard_validation and self.manager is not None:
             self.validator.dl_config = SharedConfig(self.validator.dl_config, self.manager)
         if config.validator.enable and config.validator.steps == -1:
-            self.validator.dl_config = TogetherConfig(self.validator.dl_config, self.device)
+            self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
         if self.parallel_dims.pp_enabled:
             upstream.take_microbatches(self.pp_schedule)
         self.callbacks = Callbacks(self)
@@ -111,7 +111,7 @@ class MonarchTrainer(Trainer):
             )
 
         if config.monarch.callbacks and self._reports_steps(torch.distributed.get_rank()):
-            self.metrics_processor.logger = Shown(self.metrics_processor.logger, self.callbacks)
+            self.metrics_processor.logger = CallbackLogger(self.metrics_processor.logger, self.callbacks)
 
     def _reports_steps(self, rank: int) -> bool:
         """True on the first rank that knows the loss, which of a pipeline are those with its last stage."""
@@ -131,7 +131,7 @@ class MonarchTrainer(Trainer):
         spec.parallelize_fn = self._rebound(spec.parallelize_fn)
         return dims
 
-    def _take_place(self, place: Place) -> ReplicaContext:
+    def _take_place(self, place: Assignment) -> ReplicaContext:
         """Be a replica, and let its peers see it: from here on the lighthouse hears of this trainer."""
         if self.context is None:
             config, context = self.config, place.wait()
@@ -160,7 +160,7 @@ class MonarchTrainer(Trainer):
                 config_dict=config.to_dict(),
             ).logger
         except Exception as error:  # noqa: BLE001 (of whatever library logs)
-            why = getattr(error, "strerror", None) or in_a_line(error)
+            why = getattr(error, "strerror", None) or one_line(error)
             context.report(WriteFailed(replica=context.replica, step=0, error=why))
 
     def _rebound(self, parallelize: Callable[..., torch.nn.Module]) -> Callable[..., torch.nn.Module]:
@@ -217,7 +217,7 @@ class MonarchTrainer(Trainer):
         if continues or self.step >= self.config.training.steps:
             return continues
         if self.membership is not None and self.context is not None:
-            self.context.ends = True
+            self.context.end_requested = True
             return True
         self.config.training.steps = self.step
         self.checkpointer.save(self.step, last_step=True)
@@ -228,7 +228,7 @@ class MonarchTrainer(Trainer):
         if isinstance(self.checkpointer, ReplicaCheckpoints):
             data_iterable = self.checkpointer.undrawn(data_iterable)
         if not getattr(self.config.dataloader, "infinite", True):
-            data_iterable = Together(data_iterable, self.device)
+            data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
         return batches if self.context is None else self.context.progress.loading(batches)
 
@@ -266,7 +266,7 @@ class MonarchTrainer(Trainer):
             while not trained:
                 self._micro_batches = 0
                 membership.begin_step()
-                with contextlib.suppress(Overtaken):
+                with contextlib.suppress(StepSuperseded):
                     super().train_step(membership.batches)
                     trained = True
             membership.end_step()
@@ -276,7 +276,7 @@ class MonarchTrainer(Trainer):
         self.step -= 1
         self.config.training.steps = self.step
         if self.membership is not None:
-            self.membership.sync.settle()
+            self.membership.sync.sync_remaining_fragments()
 
     def train(self) -> None:
         """Train all steps, then wait for the peers: whoever lags behind can only heal from those who stay."""
@@ -289,7 +289,7 @@ class MonarchTrainer(Trainer):
         with self.context.progress.waiting():
             while (attended := self.context.commands.get()) is not None:
                 try:
-                    if self.manager is not None and self.manager.attend():
+                    if self.manager is not None and self.manager.help_peer_heal():
                         self._report_finished(self.context)
                 finally:
                     attended.set_result(None)

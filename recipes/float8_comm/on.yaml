@@ -3,5 +3,5 @@
 defaults:
   - sharded
 float8_comm:
-  dispatch: true
-  replicas: true
+  expert_dispatch: true
+  between_replicas: true

@@ -31,7 +31,7 @@ from monarch_titan.control.events import (
     ReplicaState,
     WriteFailed,
 )
-from monarch_titan.view.verdict import Soak
+from monarch_titan.monitor.chaos_verdict import Soak
 from tests.bench.common import DEBUG, Tables, spread
 from tests.integration.harness import TrainingRun
 
@@ -49,7 +49,7 @@ SAVING = (
     "checkpoint.enable=true",
     f"checkpoint.interval={SYNC_STEPS}",
     "checkpoint.keep_latest_k=2",
-    "monarch.recovery.pause_seconds=60",  # that a rank may be silent for while it saves
+    "monarch.recovery.stall_timeout_seconds=60",  # that a rank may be silent for while it saves
 )
 DEATHS = ["SIGKILL", "SIGSEGV", "SIGABRT", "SIGTERM", "exit0", "exit1", "raise", "memory", "hang", "SIGSTOP"]
 KINDS = [*DEATHS, "disconnect", "replica", "actor", "host", "lighthouse"]
@@ -57,7 +57,7 @@ COLLECTIVE = ["SIGKILL", "raise", "SIGSTOP"]
 FLOAT8 = tuple(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "replicas"))
 EXPERTS = (
     *FLOAT8,
-    "float8_comm.dispatch=true",
+    "float8_comm.expert_dispatch=true",
     "torchtitan.config=deepseek_v3",
     "parallelism.expert_parallel_degree=2",
     "training.disable_cuda_graphs=true",

@@ -43,7 +43,7 @@ num_replicas = {RANKS}
 procs_per_host = 1
 """
 EVERY_STEP = "fault_tolerance.semi_sync_method=none"
-FLOAT8 = "float8_comm.replicas=true"
+FLOAT8 = "float8_comm.between_replicas=true"
 KINDS = {
     "every step, fp32": [EVERY_STEP],
     "every step, bf16": [EVERY_STEP, "wire=bfloat16"],

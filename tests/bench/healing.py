@@ -24,7 +24,7 @@ from torch.distributed import TCPStore
 from torchft.checkpointing import HTTPTransport
 from torchft.checkpointing.pg_transport import PGTransport
 
-from monarch_titan.training.transfer import StateServer
+from monarch_titan.training.state_transport import StateServer
 from tests.bench.common import Tables, spread
 from tests.integration.network import INTERFACE, address, far_apart, network
 

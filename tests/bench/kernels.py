@@ -23,9 +23,9 @@ from dataclasses import dataclass
 
 import torch
 
-from monarch_titan.float8 import cpu, reference
+from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format
-from monarch_titan.hardware import kernels
+from monarch_titan.gpu_check import float8_kernels
 from tests.bench.common import Tables, spread
 
 NUMEL, CACHED = 1 << 25, 1 << 18
@@ -40,7 +40,7 @@ Call = Callable[[], object]
 class Case:
     """An operation, and what it is compared with."""
 
-    ours: kernels.Call
+    ours: float8_kernels.Call
     eager: Call
     cast: Call
 
@@ -79,19 +79,19 @@ def one_tensor(x: torch.Tensor) -> list[Case]:
             eager=eager.get(call.operation, lambda: quantize(x)),
             cast=cast.get(call.operation, lambda: narrow.copy_(x.view(codes.shape))),
         )
-        for call in kernels.calls(x, FORMAT)
+        for call in float8_kernels.calls(x, FORMAT)
     ]
 
 
 def all_ranks(x: torch.Tensor) -> list[Case]:
     """The sums, of a wire for each rank: a cast is that of all their codes."""
-    codes, scales = (part.expand(kernels.RANKS, *part.shape).contiguous() for part in quantize(x))
+    codes, scales = (part.expand(float8_kernels.RANKS, *part.shape).contiguous() for part in quantize(x))
     wide = torch.empty(codes.shape, device=x.device)
     eager = {
         "reduce_segments": lambda: dequantize(codes, scales).sum(dim=0),
         "reduce_requant": lambda: quantize(dequantize(codes, scales).sum(dim=0)),
     }
-    several = kernels.sums(x, FORMAT)
+    several = float8_kernels.sums(x, FORMAT)
     return [Case(ours=call, eager=eager[call.operation], cast=lambda: wide.copy_(codes)) for call in several]
 
 
@@ -126,11 +126,11 @@ def measure(case: Case, cached: Case, copy: Call, copied: int, seconds: Callable
     return [case.ours.name, round(rate, 1), share, eager, compiled, cast, avx2, gain]
 
 
-def with_avx2(call: kernels.Call) -> Call:
+def with_avx2(call: float8_kernels.Call) -> Call:
     """The same with AVX2 on a CPU that has more, else itself."""
-    if call.out.device.type != "cpu" or cpu.Library().variant != "avx512":
+    if call.out.device.type != "cpu" or float8_kernels.Library().variant != "avx512":
         return call.run
-    operation = getattr(cpu.Library("avx2"), call.operation)
+    operation = getattr(float8_kernels.Library("avx2"), call.operation)
     return lambda: operation(*call.arguments, out=call.out)
 
 
@@ -154,7 +154,11 @@ def main(device: str) -> None:
     gain = from_cache(lambda: copied.copy_(x), lambda: copied_few.copy_(few), NUMEL / CACHED, seconds)
     columns = ["operation", "GB/s", "% of a copy's rate", "eager torch", "torch.compile", "a bare cast", "AVX2"]
     tables.begin(*columns, "from cache", title=f"{title}. A copy is {gain} times as fast from cache.")
-    for cases in (one_tensor, lambda x: one_tensor(x.bfloat16()), lambda x: all_ranks(x[: x.numel() // kernels.RANKS])):
+    for cases in (
+        one_tensor,
+        lambda x: one_tensor(x.bfloat16()),
+        lambda x: all_ranks(x[: x.numel() // float8_kernels.RANKS]),
+    ):
         for case, cached in zip(cases(x), cases(few), strict=True):
             tables.row(*measure(case, cached, lambda: copied.copy_(x), x.nbytes + copied.nbytes, seconds))
 

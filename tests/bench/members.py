@@ -12,7 +12,7 @@ from torchft.process_group import ProcessGroupDummy
 
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, Step
 from monarch_titan.training import quorum
-from monarch_titan.training.context import Place
+from monarch_titan.training.context import Assignment
 from monarch_titan.training.trainer import MonarchTrainer
 
 WINDOW = 10.0
@@ -32,7 +32,7 @@ class Config(MonarchTrainer.Config):
 class Member:
     """Does what the controller, the lighthouse and its peers see of a trainer."""
 
-    def __init__(self, config: Config, *, place: Place) -> None:
+    def __init__(self, config: Config, *, place: Assignment) -> None:
         torch.distributed.init_process_group("gloo")  # with the store that a manager needs
         quorum.process_group = lambda *_, **__: ProcessGroupDummy(0, 1)
         self.context, self.step = place.wait(), 0
@@ -44,7 +44,7 @@ class Member:
         """Until it is killed."""
         replica, report = self.context.replica, self.context.report
         while True:
-            if trains := not self.manager.needs_state:
+            if trains := not self.manager.must_heal:
                 with self.context.progress.step():
                     time.sleep(WINDOW)
             with self.context.progress.waiting():

@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy
 
 from monarch_titan.control.events import FaultInjected, OuterStep, Validation
-from monarch_titan.view.verdict import Soak
+from monarch_titan.monitor.chaos_verdict import Soak
 from tests.bench.common import Tables, events, monarch, spread
 from tests.bench.curves import draw
 
@@ -37,7 +37,7 @@ OVERRIDES = (
     "lr_scheduler.decay_ratio=0",  # how far a run is in its schedule does not matter
     "training.seq_len=64",
     "training.local_batch_size=2",
-    "monarch.check_replicas=outer_step",
+    "monarch.compare_replicas=outer_step",
     "validator.enable=true",
     "validator.freq=20",
     "validator.steps=16",

@@ -12,9 +12,9 @@ from pathlib import Path
 from rich.console import Console
 
 from monarch_titan.control.events import OuterStep, RunStarted, from_json
-from monarch_titan.view.report import print_report
-from monarch_titan.view.summary import RunSummary
-from monarch_titan.view.terminal import frame, note_line
+from monarch_titan.monitor.report import print_report
+from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.terminal import frame, note_line
 
 FOLDER = "outputs/local"
 

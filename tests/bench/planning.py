@@ -29,7 +29,7 @@ from tests.integration.tiny import shrink
 STEP_SECONDS = 0.5
 SKIPPED = 2
 """Outer steps at the beginning that are not counted."""
-FLOAT8 = ("float8_comm.replicas=true",)
+FLOAT8 = ("float8_comm.between_replicas=true",)
 FRAGMENTS = ("fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=4")
 
 

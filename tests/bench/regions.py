@@ -34,7 +34,7 @@ def crossed() -> int:
 
 def train(near: int) -> tuple[list[float], float]:
     """Seconds of the outer steps of a run, and megabytes that cross for each."""
-    options = ("float8_comm.replicas=true", f"fault_tolerance.replicas_per_region={near}")
+    options = ("float8_comm.between_replicas=true", f"fault_tolerance.replicas_per_region={near}")
     with tempfile.TemporaryDirectory() as name, network(2 * NEAR):
         divide(NEAR, RATE)
         folder = train_in(Path(name), Setting(replicas=2 * NEAR, windows=8, options=options))

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaFailed, ReplicaStarted
-from monarch_titan.view.verdict import Soak, Verdict
+from monarch_titan.monitor.chaos_verdict import Soak, Verdict
 from tests.bench.common import DEBUG, Tables
 from tests.integration.harness import TrainingRun
 

@@ -21,13 +21,13 @@ from torch.distributed.checkpoint import FileSystemWriter
 
 from monarch_titan import upstream
 from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
-from monarch_titan.data.local_text import LocalTextDataLoader
-from monarch_titan.float8.message import Message
+from monarch_titan.float8.fsdp import Message
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.fragments import Fragment
-from monarch_titan.training.groups import LosableGloo, LosableNCCL
+from monarch_titan.training.process_groups import AbortableGloo, AbortableNCCL
 from tests.integration.network import INTERFACE
 
-GROUP: Any = LosableGloo if upstream.accelerator() is None else LosableNCCL
+GROUP: Any = AbortableGloo if upstream.accelerator() is None else AbortableNCCL
 """What replicas are joined by."""
 
 FAULT = re.compile(

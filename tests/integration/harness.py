@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
     Step,
     from_json,
 )
-from monarch_titan.view.verdict import Soak, Verdict
+from monarch_titan.monitor.chaos_verdict import Soak, Verdict
 from tests.integration.warm import NAMESPACE, PATH, warmed
 
 SMALL = Path(__file__).with_name("small.toml")

@@ -17,7 +17,7 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.launch.ports import reserved_port
+from monarch_titan.launch.contracts import reserved_port
 from tests.integration.warm import ROOT, warmed
 
 SECONDS = 120
@@ -68,7 +68,7 @@ def main() -> None:
 def _train(case: dict[str, Any]) -> dict[str, Any]:
     from monarch_titan.config.checks import check
     from monarch_titan.config.loader import load
-    from monarch_titan.training.cpu import adapt
+    from monarch_titan.titan.v3.cpu import adapt
 
     folder, ranks = Path(case["folder"]), case["ranks"]
     folder.mkdir(parents=True)

@@ -14,8 +14,8 @@ from torchtitan.models.llama3 import config_registry as llama3_models
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 from torchtitan.trainer import Trainer
 
-from monarch_titan.config.base import BYTE_TOKENIZER, as_monarch
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER, as_monarch
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.integration.faulty import FaultyDataLoader
 from tests.integration.networked import NetworkedTrainer, trained_by

@@ -158,8 +158,8 @@ SSH = """['sh','-c','test $0 = ill && export SIM_WRONG=0; exec unshare -u sh -c 
 def test_host_with_a_broken_device_is_left_out_before_anything_trains_there(
     tmp_path: Path, device: dict[str, str]
 ) -> None:
-    hosts = ("monarch.scheduler=hosts", "monarch.hosts.names=[ill, n1, n2]", f"monarch.hosts.ssh={SSH}")
-    options = ("monarch.num_replicas=2", "monarch.address=127.0.0.1", "training.steps=10")
+    hosts = ("monarch.scheduler=ssh", "monarch.ssh.names=[ill, n1, n2]", f"monarch.ssh.ssh={SSH}")
+    options = ("monarch.num_replicas=2", "monarch.controller_address=127.0.0.1", "training.steps=10")
     with TrainingRun(tmp_path, *hosts, *options, environment={**device, "SIM_DEVICES": "1"}) as run:
         assert run.finish(180) == 0, run.terminal()
         assert run.left_over() == []
@@ -172,8 +172,8 @@ def test_host_with_a_broken_device_is_left_out_before_anything_trains_there(
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a host a name")
 def test_hosts_that_all_have_too_few_devices_are_one_line(tmp_path: Path, device: dict[str, str]) -> None:
-    hosts = ("monarch.scheduler=hosts", "monarch.hosts.names=[n1, n2]", f"monarch.hosts.ssh={SSH}")
-    options = ("monarch.num_replicas=1", "monarch.procs_per_host=2", "monarch.address=127.0.0.1")
+    hosts = ("monarch.scheduler=ssh", "monarch.ssh.names=[n1, n2]", f"monarch.ssh.ssh={SSH}")
+    options = ("monarch.num_replicas=1", "monarch.procs_per_host=2", "monarch.controller_address=127.0.0.1")
     with TrainingRun(tmp_path, *hosts, *options, environment={**device, "SIM_DEVICES": "1"}) as run:
         assert run.finish(120) == 1
         assert run.left_over() == []

@@ -98,7 +98,7 @@ class OwnTrainer(Trainer):
         super().train_step(data_iterator)
 
 
-def own():
+def load_policy():
     base = llama3_debugmodel()
     return OwnTrainer.Config(**{f.name: getattr(base, f.name) for f in fields(base)})
 """

@@ -32,7 +32,7 @@ local_batch_size = 1
 sync_steps = 2
 [monarch]
 num_replicas = 2
-check_replicas = "outer_step"
+compare_replicas = "outer_step"
 faults.schedule = ["SIGKILL replica 1 rank 0 at step 3"]
 """)
     with TrainingRun(tmp_path, *options, config=file) as run:

@@ -65,7 +65,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Story:
         f"dataloader.faults={[*FAULTS, LIGHTHOUSE]}",
         # A peer that nobody gave up would be waited for as long as this.
         "fault_tolerance.process_group_timeout_ms=120000",
-        f"monarch.recovery.hang_seconds={HANG_SECONDS}",
+        f"monarch.recovery.hang_timeout_seconds={HANG_SECONDS}",
     )
     with TrainingRun(folder, *options) as run:
         restarted = run.wait_for(LighthouseStarted, lambda event: event.attempt == 1, timeout=150)
@@ -89,7 +89,7 @@ def test_replica_fails_and_is_back(story: Story, fault: str) -> None:
     assert failed.replica == VICTIM
     found = re.fullmatch(FAULTS[fault], failed.cause)
     assert found, failed.cause
-    # On a slow machine ten times the longest step is more than hang_seconds.
+    # On a slow machine ten times the longest step is more than hang_timeout_seconds.
     silence = int(found[1]) if found.groups() else 0
     assert not silence or HANG_SECONDS <= silence < 20 * HANG_SECONDS
     assert failed.time - story.times[fault] < silence + 15

@@ -13,7 +13,7 @@ import transformers
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import OuterStep, Resumed, RunFinished, Step, Validation
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.integration.harness import TrainingRun
 
 pytestmark = pytest.mark.integration

@@ -21,14 +21,14 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces"),
 ]
 
-TWO = ("monarch.scheduler=hosts", "monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=20")
+TWO = ("monarch.scheduler=ssh", "monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=20")
 # In the place of ssh: sh calls the host's name $0 and the command there $1.
 SSH = """['sh','-c','exec nsenter --net=/run/netns/$0 unshare -u sh -c "hostname $0 && $1"']"""
 
 
 def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> None:
     names = [f"{PREFIX}{number}" for number in range(2)]
-    hosts = (f"monarch.hosts.names={names}", f"monarch.hosts.ssh={SSH}")
+    hosts = (f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}")
     with network(2), TrainingRun(tmp_path, *TWO, *hosts, "dataloader.batch_seconds=0.1", namespace=SWITCH) as run:
         run.wait_for_step(1, 6)
         lent = next(event.hosts for event in run.events(HostsLent) if event.job == "replica1")
@@ -61,8 +61,8 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
     options = (*TWO, *(f"monarch.tls.{name}={file}" for name, file in tls.items()))
     with network(2) as names, TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
         told = run.wait_for(HostsAwaited).reason
-        assert told == f"type on another machine: monarch-titan host {run.folder}"
-        command = warmed([sys.executable, "-m", "monarch_titan", "host", str(run.folder)])
+        assert told == f"type on another machine: monarch-titan join {run.folder}"
+        command = warmed([sys.executable, "-m", "monarch_titan", "join", str(run.folder)])
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
         joined = [
             subprocess.Popen(["nsenter", f"--net=/run/netns/{name}", *command], env=environment, cwd=tmp_path)
@@ -85,4 +85,4 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
 
 def _is_host_program(pid: int, job: str) -> bool:
     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    return b"monarch_titan.actors.host" in words and job.encode() in words
+    return b"monarch_titan.actors.host_agent" in words and job.encode() in words

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.integration
 
 OPTIONS = (
     *("monarch.scheduler=kubernetes", "monarch.num_replicas=2", "fault_tolerance.sync_steps=5"),
-    *(f"monarch.kubernetes.namespace={NAMESPACE}", "monarch.address=127.0.0.1"),
+    *(f"monarch.kubernetes.namespace={NAMESPACE}", "monarch.controller_address=127.0.0.1"),
 )
 
 

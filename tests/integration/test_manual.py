@@ -45,7 +45,7 @@ def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
         "checkpoint.last_save_model_only=true",
         *("validator.enable=true", "validator.freq=2", "validator.steps=1", "validator.dataloader.dataset=local_text"),
         f"validator.dataloader.dataset_path={ROOT / 'recipes'}",
-        "monarch.share_validation=true",
+        "monarch.shard_validation=true",
     )
     with TrainingRun(tmp_path, *options, *SMALL, config=tmp_path / "my.toml") as run:
         assert run.finish() == 0, run.terminal()

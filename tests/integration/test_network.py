@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed
-from monarch_titan.view.verdict import Soak
+from monarch_titan.monitor.chaos_verdict import Soak
 from tests.integration.harness import TrainingRun
 from tests.integration.network import PREFIX, SWITCH, network
 

@@ -37,7 +37,7 @@ SHORT = {
     "batch": "training.local_batch_size",
     "gather": "float8_comm.all_gather",
     "scatter": "float8_comm.reduce_scatter",
-    "dispatch": "float8_comm.dispatch",
+    "dispatch": "float8_comm.expert_dispatch",
 }
 DEBUG = (
     "fault_tolerance.sync_steps=1",

@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.control.checkpoints import newest
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Resumed, Step
-from monarch_titan.training.readers import patience
+from monarch_titan.training.data_position import patience
 from tests.integration.harness import TrainingRun, kill
 
 pytestmark = pytest.mark.integration
@@ -30,7 +30,7 @@ CHECKPOINTED = (
 DELAYED_FLOAT8 = (
     *CHECKPOINTED,
     "monarch.procs_per_host=2",
-    "float8_comm.replicas=true",
+    "float8_comm.between_replicas=true",
     "float8_comm.min_numel=0",
     "fault_tolerance.fragment_sync_delay=2",
     "fault_tolerance.fragment_update_alpha=0.25",

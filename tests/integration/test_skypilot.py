@@ -15,7 +15,12 @@ STAND_INS = Path(__file__).with_name("stand_ins")
 
 
 def test_replicas_train_on_clusters_of_their_own(tmp_path: Path) -> None:
-    options = ("monarch.scheduler=skypilot", "monarch.num_replicas=2", "monarch.address=127.0.0.1", "training.steps=20")
+    options = (
+        "monarch.scheduler=skypilot",
+        "monarch.num_replicas=2",
+        "monarch.controller_address=127.0.0.1",
+        "training.steps=20",
+    )
     with TrainingRun(tmp_path, *options, environment={"PYTHONPATH": f"{STAND_INS}:{ROOT}"}) as run:
         assert run.finish() == 0, run.terminal()
         assert run.left_over() == []

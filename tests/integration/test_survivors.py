@@ -74,7 +74,7 @@ def test_rank_lost_at_any_moment_costs_the_other_replica_nothing(tmp_path: Path)
 def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_path: Path) -> None:
     """Replicas 0 and 1 are of one region, and 2 is of another."""
     fault = "dataloader.faults=['SIGKILL at connect 1']"  # in the first quorum with the one that is back
-    regions = ("fault_tolerance.replicas_per_region=2", "float8_comm.replicas=true", "float8_comm.min_numel=0")
+    regions = ("fault_tolerance.replicas_per_region=2", "float8_comm.between_replicas=true", "float8_comm.min_numel=0")
     with TrainingRun(tmp_path, f"dataloader.shard={VICTIM}", fault, TIMEOUT, "training.steps=70", *regions) as run:
         run.wait_for_step(0, 11)
         kill(*run.started(0).pids.values())

@@ -15,12 +15,13 @@ import monarch_titan.actors.preload  # the CPU device, before anything of TorchT
 import torchtitan.trainer
 
 import monarch_titan.config.loader
-import monarch_titan.run
-import monarch_titan.view.report
-import monarch_titan.view.terminal  # noqa: F401
-from monarch_titan import check, upstream
+import monarch_titan.monitor.report
+import monarch_titan.monitor.terminal
+import monarch_titan.run  # noqa: F401
+from monarch_titan import upstream
 from monarch_titan.actors import forkserver
-from monarch_titan.launch import called
+from monarch_titan.gpu_check import check
+from monarch_titan.launch import agent_hosts
 from monarch_titan.launch.local import LocalLauncher
 from tests.integration.network import address, enter
 from tests.integration.warm import CLIENT, NAMESPACE
@@ -40,7 +41,7 @@ def main() -> None:
     if os.environ.get(NAMESPACE):
         LocalLauncher.address = address()
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
-    forkserver.SERVER, called.HOST = [*warm, forkserver.SERVER[-1]], [*warm, called.HOST[-1]]
+    forkserver.SERVER, agent_hosts.HOST = [*warm, forkserver.SERVER[-1]], [*warm, agent_hosts.HOST[-1]]
     check.TRAIN = [*warm, *check.TRAIN[2:]]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 

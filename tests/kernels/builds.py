@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from monarch_titan.float8.cpu import POINTER, U32, Library, Operation
+from monarch_titan.float8.kernels import POINTER, U32, Library, Operation
 
 HERE = Path(__file__).parent
 KERNELS = HERE.parents[1] / "kernels"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from monarch_titan.float8 import cpu
+from monarch_titan.float8 import kernels as cpu
 from tests.kernels import builds, stand_in
 
 BUILT = os.environ.get("MONARCH_TITAN_TEST_LIBRARIES")

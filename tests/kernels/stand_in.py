@@ -13,7 +13,7 @@ from pathlib import Path
 from monarch_titan.float8 import driver
 from monarch_titan.float8.compiled import images
 from monarch_titan.float8.driver import CudaDriver, HipDriver
-from monarch_titan.float8.launcher import Launcher
+from monarch_titan.float8.gpu_kernels import Launcher
 from tests.kernels.builds import BUILD, HERE, KERNELS
 
 OPERATIONS = sorted(path.stem for path in KERNELS.glob("*.hip"))

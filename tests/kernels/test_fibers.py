@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from monarch_titan.float8 import reference
-from monarch_titan.float8.cpu import POINTER, U32, Operation
 from monarch_titan.float8.format import ELEMENTS, Format
+from monarch_titan.float8.kernels import POINTER, U32, Operation
 from tests.kernels.builds import FLAVOURS, HERE, KERNELS, SOFT, Divergence, Fibers
 from tests.kernels.inputs import every_bf16, same, special_blocks, spread
 

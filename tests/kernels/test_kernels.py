@@ -14,9 +14,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from monarch_titan.float8 import cpu, reference
-from monarch_titan.float8.cpu import Library
+from monarch_titan.float8 import kernels as cpu
+from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format, flat_numel
+from monarch_titan.float8.kernels import Library
 from tests.kernels.builds import FLAVOURS, Fibers
 from tests.kernels.inputs import FORMATS, LENGTHS, every_bf16, same, special_blocks, spread
 

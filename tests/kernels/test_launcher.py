@@ -22,7 +22,7 @@ import torch
 from monarch_titan.float8 import checks, compiled, ops, reference
 from monarch_titan.float8.driver import CudaDriver, DriverError
 from monarch_titan.float8.format import Format, Layout, flat_numel
-from monarch_titan.float8.launcher import Launcher
+from monarch_titan.float8.gpu_kernels import Launcher
 from tests.kernels.inputs import FORMATS, same, special_blocks, spread
 from tests.kernels.stand_in import STREAM, StandIn, build_images
 

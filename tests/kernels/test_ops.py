@@ -7,7 +7,8 @@ import logging
 import pytest
 import torch
 
-from monarch_titan.float8 import checks, cpu, ops, reference
+from monarch_titan.float8 import checks, ops, reference
+from monarch_titan.float8 import kernels as cpu
 from monarch_titan.float8.format import Format, flat_numel, offsets
 from tests.kernels.inputs import LENGTHS, same, spread
 

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 from dataclasses import dataclass
 
-from monarch_titan.control.controller import Controller, RunFailed
+from monarch_titan.control.contracts import Allocation, Launch
+from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import Event, LighthouseStarted, Report
-from monarch_titan.control.hosts import Allocation
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.replica import Launch
 from monarch_titan.control.requests import Refused
+from monarch_titan.errors import RunFailed
 from tests.simulation.clock import VirtualTime, now
 from tests.simulation.quorum import Quorums, SimulatedLighthouse
 from tests.simulation.replica import SimulatedReplica

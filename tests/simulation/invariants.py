@@ -112,13 +112,13 @@ def _failures(cluster: Cluster) -> Iterator[str]:
         yield "an attempt failed twice"
     died = {(r.launch.replica, r.launch.attempt) for r in cluster.replicas if r.cause}
     died |= {(launch.replica, launch.attempt) for launch in cluster.refused}
-    condemned = {
+    forced_failure = {
         (event.replica, event.attempt)
         for event in _events(cluster, ReplicaFailed)
         if any(f"its state after outer step {step} is not" in event.cause for step in cluster.world.forks)
     }
-    if told - died - condemned:
-        yield f"failures of replicas that did not fail: {sorted(told - died - condemned)}"
+    if told - died - forced_failure:
+        yield f"failures of replicas that did not fail: {sorted(told - died - forced_failure)}"
     # Of a run that ends, the last deaths are nobody's business any more.
     left = {(event.replica, event.attempt) for event in _events(cluster, ReplicaLeft)}
     if cluster.status == "succeeded" and (late := died - told - left - _newest(cluster)):

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from monarch_titan.options.sections import Monarch
-from monarch_titan.training.readers import Readers
+from monarch_titan.training.data_position import ShardOwners
 from tests.simulation.clock import now
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class State:
     @classmethod
     def first(cls, replicas: int) -> State:
         """Before any outer step."""
-        readers = Readers.at_first(replicas)
+        readers = ShardOwners.at_first(replicas)
         return cls(counts=(0,) * replicas, readers=tuple(readers.readers), missed=tuple(readers.missed))
 
     @property
@@ -101,7 +101,7 @@ class Quorum:
         counts = list(self._base.counts)
         for window in given:
             counts[window.shard] = max(counts[window.shard], window.end)
-        readers = Readers(list(self._base.readers), list(self._base.missed))
+        readers = ShardOwners(list(self._base.readers), list(self._base.missed))
         here = {peer.launch.replica for peer in self.members}
         readers.note([replica in here for replica in range(len(counts))], self._world.schedule.away)
         who = tuple(readers.readers), tuple(readers.missed)

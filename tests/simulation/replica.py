@@ -7,9 +7,7 @@ import contextlib
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING
 
-from monarch_titan.control.events import QuorumFormed, QuorumRequested
-from monarch_titan.control.ledger import KnownPositions, of_rank
-from monarch_titan.control.replica import (
+from monarch_titan.control.contracts import (
     DataPositions,
     Failure,
     JoinQuorum,
@@ -19,7 +17,9 @@ from monarch_titan.control.replica import (
     Order,
     PeerGone,
 )
-from monarch_titan.training.batches import Batches, SeenBatches, Shards
+from monarch_titan.control.data_positions import KnownPositions, of_rank
+from monarch_titan.control.events import QuorumFormed, QuorumRequested
+from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
 from tests.simulation.clock import now
 from tests.simulation.quorum import PATIENCE, Quorum, State, Window
 from tests.simulation.reports import SAMPLES, Reports
@@ -78,7 +78,7 @@ class SimulatedReplica:
         own, part, replicas = self.launch.replica, self._part, self.cluster.schedule.replicas
         self._positions = [KnownPositions(of_rank(self.launch.positions, rank)) for rank in self.ranks]
         self._loaders: list[Shard] = []
-        self._seen = SeenBatches(replicas, own)
+        self._seen = CommittedBatches(replicas, own)
         begin = part.sample if part is not None else 0
         self.data = [
             Shards(self._load(own, rank, begin), self._seen, self._loads(rank), self._positions[rank])

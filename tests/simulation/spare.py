@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from monarch_titan.control.contracts import Failure, Launch, Order
 from monarch_titan.control.events import SpareReady
-from monarch_titan.control.replica import Failure, Launch, Order
 from tests.simulation.clock import now
 from tests.simulation.replica import BUILD, NOTICED, STOP, SimulatedReplica
 from tests.simulation.schedule import Moment

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from monarch_titan.control.ledger import DataLedger
+from monarch_titan.control.data_positions import DataLedger
 from tests.simulation.quorum import State
 from tests.simulation.schedule import Break, Death, Fault, Moment, Schedule
 

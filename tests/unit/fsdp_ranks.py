@@ -12,7 +12,7 @@ from torch.distributed.tensor import Shard
 
 from monarch_titan.float8.counters import counter
 from monarch_titan.float8.fsdp import install
-from monarch_titan.float8.rows import exchange
+from monarch_titan.float8.token_exchange import exchange
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.training.tensors import local, sharded
 

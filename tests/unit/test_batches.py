@@ -5,9 +5,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from monarch_titan.control.ledger import KnownPositions
-from monarch_titan.training.batches import MARKS, Batches, SeenBatches, Shards
-from monarch_titan.training.readers import AWAY_OUTER_STEPS
+from monarch_titan.control.data_positions import KnownPositions
+from monarch_titan.training.data_position import AWAY_OUTER_STEPS, MARKS, Batches, CommittedBatches, Shards
 from tests.unit.numbers import Numbers, load, shards
 
 
@@ -29,26 +28,26 @@ def test_a_replica_that_has_read_too_far_goes_back():
     draw(batches, 4)
     batches.mark(batches.position())
     draw(batches, 3)
-    batches.go_to(4)
+    batches.seek(4)
     assert (batches.drawn, draw(batches, 2)) == (4, [4, 5])
 
 
 def test_a_relaunched_replica_leaves_out_what_was_seen_after_its_last_known_position():
     loader = Numbers()
     batches = Batches(loader, marks={4: 4, 8: 8})
-    batches.go_to(10)
+    batches.seek(10)
     assert (batches.drawn, draw(batches, 2)) == (10, [10, 11])
 
 
 def test_a_relaunched_replica_takes_an_earlier_position_where_the_newest_was_seen_by_nobody():
     batches = Batches(Numbers(), marks={4: 4, 8: 8})
-    batches.go_to(4)
+    batches.seek(4)
     assert draw(batches, 1) == [4]
 
 
 def test_the_beginning_of_the_shard_is_always_a_position():
     batches = Batches(Numbers(), marks={8: 8})
-    batches.go_to(2)
+    batches.seek(2)
     assert draw(batches, 1) == [2]
 
 
@@ -57,17 +56,17 @@ def test_a_dataloader_that_resumed_is_counted_from_there():
     loader.load_state_dict(6)
     batches = Batches(loader, 6)
     draw(batches, 2)
-    batches.go_to(6)
+    batches.seek(6)
     assert draw(batches, 1) == [6]
     with pytest.raises(RuntimeError, match="no position in the data is known at or before batch 5"):
-        batches.go_to(5)
+        batches.seek(5)
 
 
 def test_nothing_happens_where_we_already_are():
     batches = Batches(Numbers())
     draw(batches, 2)
     batches.through(lambda: pytest.fail("the iterator must not be made anew"))
-    batches.go_to(2)
+    batches.seek(2)
     assert draw(batches, 1) == [2]
 
 
@@ -81,14 +80,14 @@ def test_an_iterator_is_made_anew_after_a_jump():
     batches = Batches(loader, marks={5: 5})
     batches.through(make)
     draw(batches, 2)
-    batches.go_to(5)
+    batches.seek(5)
     draw(batches, 1)
     assert made == [0, 5]
 
 
 def test_what_an_earlier_life_knew_of_later_batches_is_not_where_this_one_stands():
     batches = Batches(Numbers(), marks={4: 4, 8: 8})
-    batches.go_to(5)
+    batches.seek(5)
     assert batches.marks == {0: 0, 4: 4, 5: 5}
 
 
@@ -114,7 +113,7 @@ COUNTS = st.integers(min_value=0, max_value=2**40)
 
 @given(st.lists(COUNTS, min_size=1, max_size=8))
 def test_counts_survive_a_float32_sum(drawn):
-    seen = [SeenBatches(len(drawn), replica) for replica in range(len(drawn))]
+    seen = [CommittedBatches(len(drawn), replica) for replica in range(len(drawn))]
     tails = [torch.zeros(each.size) for each in seen]
     for replica, (each, tail) in enumerate(zip(seen, tails, strict=True)):
         each.write(tail, replica, drawn[replica])
@@ -124,13 +123,13 @@ def test_counts_survive_a_float32_sum(drawn):
         assert each.counts == drawn
 
 
-def committed(*outer_steps: dict[int, int], replica: int = 0) -> SeenBatches:
+def committed(*outer_steps: dict[int, int], replica: int = 0) -> CommittedBatches:
     """What a replica knows after outer steps of members who have drawn so much of their own shards."""
-    seen = SeenBatches(3, replica)
+    seen = CommittedBatches(3, replica)
     for members in outer_steps:
         tail = torch.zeros(seen.size)
         for member, drawn in members.items():
-            SeenBatches(3, member).write(tail, member, drawn)
+            CommittedBatches(3, member).write(tail, member, drawn)
         seen.read(tail)
     return seen
 
@@ -149,7 +148,7 @@ def test_lineage_tells_states_apart_that_came_about_differently():
 
 
 def test_everything_is_healed_with_the_state():
-    peer, seen = committed(*AWAY), SeenBatches(3, 2)
+    peer, seen = committed(*AWAY), CommittedBatches(3, 2)
     seen.load_state_dict(peer.state_dict())
     assert (seen.counts, seen.lineage, seen.readers) == (peer.counts, peer.lineage, peer.readers)
 
@@ -176,7 +175,7 @@ def test_what_others_have_left_is_read_from_where_the_parameters_have_seen_it_an
     seen = committed(*AWAY)
     assert seen.counts == [40, 40, 10]
     data = shards(seen)
-    data.own.go_to(40)
+    data.own.seek(40)
     assert windows(data, seen, 4) == [(2, 10), (2, 20), (2, 30), (0, 40)]
 
 
@@ -187,7 +186,7 @@ def test_nothing_that_is_another_s_to_read_counts():
     assert draw(data, 3) == [10, 11, 12]
     tail = torch.zeros(seen.size)
     seen.write(tail, 2, data.own.drawn)
-    SeenBatches(3, 0).write(tail, 0, 50)
+    CommittedBatches(3, 0).write(tail, 0, 50)
     reader = committed(*AWAY)
     reader.write(tail, 2, 20)
     seen.read(tail)
@@ -199,11 +198,11 @@ def test_nothing_that_is_another_s_to_read_counts():
 def test_one_that_is_back_reads_its_own():
     seen = committed(*AWAY)
     data = shards(seen)
-    data.own.go_to(40)
+    data.own.seek(40)
     windows(data, seen, 1)
     tail = torch.zeros(seen.size)
     seen.write(tail, 2, data.present.drawn)
-    SeenBatches(3, 2).write(tail[:], 1, 0)
+    CommittedBatches(3, 2).write(tail[:], 1, 0)
     seen.read(tail)
     data.begin_window()
     assert data.present is data.own
@@ -211,7 +210,7 @@ def test_one_that_is_back_reads_its_own():
 
 
 def test_one_that_was_cut_off_goes_on_behind_what_others_have_read_for_it():
-    seen = SeenBatches(3, 2)
+    seen = CommittedBatches(3, 2)
     positions = KnownPositions()
     data = Shards(Batches(Numbers(), shard=2), seen, None, positions)
     draw(data, 3)
@@ -244,7 +243,7 @@ class Counting:
 def test_window_of_what_others_have_left_is_resumed_in_its_middle():
     seen = committed(*AWAY)
     data = shards(seen)
-    data.own.go_to(40)
+    data.own.seek(40)
     data.begin_window()
     assert draw(data, 4) == [10, 11, 12, 13]
     marks, again = data.marks(), Shards(Batches(Numbers(), 40, shard=0), seen, load, {})

@@ -8,11 +8,10 @@ import pytest
 
 from monarch_titan import ConfigError
 from monarch_titan.config.loader import load
+from monarch_titan.config.resume import resume_point
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.checkpoints import Found, read_options
-from monarch_titan.training.changes import check_changes, notes
-from monarch_titan.training.recorded import options_then, recorded
-from monarch_titan.training.resuming import beginning
+from monarch_titan.control.checkpoints import ResumePoint, read_options
+from monarch_titan.titan.v3.changes import check_changes, notes, options_then, recorded
 from tests.unit.test_checkpoints import save
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
@@ -25,7 +24,7 @@ def config(*options):
 
 def lines(before, after, step=20):
     """The notes of a start with options ``after`` that continues a run with options ``before``."""
-    found = Found(step=step, saved_ranks=1, saved_replicas=3)
+    found = ResumePoint(step=step, saved_ranks=1, saved_replicas=3)
     return notes(recorded(config(*before)), config(*after), found)
 
 
@@ -73,7 +72,7 @@ def test_options_of_the_first_start_are_named_where_they_are_not_applied(tmp_pat
 
 
 def test_other_ranks_begin_with_the_new_seed():
-    found = Found(step=20, saved_ranks=2, saved_replicas=3)
+    found = ResumePoint(step=20, saved_ranks=2, saved_replicas=3)
     assert notes(recorded(config()), config("debug.seed=7"), found) == []
 
 
@@ -125,7 +124,7 @@ def test_options_of_an_old_checkpoint_are_those_of_its_configuration(tmp_path):
 def test_other_number_of_shards_is_named(tmp_path):
     given = config("monarch.num_replicas=2", "monarch.max_replicas=3", "checkpoint.enable=true", "training.steps=40")
     save(tmp_path / "replica_0" / "checkpoint", 20, ranks=1, replicas=4)
-    found = beginning(copy.deepcopy(given), tmp_path)
+    found = resume_point(copy.deepcopy(given), tmp_path)
     assert found.notes == [
         "monarch.max_replicas = 3 is not applied: the data stays divided among 4, as when the run began"
     ]

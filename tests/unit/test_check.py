@@ -11,9 +11,9 @@ import torch
 from monarch_titan import cli
 from monarch_titan.float8 import reference
 from monarch_titan.float8.format import Format
-from monarch_titan.hardware import kernels
-from monarch_titan.hardware.devices import Measured, slow
-from monarch_titan.hardware.prober import NoAnswer, Prober
+from monarch_titan.gpu_check import float8_kernels
+from monarch_titan.gpu_check.devices import Measured, slow
+from monarch_titan.gpu_check.probe_process import NoAnswer, Prober
 
 GPU = Measured(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=3000.0)
 
@@ -58,8 +58,8 @@ def test_prober_goes_on_after_what_it_asks_fails_dies_or_hangs(tmp_path):
 
 
 def test_an_operation_that_writes_something_else_is_found(monkeypatch):
-    x = torch.linspace(-3, 5, 2 * kernels.COLUMNS)
-    calls = [*kernels.calls(x, Format()), *kernels.sums(x, Format())]
+    x = torch.linspace(-3, 5, 2 * float8_kernels.COLUMNS)
+    calls = [*float8_kernels.calls(x, Format()), *float8_kernels.sums(x, Format())]
     assert len({call.operation for call in calls}) == 8
     assert all(call.is_right() for call in calls)
     unpack = reference.unpack

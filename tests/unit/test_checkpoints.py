@@ -18,12 +18,12 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.components.checkpointer import CheckpointManager
 
 from monarch_titan.control.checkpoints import (
-    Found,
-    Seal,
-    irreplaceable,
+    RankManifest,
+    ResumePoint,
     is_model,
     ledger,
     newest,
+    newest_worth_keeping,
     positions_path,
     seal_path,
     set_aside,
@@ -32,7 +32,7 @@ from monarch_titan.control.checkpoints import (
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.training import checkpoints as training_checkpoints
 from monarch_titan.training.checkpoints import ReplicaCheckpoints, random_state, set_random_state
-from monarch_titan.training.progress import Progress
+from monarch_titan.training.context import Progress
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def save(folder, step, *, state="a", ranks=2, replicas=2, members=0, positions=N
         positions_path(part, rank).write_bytes(pickle.dumps(positions or {}))
         names = [f"__{rank}_0.distcp", positions_path(part, rank).name] + [".metadata"] * (rank == 0)
         values = {"rank": rank, "ranks": ranks, "replicas": replicas, "outer_step": step // 5, "batches": step}
-        Seal.of(part, names, state=f"{state}{rank}", members=members, **values).write(part)
+        RankManifest.of(part, names, state=f"{state}{rank}", members=members, **values).write(part)
     return part
 
 
@@ -58,14 +58,14 @@ def test_newest_step_of_all_replicas_is_chosen(folders):
     for folder in folders:
         for step in (10, 20, 100):
             save(folder, step)
-    expected = Found(step=100, outer_step=20, replicas=[0, 1], saved_replicas=2, saved_ranks=2)
+    expected = ResumePoint(step=100, outer_step=20, replicas=[0, 1], saved_replicas=2, saved_ranks=2)
     assert newest(folders) == expected
 
 
 def test_nothing_is_found_where_there_is_nothing(folders):
-    assert newest(folders) == Found()
+    assert newest(folders) == ResumePoint()
     save(folders[0], 10)
-    assert newest(folders, step=20) == Found()
+    assert newest(folders, step=20) == ResumePoint()
 
 
 def test_step_that_was_asked_for_is_the_only_one_looked_at(folders):
@@ -87,18 +87,18 @@ def test_what_took_training_to_get_is_told_from_what_a_killed_run_was_writing(fo
     half = folders[0] / "step-10"
     half.mkdir(parents=True)
     (half / "__0_0.distcp").write_bytes(b"half")
-    assert irreplaceable(folders) is None
+    assert newest_worth_keeping(folders) is None
     (half / ".metadata").write_bytes(b"... train_state.step ...")
-    assert irreplaceable(folders) is None, "it was killed before it could say that it was whole"
+    assert newest_worth_keeping(folders) is None, "it was killed before it could say that it was whole"
     (half / ".metadata").write_bytes(b"... layers.0.weight ...")
-    assert irreplaceable(folders) == half, "a model that was saved alone"
+    assert newest_worth_keeping(folders) == half, "a model that was saved alone"
     sealed = save(folders[1], 20)
     (sealed / "__0_0.distcp").unlink()
-    assert irreplaceable(folders) == sealed, "a state that has been damaged"
+    assert newest_worth_keeping(folders) == sealed, "a state that has been damaged"
     exported = folders[0] / "step-30"
     exported.mkdir()
     (exported / "model-00001-of-00001.safetensors").touch()
-    assert irreplaceable(folders) == exported
+    assert newest_worth_keeping(folders) == exported
 
 
 def test_newer_steps_make_room_for_a_run_that_begins_at_an_earlier_one(folders):

@@ -13,14 +13,14 @@ from tokenizers.models import WordLevel
 
 from monarch_titan import upstream
 from monarch_titan.config.checks import check, check_here
-from monarch_titan.config.float8_comm import check_float8_comm, idle
+from monarch_titan.config.float8_checks import check_float8_comm, unused_paths
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import crowded, not_saved, read_by_all, saved_later, warmed_up
 from monarch_titan.config.writer import to_toml
-from monarch_titan.estimate.here import check_memory
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.training import float8_comm
-from monarch_titan.training.cpu import adapt
+from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.job import check_memory
+from monarch_titan.titan.v3.cpu import adapt
+from monarch_titan.training import metrics as float8_comm
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 
@@ -59,7 +59,7 @@ def test_the_files_to_start_from_can_be_run(tmp_path, name):
         "monarch.procs_per_host=16 parallelism.tensor_parallel_degree=16 parallelism.enable_sequence_parallel=false "
         "training.seq_len=136",
         "training.global_batch_size=8",
-        "float8_comm.replicas=true float8_comm.format=int8 float8_comm.min_numel=0",
+        "float8_comm.between_replicas=true float8_comm.format=int8 float8_comm.min_numel=0",
     ],
 )
 def test_what_fits_together(resolve, overrides):
@@ -71,11 +71,11 @@ def test_what_fits_together(resolve, overrides):
     [
         ("monarch.recovery.max_failures=3", "monarch.recovery.respawns=3"),
         ("monarch.recovery.backoff_seconds=120", "monarch.recovery.max_backoff_seconds=120.0"),
-        ("monarch.recovery.hang_seconds=900", "monarch.recovery.pause_seconds=900.0"),
+        ("monarch.recovery.hang_timeout_seconds=900", "monarch.recovery.stall_timeout_seconds=900.0"),
         ("fault_tolerance.outer_optimizer.momentum=0", "fault_tolerance.outer_optimizer.nesterov=False"),
         ("fault_tolerance.num_fragments=3", "fault_tolerance.sync_steps=21"),
         ("fault_tolerance.num_fragments=4 fault_tolerance.fragment_sync_delay=5", "fault_tolerance.sync_steps=24"),
-        ("validator.enable=true monarch.share_validation=true", "validator.freq=20"),
+        ("validator.enable=true monarch.shard_validation=true", "validator.freq=20"),
     ],
 )
 def test_a_default_follows_what_was_given(resolve, tmp_path, given, followed):
@@ -139,8 +139,8 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             'monarch.hosts_per_replica must be 1 with monarch.scheduler "local", which is one machine, got 2.',
         ),
         (
-            "monarch.hosts.names=[n0,n1]",
-            'monarch.hosts.names must name at least 3 hosts, for all replicas and spares, or none, got ["n0", "n1"].',
+            "monarch.ssh.names=[n0,n1]",
+            'monarch.ssh.names must name at least 3 hosts, for all replicas and spares, or none, got ["n0", "n1"].',
         ),
         ("monarch.quorum_timeout_seconds=0", "monarch.quorum_timeout_seconds must be greater than 0, got 0."),
         (
@@ -159,8 +159,14 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             "monarch.recovery.max_backoff_seconds must be at least 0, got -1.0.",
         ),
         ("monarch.recovery.commit_retries=-1", "monarch.recovery.commit_retries must be at least 0, got -1."),
-        ("monarch.recovery.hang_seconds=0", "monarch.recovery.hang_seconds must be greater than 0, got 0.0."),
-        ("monarch.recovery.hang_steps=0.5", "monarch.recovery.hang_steps must be at least 1, got 0.5."),
+        (
+            "monarch.recovery.hang_timeout_seconds=0",
+            "monarch.recovery.hang_timeout_seconds must be greater than 0, got 0.0.",
+        ),
+        (
+            "monarch.recovery.hang_timeout_factor=0.5",
+            "monarch.recovery.hang_timeout_factor must be at least 1, got 0.5.",
+        ),
         ("monarch.faults.mtbf_seconds=-1", "monarch.faults.mtbf_seconds must be at least 0, got -1.0."),
         (
             "monarch.faults.kinds=[SIGWINCH]",
@@ -216,8 +222,8 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
             "got true.",
         ),
         (
-            "validator.enable=true validator.freq=30 fault_tolerance.sync_steps=20 monarch.share_validation=true",
-            "validator.freq must be a multiple of fault_tolerance.sync_steps (20) with monarch.share_validation, got "
+            "validator.enable=true validator.freq=30 fault_tolerance.sync_steps=20 monarch.shard_validation=true",
+            "validator.freq must be a multiple of fault_tolerance.sync_steps (20) with monarch.shard_validation, got "
             "30.",
         ),
         (
@@ -524,8 +530,8 @@ ON = " ".join(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scat
         (LLAMA, f"{ON} {PP}=2"),
         (LLAMA, f"{ON} parallelism.data_parallel_replicate_degree=2"),
         (LLAMA, f"{ON} {CP}=2 parallelism.data_parallel_replicate_degree=2"),
-        (DEEPSEEK, f"{ON} {EP}=2 float8_comm.dispatch=true"),
-        (DEEPSEEK, f"{ON} {TP}=4 {EP}=2 float8_comm.dispatch=true"),  # experts are sharded, nothing else
+        (DEEPSEEK, f"{ON} {EP}=2 float8_comm.expert_dispatch=true"),
+        (DEEPSEEK, f"{ON} {TP}=4 {EP}=2 float8_comm.expert_dispatch=true"),  # experts are sharded, nothing else
     ],
 )
 def test_float8_communication_that_fits(resolve, base, overrides):
@@ -539,17 +545,17 @@ def test_float8_communication_that_fits(resolve, base, overrides):
         (
             LLAMA,
             "fault_tolerance.replicas_per_region=4",
-            "float8_comm.replicas must be true with fault_tolerance.replicas_per_region (4), got false.",
+            "float8_comm.between_replicas must be true with fault_tolerance.replicas_per_region (4), got false.",
         ),
         (
             LLAMA,
-            "fault_tolerance.replicas_per_region=4 float8_comm.replicas=true fault_tolerance.process_group=nccl",
+            "fault_tolerance.replicas_per_region=4 float8_comm.between_replicas=true fault_tolerance.process_group=nccl",
             "fault_tolerance.process_group must be gloo with fault_tolerance.replicas_per_region (4), got",
         ),
         (
             "deepseek_v3.deepseek_v3_debugmodel_hybridep",
-            f"float8_comm.dispatch=true {EP}=2",
-            "float8_comm.dispatch must be false with HybridEPTokenDispatcher: it needs torchtitan.moe_comm_backend",
+            f"float8_comm.expert_dispatch=true {EP}=2",
+            "float8_comm.expert_dispatch must be false with HybridEPTokenDispatcher: it needs torchtitan.moe_comm_backend",
         ),
     ],
 )
@@ -564,20 +570,20 @@ def test_float8_communication_that_cannot_be(resolve, base, overrides, message):
     ("overrides", "paths"),
     [
         (
-            f"{ON} float8_comm.dispatch=true {TP}=4 monarch.procs_per_host=4",
+            f"{ON} float8_comm.expert_dispatch=true {TP}=4 monarch.procs_per_host=4",
             ["all_gather", "reduce_scatter", "dispatch"],
         ),
-        (f"{ON} float8_comm.dispatch=true monarch.procs_per_host=4", ["dispatch"]),
-        ("float8_comm.replicas=true fault_tolerance.enable=false monarch.num_replicas=1", ["replicas"]),
+        (f"{ON} float8_comm.expert_dispatch=true monarch.procs_per_host=4", ["dispatch"]),
+        ("float8_comm.between_replicas=true fault_tolerance.enable=false monarch.num_replicas=1", ["replicas"]),
     ],
 )
 def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve, overrides, paths):
     config = resolve(*overrides.split(), base=DEEPSEEK)
     check(config)
-    assert list(idle(config)) == paths
+    assert list(unused_paths(config)) == paths
     float8_comm.adapt(config)
     assert not any(getattr(config.float8_comm, path) for path in paths)
-    assert not idle(config)
+    assert not unused_paths(config)
 
 
 @pytest.mark.parametrize(
@@ -657,10 +663,20 @@ def test_streamed_files_that_every_rank_downloads_are_told(resolve, readers, mor
 
 
 def test_float8_communication_and_what_this_machine_cannot_load(resolve):
-    config = resolve(*TITAN, *ON.split(), f"{EP}=2", "float8_comm.dispatch=true", base=DEEPSEEK)
+    config = resolve(*TITAN, *ON.split(), f"{EP}=2", "float8_comm.expert_dispatch=true", base=DEEPSEEK)
     broken = [
-        (config.model_spec.model, "dim", 200, "float8_comm.dispatch must be false for .* whose width 200 is not"),
-        (config.debug, "spmd_typechecking", True, "debug.spmd_typechecking must be false with float8_comm.dispatch"),
+        (
+            config.model_spec.model,
+            "dim",
+            200,
+            "float8_comm.expert_dispatch must be false for .* whose width 200 is not",
+        ),
+        (
+            config.debug,
+            "spmd_typechecking",
+            True,
+            "debug.spmd_typechecking must be false with float8_comm.expert_dispatch",
+        ),
         (config.parallelism, "enable_fsdp_symm_mem", True, "enable_fsdp_symm_mem must be false with float8_comm.all"),
     ]
     for section, name, value, message in broken:

@@ -16,11 +16,11 @@ import pytest
 from monarch_titan import run
 from monarch_titan.cli import main, run_and_report
 from monarch_titan.config import loader
-from monarch_titan.control import checkpoints, signals
+from monarch_titan.control import checkpoints, requests
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
 from monarch_titan.control.faults import Fault, Faults
-from monarch_titan.control.signals import interruptible, terminable
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.control.requests import interruptible, terminable
+from monarch_titan.errors import ConfigError
 from monarch_titan.training.trainer import MonarchTrainer
 
 STARTED = RunStarted(
@@ -159,7 +159,7 @@ def test_first_signal_lets_a_run_end_by_itself_and_the_second_stops_it():
 
 def test_a_closed_terminal_does_not_stop_a_run_that_nohup_started(monkeypatch):
     monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_IGN)
-    assert signals._terminations() == [signal.SIGTERM]
+    assert requests._terminations() == [signal.SIGTERM]
 
 
 def test_configuration_of_the_last_run_stays_where_there_is_no_room_for_a_new_one(tmp_path, monkeypatch):
@@ -271,7 +271,7 @@ def test_chaos_trains_for_its_time_and_judges(monkeypatch, file, capfd, first_ba
     assert main(["chaos", file, "--mtbf", "7", "--minutes", "0.005", "monarch.faults.seed=3"]) == code
     assert verdict in capfd.readouterr().out
     faults = soaked.config.monarch.faults
-    assert (faults.mtbf_seconds, faults.seed, soaked.config.monarch.check_replicas) == (7, 3, "outer_step")
+    assert (faults.mtbf_seconds, faults.seed, soaked.config.monarch.compare_replicas) == (7, 3, "outer_step")
 
 
 def test_chaos_has_other_failures_each_time_and_says_how_to_repeat_them(monkeypatch, file, capfd):
@@ -325,7 +325,7 @@ def test_help_names_all_verbs_and_loads_nothing_heavy():
         "train",
         "validate",
         "plan",
-        "render",
+        "manifests",
         "check",
         "convert",
         "recipes",
@@ -338,7 +338,7 @@ def test_help_names_all_verbs_and_loads_nothing_heavy():
         "logs",
         "report",
         "export",
-        "host",
+        "join",
         "completion",
     ]
     assert printed.endswith("[]\n")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from monarch_titan.cli import main
 from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import load
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 FILES = Path(__file__).parent / "toml_era"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'

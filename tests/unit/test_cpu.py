@@ -20,8 +20,8 @@ from torchtitan.models.common.attention import (
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from monarch_titan import upstream
-from monarch_titan.training import cpu
-from monarch_titan.training.cpu import GptOssExperts, SdpaAttention, SdpaVarlenAttention, adapt
+from monarch_titan.titan.v3 import cpu
+from monarch_titan.titan.v3.cpu import GptOssExperts, SdpaAttention, SdpaVarlenAttention, adapt
 
 BATCH, LENGTH = 2, 24
 

@@ -9,10 +9,11 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
-from monarch_titan.data.local_text import LocalTextDataLoader, LocalTextDataset
+from monarch_titan.data.local_text import LocalTextDataset
 from monarch_titan.data.text_files import Corpus
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.text_loader import LocalTextDataLoader
 
 TOKENIZER = ByteTokenizer()
 BOS, EOS = TOKENIZER.bos_id, TOKENIZER.eos_id

@@ -8,21 +8,26 @@ from unittest.mock import Mock
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, Scaled, Step
-from monarch_titan.observers.callbacks import reacting
+from monarch_titan.monitor.observers import reacting
 from monarch_titan.options.sections import Monarch
 from monarch_titan.training.callbacks import Callback, CallbackFailed
-from monarch_titan.training.decisions import Decision
+from monarch_titan.training.global_request import GlobalRequest
 from monarch_titan.training.trainer import MonarchTrainer
 
 NOBODY = (0.0, 0.0)
 
 
 def test_every_wish_counts_once_and_the_first_learning_rate():
-    wishes = [Decision(), Decision(saves=True), Decision(ends=True, lr_factor=0.25), Decision(lr_factor=0.5)]
+    wishes = [
+        GlobalRequest(),
+        GlobalRequest(saves=True),
+        GlobalRequest(ends=True, lr_factor=0.25),
+        GlobalRequest(lr_factor=0.5),
+    ]
     for members in itertools.product([True, False], repeat=len(wishes)):
         there = [wish for wish, is_there in zip(wishes, members, strict=True) if is_there]
         codes = [wish.code() if is_there else NOBODY for wish, is_there in zip(wishes, members, strict=True)]
-        agreed = Decision.of(codes)
+        agreed = GlobalRequest.of(codes)
         assert agreed.ends == any(wish.ends for wish in there)
         assert agreed.saves == any(wish.saves for wish in there)
         assert agreed.lr_factor == next((wish.lr_factor for wish in there if wish.lr_factor), 0.0)

@@ -9,11 +9,10 @@ import pytest
 
 from monarch_titan.config import checks
 from monarch_titan.config.loader import load
-from monarch_titan.float8 import compiled, gpus
-from monarch_titan.launch.devices import Devices
-from monarch_titan.launch.local import LocalLauncher
-from monarch_titan.launch.mesh import ADDRESS
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
+from monarch_titan.float8 import compiled
+from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.local import Devices, LocalLauncher
 
 FOUR = Devices("CUDA_VISIBLE_DEVICES", ("0", "1", "2", "3"))
 
@@ -108,26 +107,26 @@ def test_more_ranks_than_devices_are_told_before_the_run(monkeypatch, tmp_path, 
 
 
 def test_the_gpu_is_known_without_touching_it(monkeypatch, tmp_path):
-    monkeypatch.setattr(gpus, "SMI", ("sh", "-c", "echo 9.0; echo 9.0"))
-    monkeypatch.setattr(gpus, "TOPOLOGY", tmp_path)
-    assert gpus.architecture() == "sm_90"
+    monkeypatch.setattr(compiled, "SMI", ("sh", "-c", "echo 9.0; echo 9.0"))
+    monkeypatch.setattr(compiled, "TOPOLOGY", tmp_path)
+    assert compiled.architecture() == "sm_90"
     for node, version in enumerate((0, 90010)):  # the first is a CPU
         (tmp_path / str(node)).mkdir()
         (tmp_path / str(node) / "properties").write_text(
             f"simd_count 4\ngfx_target_version {version}\nvendor_id 4098\n"
         )
-    assert gpus.architecture() == "gfx90a"
+    assert compiled.architecture() == "gfx90a"
     (tmp_path / "1" / "properties").write_text("gfx_target_version 90402\n")
-    assert gpus.architecture() == "gfx942"
-    monkeypatch.setattr(gpus, "TOPOLOGY", tmp_path / "nowhere")
-    monkeypatch.setattr(gpus, "SMI", ("no-such-program",))
-    assert gpus.architecture() is None
+    assert compiled.architecture() == "gfx942"
+    monkeypatch.setattr(compiled, "TOPOLOGY", tmp_path / "nowhere")
+    monkeypatch.setattr(compiled, "SMI", ("no-such-program",))
+    assert compiled.architecture() is None
 
 
 def test_fp8_without_code_for_the_gpu_is_refused_before_the_run(monkeypatch, tmp_path):
     monkeypatch.setattr(checks.upstream, "accelerator", lambda: "cuda")
     monkeypatch.setattr(checks, "own_devices", lambda: FOUR)
-    monkeypatch.setattr(gpus, "architecture", lambda: "gfx90a")
+    monkeypatch.setattr(compiled, "architecture", lambda: "gfx90a")
     monkeypatch.setattr(compiled, "PACKAGE", tmp_path)
     monkeypatch.setenv(compiled.CACHE, str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -138,4 +137,4 @@ def test_fp8_without_code_for_the_gpu_is_refused_before_the_run(monkeypatch, tmp
         r"^float8_comm\.replicas cannot be used here: .* compiled for gfx90a, and there is no compiler: .*\[kernels\]"
     )
     with pytest.raises(ConfigError, match=told):
-        checks.check_here(load("configs/local.toml", *options, "float8_comm.replicas=true"))
+        checks.check_here(load("configs/local.toml", *options, "float8_comm.between_replicas=true"))

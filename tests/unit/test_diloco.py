@@ -17,7 +17,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torchft.local_sgd import DiLoCo
 
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
-from monarch_titan.training.batches import SeenBatches
+from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.diloco import OuterSync
 from monarch_titan.training.fragments import Fragment, outer_optimizer, outer_sgd, split
 from monarch_titan.training.quorum import ReplicaManager
@@ -106,7 +106,7 @@ class Replica:
         self.manager, self.model = manager, model
         self.outcomes = []
         self.rank = getattr(manager, "rank", 0)
-        self.seen = SeenBatches(3, self.rank)
+        self.seen = CommittedBatches(3, self.rank)
         self.batches = shards(self.seen, self.rank)
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         self.seen_then = []
@@ -267,7 +267,7 @@ def test_replicas_end_with_one_model_whatever_the_number_of_steps(steps, num_fra
     assert [g.tolist() for part in pair[0].sync.fragments for g in part.globals] == [[v] for v in pair[0].values()]
     # One for each fragment after the last regular one, or but one where that came with the last step.
     assert pair[0].manager.step == steps // 2 + num_fragments - (steps % 2 == 0)
-    pair[0].sync.settle()  # alone: there is nothing left that would need the other
+    pair[0].sync.sync_remaining_fragments()  # alone: there is nothing left that would need the other
 
 
 def test_weight_0_neither_contributes_nor_dilutes():

@@ -8,12 +8,12 @@ import pytest
 import tomli
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
-from monarch_titan.config import era, era_table
+from monarch_titan.config import legacy, legacy_options
 from monarch_titan.config.checks import check
-from monarch_titan.config.era_table import FLUX, TABLE
+from monarch_titan.config.legacy_options import FLUX, TABLE
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.rows import ASKS_NOTHING
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import ASKS_NOTHING
 
 FILES = Path(__file__).parent / "toml_era"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -273,7 +273,7 @@ def test_who_gives_steps_between_outer_steps_means_outer_steps(write):
 def test_outer_steps_of_the_era_keep_their_delay_and_their_quantization(write):
     section = "[fault_tolerance]\nenable = true\nfragment_sync_delay = 2\nshould_quantize = true\n"
     config = load(write(MODEL + section + "[monarch]\nnum_replicas = 2\n"))
-    assert (config.fault_tolerance.fragment_sync_delay, config.float8_comm.replicas) == (2, True)
+    assert (config.fault_tolerance.fragment_sync_delay, config.float8_comm.between_replicas) == (2, True)
 
 
 def test_without_a_section_the_replicas_are_joined_as_anywhere_here(write):
@@ -306,7 +306,7 @@ def test_model_and_its_attention(write, name, flavor, expected):
     assert (config.model_spec.name, config.model_spec.flavor) == expected[:2]
 
 
-@pytest.mark.parametrize("name", era_table.NO_MODELS)
+@pytest.mark.parametrize("name", legacy_options.NO_MODELS)
 def test_models_without_a_home_are_refused_by_name(write, name):
     with pytest.raises(
         ConfigError, match=rf"run\.toml:2: model\.name must be one of .*: TorchTitan 0\.3\.0 has .*'{name}'"
@@ -334,7 +334,12 @@ def test_converters_are_switched_on_by_name(write, converters, enabled):
 def test_float8_all_gather_is_that_of_our_communication(write, section, value):
     text = f'{MODEL}converters = ["{section}"]\n[{section}]\nenable_fsdp_float8_all_gather = {str(value).lower()}\n'
     comm = load(write(text)).float8_comm
-    assert (comm.all_gather, comm.reduce_scatter, comm.replicas, comm.dispatch) == (value, False, False, False)
+    assert (comm.all_gather, comm.reduce_scatter, comm.between_replicas, comm.expert_dispatch) == (
+        value,
+        False,
+        False,
+        False,
+    )
 
 
 def test_converter_that_is_set_up_and_not_named_stays_off(write):
@@ -466,7 +471,7 @@ def test_a_file_has_one_dialect(write):
 
 @pytest.mark.parametrize("text", ["[training]\nsteps = 1\n", "[monarch]\nnum_replicas = 1\n", ""])
 def test_what_both_dialects_hold_is_of_neither(write, text):
-    assert not era.is_era(find(write(text)))
+    assert not legacy.is_legacy(find(write(text)))
     with pytest.raises(ConfigError, match="add what to start from"):
         load(write(text))
 
@@ -492,7 +497,7 @@ def test_scaling_that_only_the_old_version_had_is_reported(write):
     recipe = '[quantize.linear.float8]\nrecipe_name = "rowwise"\n'
 
     def said(text):
-        rows = era.translate(find(write(text))).rows
+        rows = legacy.translate(find(write(text))).rows
         return [row.reason for row in rows if row.status == "not applied"]
 
     reason = "without a recipe_name float8 scaled whole tensors; 0.3.0 scales their rows"

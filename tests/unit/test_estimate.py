@@ -22,12 +22,13 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC
 from torchtitan.models.deepseek_v3 import model_registry
 
-from monarch_titan.config.base import as_monarch, base_config
-from monarch_titan.estimate import activations, gpus, memory
+from monarch_titan.errors import ConfigError
+from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
-from monarch_titan.estimate.meta_model import MetaModel, local
-from monarch_titan.options.errors import ConfigError
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+from monarch_titan.titan.v3 import model_size
+from monarch_titan.titan.v3.base_config import as_monarch, base_config
+from monarch_titan.titan.v3.meta_model import MetaModel, local
 from monarch_titan.training.fragments import Fragment, outer_optimizer
 
 LLAMA, MOE = ("llama3", "llama3_debugmodel"), ("deepseek_v3", "deepseek_v3_debugmodel")
@@ -72,7 +73,7 @@ def plain():
 
 FULL_SCALE = """
 import dataclasses, json, resource, time
-from monarch_titan.config.base import as_monarch, base_config
+from monarch_titan.titan.v3.base_config import as_monarch, base_config
 from monarch_titan.estimate.job import measure
 from monarch_titan.options.sections import Base
 from monarch_titan.training.trainer import MonarchTrainer
@@ -355,7 +356,7 @@ def test_float8_adds_bytes_for_the_parameters_of_the_largest_unit(plain):
 def count(base, index, *, sequence_parallel=True, **options):
     model = MetaModel(configure(base, **options))
     with model.on_rank(0) as part:
-        return activations.block(part.modules[0].layers[str(index)], sequence_parallel=sequence_parallel)
+        return model_size.block(part.modules[0].layers[str(index)], sequence_parallel=sequence_parallel)
 
 
 def test_elements_of_a_llama_block_by_hand():
@@ -512,11 +513,11 @@ def test_a_pipeline_that_must_idle_is_noted():
 
 @pytest.mark.parametrize(("given", "meant"), [("MI300", "MI300X"), ("H100", "H100-80GB")])
 def test_a_gpu_is_found_by_name_in_any_case(given, meant):
-    assert gpus.capacity("mi300x") == gpus.capacity("MI300X") == int(191.69 * 2**30)
+    assert throughput.capacity("mi300x") == throughput.capacity("MI300X") == int(191.69 * 2**30)
     with pytest.raises(ConfigError) as refused:
-        gpus.capacity(given)
+        throughput.capacity(given)
     assert str(refused.value) == (
-        "monarch.gpu must be one of A100-80GB, H100-80GB, H200, B200, MI300X, MI325X, MI355X, "
+        "monarch.target_gpu must be one of A100-80GB, H100-80GB, H200, B200, MI300X, MI325X, MI355X, "
         f'got "{given}"; did you mean {meant}?'
     )
 
@@ -527,7 +528,7 @@ def test_shortage_names_what_takes_most_and_what_would_help(plain):
     states = {"parameters": 10 * 2**30, "optimizer states": 200 * 2**30}
     fat = dataclasses.replace(plain.worst, memory=memory.Memory(state=states, training={}, exchange={}))
     assert dataclasses.replace(plain, gpu="H200", kinds=[*plain.kinds, fat]).shortage() == (
-        'monarch.gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB: most of it, 200.00 GiB, for '
+        'monarch.target_gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB: most of it, 200.00 GiB, for '
         'its optimizer states. Smaller with: optimizer.implementation = "fused_opt_states_bf16"; more '
         "monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1; "
         "training.enable_cpu_offload = true."
@@ -547,8 +548,8 @@ def test_the_gpu_is_taken_from_the_configuration():
     config = configure()
     config.monarch = WithGpu(procs_per_host=8, gpu="H200")
     assert measure(config).gpu == "H200"
-    config.monarch.gpu = "Voodoo 2"
-    with pytest.raises(ConfigError, match=r"^monarch.gpu must be one of "):
+    config.monarch.target_gpu = "Voodoo 2"
+    with pytest.raises(ConfigError, match=r"^monarch.target_gpu must be one of "):
         measure(config)
 
 

@@ -16,18 +16,17 @@ from torch.distributed import AllreduceOptions, ReduceOp
 from monarch_titan.float8 import collectives
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.training.batches import SeenBatches
+from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.exchange import Exchange
 from monarch_titan.training.gradients import GradientSync
-from monarch_titan.training.groups import LosableGloo
-from monarch_titan.training.peers import QuorumPeers, member_name
+from monarch_titan.training.process_groups import AbortableGloo, QuorumPeers, member_name
 from monarch_titan.training.quorum import ReplicaManager
 from tests.unit import test_diloco
 from tests.unit.numbers import shards
 from tests.unit.test_diloco import Replica
 from tests.unit.wires import Hub, together
 
-FLOAT8 = Float8Comm(replicas=True, min_numel=1)
+FLOAT8 = Float8Comm(between_replicas=True, min_numel=1)
 SIZES = (300, 40)
 
 
@@ -85,7 +84,7 @@ def same(replicas):
 @pytest.mark.parametrize("method", ["diloco", "local_sgd"])
 @pytest.mark.parametrize("feedback", [True, False])
 def test_replicas_end_with_the_same_bits_and_close_to_fp32(method, feedback):
-    float8 = Float8Comm(replicas=True, min_numel=1, error_feedback=feedback)
+    float8 = Float8Comm(between_replicas=True, min_numel=1, error_feedback=feedback)
     three, exact = replicas(3, float8, method=method), replicas(3, None, method=method)
     start = globals_of(exact[0])
     for seed in range(3):
@@ -127,7 +126,9 @@ def test_what_is_lost_is_made_up_for_in_the_next_outer_step():
 
 
 def test_small_fragments_travel_as_they_are():
-    pair = replicas(2, Float8Comm(replicas=True, min_numel=200), num_fragments=2, sync_steps=2, sizes=(300, 150))
+    pair = replicas(
+        2, Float8Comm(between_replicas=True, min_numel=200), num_fragments=2, sync_steps=2, sizes=(300, 150)
+    )
     tail = 4 + test_diloco.TAIL
     large, small = windows(pair, 0)[0], windows(pair, 1)[0]
     assert [residual is None for residual in residuals(pair[0])] == [False, True]
@@ -151,7 +152,7 @@ def test_gradients_of_every_step():
         layer.weight.grad = torch.randn(1, 300, generator=torch.Generator().manual_seed(rank))
         gradients.append(layer.weight.grad.clone())
         outcomes = []
-        seen = SeenBatches(3, rank)
+        seen = CommittedBatches(3, rank)
         sync = GradientSync(manager, [layer], shards(seen, rank), seen, outcomes.append, FLOAT8)
         syncs.append((layer, outcomes, sync))
         manager.refusals = 1
@@ -250,7 +251,7 @@ class Rank:
     def __init__(self, store, rank):
         self.store, self.rank, self.size, self.quorum = store, rank, 2, 0
         self.members = QuorumPeers()
-        self._group = LosableGloo(timedelta(seconds=30), self.members)
+        self._group = AbortableGloo(timedelta(seconds=30), self.members)
         self.error, self.step, self.healed = None, 0, False
 
     def register_state_dict_fn(self, key, load_state_dict, state_dict):

@@ -21,12 +21,12 @@ from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_
 from monarch_titan import upstream
 from monarch_titan.cli import main
 from monarch_titan.control.checkpoints import newest_part, step_folder
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
-from monarch_titan.options.errors import ConfigError
-from monarch_titan.training import export
-from monarch_titan.training.export import Export
-from monarch_titan.training.hugging_face import find_experts, for_transformers
-from monarch_titan.visits import _require_exportable
+from monarch_titan.errors import ConfigError
+from monarch_titan.run_commands import _require_exportable
+from monarch_titan.titan import export
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.export import Export
+from monarch_titan.titan.hugging_face import find_experts, for_transformers
 
 RELEASED = Path(__file__).parents[1] / "integration" / "released_run.tar.xz"
 

@@ -8,7 +8,7 @@ import io
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted, RunFinished
-from monarch_titan.view.failures import TOLD, paragraph, print_failures
+from monarch_titan.monitor.report import TOLD, paragraph, print_failures
 from tests.unit.test_summary import START, STARTED, failed, fold, outer
 
 KILLED = failed(40, replica=1)

@@ -16,8 +16,13 @@ from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher, D
 from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 
 from monarch_titan.float8.counters import counter
-from monarch_titan.float8.dispatch import OVERRIDE, Float8PaddedTokenDispatcher, Float8TokenDispatcher, float8_dispatch
-from monarch_titan.float8.rows import exchange
+from monarch_titan.float8.token_exchange import exchange
+from monarch_titan.titan.v3.float8_comm import (
+    OVERRIDE,
+    Float8PaddedTokenDispatcher,
+    Float8TokenDispatcher,
+    float8_dispatch,
+)
 
 TOKENS, COLUMNS, EXPERTS = 37, 256, 4
 

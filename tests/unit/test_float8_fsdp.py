@@ -11,8 +11,7 @@ import torch.distributed as dist
 
 from monarch_titan.float8.counters import Counter, Total
 from monarch_titan.float8.format import Format
-from monarch_titan.float8.fsdp import Float8ReduceScatter
-from monarch_titan.float8.message import Message
+from monarch_titan.float8.fsdp import Float8ReduceScatter, Message
 
 pytestmark = pytest.mark.slow
 

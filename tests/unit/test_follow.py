@@ -9,8 +9,8 @@ from rich.console import Console
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import ReplicaLeft, to_json
-from monarch_titan.view import follow
-from monarch_titan.view.summary import RunSummary
+from monarch_titan.monitor import logs
+from monarch_titan.monitor.summary import RunSummary
 from tests.unit.test_terminal import START, run_with_a_fault
 
 
@@ -32,8 +32,8 @@ def test_what_was_is_told_in_short_and_what_comes_as_it_comes(tmp_path, console,
         with log.open("a") as file:
             file.write(pieces.pop(0))
 
-    monkeypatch.setattr(follow.time, "sleep", write_on)
-    follow.follow(tmp_path, console, lambda: True)
+    monkeypatch.setattr(logs.time, "sleep", write_on)
+    logs.follow(tmp_path, console, lambda: True)
     said = console.file.getvalue()
     assert said.index("fault injected") < said.index("outer step 2 with 3 replicas") < said.index("succeeded after")
 
@@ -41,7 +41,7 @@ def test_what_was_is_told_in_short_and_what_comes_as_it_comes(tmp_path, console,
 def test_run_whose_controller_was_killed_is_not_waited_for(tmp_path, console):
     (tmp_path / "events.jsonl").write_text("".join(f"{to_json(event)}\n" for event in run_with_a_fault()))
     lives = iter([True, False])
-    follow.follow(tmp_path, console, lambda: next(lives))
+    logs.follow(tmp_path, console, lambda: next(lives))
     assert "Files in" in console.file.getvalue()
 
 

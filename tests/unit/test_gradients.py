@@ -8,8 +8,8 @@ import torch
 from torch.distributed import ReduceOp
 
 from monarch_titan.training import gradients
-from monarch_titan.training.batches import COLUMNS, SeenBatches
-from monarch_titan.training.gradients import GradientSync, Overtaken
+from monarch_titan.training.data_position import COLUMNS, CommittedBatches
+from monarch_titan.training.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.membership import share
 from monarch_titan.training.tensors import digest
 from tests.unit.numbers import shards
@@ -57,7 +57,7 @@ TAIL = COLUMNS * REPLICAS
 
 def sync_of(manager, parts):
     """A GradientSync whose outcomes are in ``outcomes``, with its ``batches`` and what it has ``seen``."""
-    outcomes, seen = [], SeenBatches(REPLICAS, 0)
+    outcomes, seen = [], CommittedBatches(REPLICAS, 0)
     batches = shards(seen)
     sync = GradientSync(manager, parts, batches, seen, outcomes.append)
     sync.outcomes, sync.batches, sync.seen = outcomes, batches, seen
@@ -193,7 +193,7 @@ def test_one_whose_peers_have_committed_without_it_trains_their_next_step_in_the
     set_gradients(model, 1.0)
     assert next(sync.batches) == 0
     sync.seen.load_state_dict(healed([int(counted), 1]))  # as healing does
-    with pytest.raises(Overtaken):
+    with pytest.raises(StepSuperseded):
         sync.average()
     sync.begin_step()
     assert manager.calls == ["quorum", "allreduce", "commit", "quorum"]

@@ -19,9 +19,8 @@ from torchft.manager import extract_trailing_digits
 
 from monarch_titan import upstream
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training import groups
-from monarch_titan.training.groups import LosableGloo, MemberLost
-from monarch_titan.training.peers import QuorumPeers, member_name
+from monarch_titan.training import process_groups
+from monarch_titan.training.process_groups import AbortableGloo, MemberLost, QuorumPeers, member_name
 
 A, B, C = (member_name(replica, 0) for replica in range(3))
 
@@ -85,7 +84,7 @@ class Rank:
         self.store, self.rank = store, rank
         self.members = members or QuorumPeers()
         self.members.enter([A, B])
-        self.group = LosableGloo(timedelta(seconds=TIMEOUT), self.members)
+        self.group = AbortableGloo(timedelta(seconds=TIMEOUT), self.members)
 
     def configure(self, quorum_id=1, world_size=2):
         address = f"127.0.0.1:{self.store.port}/{quorum_id}"
@@ -215,7 +214,7 @@ def test_exchange_that_failed_holds_no_memory():
         held.append(weakref.ref(buffer))
         raise ValueError("no wire")
 
-    work = groups._Exchange(exchange, None)
+    work = process_groups._Exchange(exchange, None)
     with pytest.raises(ValueError, match="no wire"):
         work.wait()
     del work
@@ -255,7 +254,7 @@ class Nccl:
         monkeypatch.setattr(of_torchft, "allreduce", lambda *_: work)
         monkeypatch.setattr(of_torchft, "abort", lambda *_, **__: self.aborted.set())
         monkeypatch.setattr(of_torchft, "errored", lambda _: self.error)
-        self.group = groups.LosableNCCL.__new__(groups.LosableNCCL)
+        self.group = process_groups.AbortableNCCL.__new__(process_groups.AbortableNCCL)
         self.group._members = self.members = QuorumPeers()
         self.group._timeout, self.group._pg = timedelta(seconds=TIMEOUT), None
         self.members.enter([A, B])
@@ -325,12 +324,12 @@ def test_what_is_wrong_with_an_aborted_group_is_the_lost_member(nccl):
 )
 def test_process_group(monkeypatch, torch_version, option, accelerator, offloaded, chosen):
     monkeypatch.setattr(torch, "__version__", torch_version)
-    monkeypatch.setattr(groups.upstream, "accelerator", lambda: accelerator)
+    monkeypatch.setattr(process_groups.upstream, "accelerator", lambda: accelerator)
     # torch for CPUs has no NCCL to make one with.
-    monkeypatch.setattr(groups, "LosableGloo", lambda timeout, *_: ("gloo", timeout.total_seconds()))
-    monkeypatch.setattr(groups, "LosableNCCL", lambda timeout, *_: ("nccl", timeout.total_seconds()))
+    monkeypatch.setattr(process_groups, "AbortableGloo", lambda timeout, *_: ("gloo", timeout.total_seconds()))
+    monkeypatch.setattr(process_groups, "LosableNCCL", lambda timeout, *_: ("nccl", timeout.total_seconds()))
     config = FaultTolerance(process_group=option, process_group_timeout_ms=1500)
-    assert groups.process_group(config, QuorumPeers(), offloaded=offloaded) == (chosen, 1.5)
+    assert process_groups.process_group(config, QuorumPeers(), offloaded=offloaded) == (chosen, 1.5)
     config.replicas_per_region = 2
     if option == "auto":
-        assert groups.process_group(config, QuorumPeers())[0] == "gloo"
+        assert process_groups.process_group(config, QuorumPeers())[0] == "gloo"

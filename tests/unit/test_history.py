@@ -18,10 +18,10 @@ from monarch_titan.control.events import (
     Validation,
     to_json,
 )
-from monarch_titan.view import reading
-from monarch_titan.view.history import History
-from monarch_titan.view.means import StepMeans
-from monarch_titan.view.reading import EventFile
+from monarch_titan.monitor import event_file
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.history import History
+from monarch_titan.monitor.step_means import StepMeans
 from tests.unit.test_terminal import START, run_with_a_fault
 
 
@@ -85,8 +85,8 @@ def test_continued_run_has_its_earlier_failures_and_curves_once():
 
 def test_long_file_has_the_same_mean(tmp_path, monkeypatch):
     """Steps of a replica are read together there, and must end at the same step for all replicas."""
-    monkeypatch.setattr(reading, "MANY", 0)
-    monkeypatch.setattr(reading, "TOGETHER", 8)
+    monkeypatch.setattr(event_file, "MANY", 0)
+    monkeypatch.setattr(event_file, "TOGETHER", 8)
     start = begun()
     lagging = [step(replica, number - replica, number - replica) for number in range(1, 202) for replica in range(2)]
     events = [start, *(event for event in lagging if 1 <= event.step <= 200)]

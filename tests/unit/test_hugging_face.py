@@ -15,11 +15,11 @@ from torchtitan.models.gpt_oss.config_registry import gpt_oss_debugmodel
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
-from monarch_titan.config.base import as_monarch
-from monarch_titan.config.data import never_ends
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
-from monarch_titan.training import cpu
-from monarch_titan.training.hugging_face import complete, describe, find_experts, for_transformers
+from monarch_titan.config.data_checks import never_ends
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.hugging_face import complete, describe, find_experts, for_transformers
+from monarch_titan.titan.v3 import cpu
+from monarch_titan.titan.v3.base_config import as_monarch
 from tests.integration.tiny import shrink
 
 TEXT = "d\u00e9j\u00e0 vu \U0001f642\n"

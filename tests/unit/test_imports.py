@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import graphlib
 import itertools
 import re
@@ -22,27 +23,26 @@ LAYERS = [
     ["__init__"],
     ["__main__", "train", "config_registry"],
     ["cli"],
-    ["check"],
-    ["run", "validate", "arguments", "completion", "visits"],
-    ["observers"],
-    ["view"],
+    ["run", "validate", "arguments", "run_commands"],
+    ["gpu_check"],
+    ["monitor"],
     ["estimate"],
-    ["hardware"],
     ["config"],
     ["actors"],
     ["launch"],
     ["training"],
+    ["titan"],
     ["data"],
     ["float8"],
     ["options"],
     ["control"],
-    ["upstream", "versions", "kernels"],
+    ["upstream", "versions", "kernels", "errors", "released"],
 ]
 RANK = {room: rank for rank, rooms in enumerate(LAYERS) for room in rooms}
 
 # Room -> the only packages and modules it may import besides the standard library.
 CONFINED = {
-    "control": ("monarch_titan.control",),
+    "control": ("monarch_titan.control", "monarch_titan.errors", "monarch_titan.released"),
     "view": (
         "monarch_titan.view",
         *("monarch_titan.control.checkpoints", "monarch_titan.control.events", "monarch_titan.control.files"),
@@ -92,6 +92,7 @@ def walk(tree: ast.AST) -> Iterator[ast.AST]:
         yield from walk(node)
 
 
+@functools.cache
 def modules() -> list[Module]:
     paths = sorted(PACKAGE.rglob("*.py"))
     names = [".".join(path.relative_to(PACKAGE).with_suffix("").parts) for path in paths]

@@ -5,11 +5,11 @@ import contextlib
 
 import pytest
 
-from monarch_titan.launch import jobs
-from monarch_titan.launch.jobs import Host
+from monarch_titan.launch import agent_connection
+from monarch_titan.launch.agent_connection import Host
 
 
-class Line:
+class AgentConnection:
     """Takes what the controller says."""
 
     def __init__(self):
@@ -21,7 +21,7 @@ class Line:
 
 def with_host(scenario):
     async def run():
-        host = Host(name="n1", line=Line(), devices=[], address="10.0.0.1", port=1, start=[])
+        host = Host(name="n1", line=AgentConnection(), devices=[], address="10.0.0.1", port=1, start=[])
         return await scenario(host)
 
     return asyncio.run(run())
@@ -56,7 +56,7 @@ def test_a_process_that_gets_the_id_of_a_dead_one_has_its_own_end():
 
 @pytest.mark.parametrize("told", [None, 8])
 def test_a_host_that_does_not_say_how_it_ended_is_not_waited_for(monkeypatch, told):
-    monkeypatch.setattr(jobs, "ANSWER_SECONDS", 0.01)
+    monkeypatch.setattr(agent_connection, "ANSWER_SECONDS", 0.01)
 
     async def scenario(host):
         if told is not None:

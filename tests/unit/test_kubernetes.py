@@ -46,7 +46,7 @@ def test_render_prints_all_that_a_run_needs(tmp_path, capsys, options):
         '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
         f'[monarch.kubernetes]\n{section}\nstorage = "2Ti"\n'
     )
-    assert main(["render", str(file), "dump_folder=/runs/mine"]) == 0
+    assert main(["manifests", str(file), "dump_folder=/runs/mine"]) == 0
     made = [*yaml.safe_load_all(capsys.readouterr().out)]
     for manifest in made:
         kubernetes_validate.validate(manifest, VERSION, strict=True)

@@ -11,13 +11,13 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
 from monarch_titan import upstream
-from monarch_titan.config.base import as_monarch
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import give
-from monarch_titan.options.overlay import lay
+from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base
+from monarch_titan.titan.v3.base_config import as_monarch
 from monarch_titan.training.trainer import MonarchTrainer
 
 BASE = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
@@ -461,9 +461,9 @@ def test_list_of_any_length_where_a_tuple_may_be_of_any():
     class Images:
         mean: "tuple[float, ...]" = (0.5,)
 
-    assert lay(Images(), give({"mean": [0.4, 0.5, 1]}, "here")).mean == (0.4, 0.5, 1.0)
+    assert apply(Images(), give({"mean": [0.4, 0.5, 1]}, "here")).mean == (0.4, 0.5, 1.0)
     with pytest.raises(ConfigError, match="mean must be a list whose items are each a number"):
-        lay(Images(), give({"mean": 3}, "here"))
+        apply(Images(), give({"mean": 3}, "here"))
 
 
 def test_any_model_trains_on_local_text_with_the_byte_tokenizer(tmp_path):

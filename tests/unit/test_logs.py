@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import ReplicaStarted, to_json
-from monarch_titan.view import logs
+from monarch_titan.monitor import logs
 from tests.unit.test_terminal import START, run_with_a_fault
 
 

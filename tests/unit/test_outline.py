@@ -5,10 +5,13 @@ import sys
 
 import pytest
 
-from monarch_titan.config import base, loader, outline, torchtitan_0_3
+from monarch_titan.config import loader
 from monarch_titan.config.loader import build, check_keys, find
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.titan.v3 import base_config as base
+from monarch_titan.titan.v3 import options as outline
+from monarch_titan.titan.v3 import schema
 from tests.outline import configurations, described, on_any_gpu
 
 NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
@@ -25,7 +28,7 @@ def write(tmp_path):
 
 
 def test_it_was_made_from_the_torchtitan_that_is_installed():
-    assert outline.sources() == torchtitan_0_3.SOURCES, "python -m tests.outline writes it again"
+    assert outline.sources() == schema.SOURCES, "python -m tests.outline writes it again"
 
 
 @pytest.mark.slow

@@ -17,16 +17,15 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan.actors.trainer import TrainerActor, _cause
+from monarch_titan.control.contracts import PeerGone
 from monarch_titan.control.events import Event, Step, WriteFailed
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.replica import PeerGone
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
-from monarch_titan.data.local_text import LocalTextDataLoader
 from monarch_titan.options.sections import Monarch
-from monarch_titan.training.context import Place, ReplicaContext
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.training.context import Assignment, Doing, Progress, ReplicaContext
+from monarch_titan.training.data_shards import SharedConfig, shard_by_replica
 from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.progress import Doing, Progress
-from monarch_titan.training.sharding import SharedConfig, shard_by_replica
 
 
 def context(replica: int) -> ReplicaContext:
@@ -43,7 +42,7 @@ def context(replica: int) -> ReplicaContext:
 
 
 def test_spare_waits_for_its_place_and_is_known_to_wait():
-    place = Place(Progress(RecoveryPolicy()))
+    place = Assignment(Progress(RecoveryPolicy()))
     got: list[ReplicaContext] = []
     spare = threading.Thread(target=lambda: got.append(place.wait()))
     spare.start()
@@ -72,7 +71,7 @@ def test_each_replica_is_one_run_of_wandb_through_all_its_lives(tmp_path):
 
 
 def test_replica_has_its_place_at_once():
-    place = Place(Progress(RecoveryPolicy()))
+    place = Assignment(Progress(RecoveryPolicy()))
     place.give(given := context(1))
     assert place.given
     assert place.wait() is given

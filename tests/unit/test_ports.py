@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from monarch_titan.launch.ports import reserved_port
+from monarch_titan.launch.contracts import reserved_port
 
 IP_LOCAL_PORT_RANGE = 51  # of Linux 6.3 on; Python has no name for it
 

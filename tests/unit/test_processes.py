@@ -11,7 +11,7 @@ import torch
 
 from monarch_titan.actors.cluster import launches
 from monarch_titan.actors.forkserver_main import reseed
-from monarch_titan.actors.processes import Bootstrap
+from monarch_titan.actors.processes import ProcessStarter
 from monarch_titan.options.sections import Monarch
 
 
@@ -25,7 +25,7 @@ def test_ranks_that_share_a_machine_have_a_thread_each_unless_the_user_says_some
 
     async def command():
         hosts = SimpleNamespace(environment={"A": "b"}, start=None)
-        return await Bootstrap(None, needs_it=False, alone=alone).command(hosts)
+        return await ProcessStarter(None, needs_it=False, alone=alone).command(hosts)
 
     environment = asyncio.run(command()).env
     assert (environment["A"], environment.get("OMP_NUM_THREADS")) == ("b", given)

@@ -11,10 +11,10 @@ import pytest
 from monarch_titan.actors import hangs
 from monarch_titan.actors.hangs import hung_rank
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.training import progress
-from monarch_titan.training.progress import RECENT, UNMEASURED, Doing, Progress, Sign
+from monarch_titan.training import context
+from monarch_titan.training.context import RECENT, UNMEASURED, Doing, Progress, Sign
 
-POLICY = RecoveryPolicy(hang_seconds=10, hang_steps=20, pause_seconds=600)
+POLICY = RecoveryPolicy(hang_timeout_seconds=10, hang_timeout_factor=20, stall_timeout_seconds=600)
 
 
 class Clock:
@@ -28,7 +28,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(progress, "time", clock)
+    monkeypatch.setattr(context, "time", clock)
     return clock
 
 
@@ -248,12 +248,15 @@ def test_time_trained_leaves_out_waits_and_what_is_between_steps(clock):
 
 def test_silence_has_a_limit_before_there_is_a_step_to_measure_it_by(clock):
     made = Progress(POLICY)
-    assert (made.sign().limit, made.sign().silence) == (POLICY.pause_seconds, UNMEASURED * POLICY.hang_seconds)
+    assert (made.sign().limit, made.sign().silence) == (
+        POLICY.stall_timeout_seconds,
+        UNMEASURED * POLICY.hang_timeout_seconds,
+    )
     take_steps(made, clock, 1, 1)
     with made.step():
-        assert made.sign().silence == made.sign().limit == POLICY.hang_steps
-    assert made.sign().limit == POLICY.pause_seconds, "a checkpoint may be written"
-    assert made.sign().silence == UNMEASURED * POLICY.hang_seconds, "its thread answers all the same"
+        assert made.sign().silence == made.sign().limit == POLICY.hang_timeout_factor
+    assert made.sign().limit == POLICY.stall_timeout_seconds, "a checkpoint may be written"
+    assert made.sign().silence == UNMEASURED * POLICY.hang_timeout_seconds, "its thread answers all the same"
 
 
 def test_time_trained_counts_up_to_a_wait(clock):

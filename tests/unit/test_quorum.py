@@ -13,7 +13,7 @@ from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training import quorum
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.quorum import NEEDS_STATE, NeverCommits, PeersFinished, ReplicaManager
+from monarch_titan.training.quorum import NEEDS_STATE, PeersFinished, ReplicaManager, TooManyFailedCommits
 
 TORCHFT_OPTIONS = inspect.signature(torchft.Manager.__init__).parameters
 
@@ -149,7 +149,7 @@ def test_torchft_knows_every_option_that_it_is_given(script, manager):
 def test_a_first_attempt_takes_whatever_quorum_there_is(manager):
     first = manager(attempt=0)
     first.start_quorum()
-    assert not first.needs_state and not first.healed
+    assert not first.must_heal and not first.healed
     assert first.current_step() == 0
 
 
@@ -160,7 +160,7 @@ def test_a_later_attempt_presents_itself_as_behind_everybody(manager):
 def test_a_single_replica_has_nobody_to_heal_from(manager):
     alone = manager(attempt=1, heals=False, num_replicas=1)
     alone.start_quorum()
-    assert not alone.needs_state
+    assert not alone.must_heal
     assert alone.current_step() == 0
 
 
@@ -168,7 +168,7 @@ def test_a_later_attempt_asks_until_it_is_healed(manager, script):
     script.quorums = ["nothing", "nothing", "heal", "nothing"]
     respawned = manager(attempt=1)
     respawned.start_quorum()
-    assert respawned.healed and not respawned.needs_state
+    assert respawned.healed and not respawned.must_heal
     assert respawned.client.quorum_id == 3
     assert respawned.current_step() == 5
     # From now on a quorum without healing is good enough.
@@ -250,7 +250,7 @@ def test_peers_that_had_trained_all_steps_end_the_training(manager, script):
     respawned = manager(attempt=1)
     with pytest.raises(PeersFinished):
         respawned.start_quorum()
-    assert respawned.healed and not respawned.needs_state
+    assert respawned.healed and not respawned.must_heal
 
 
 def test_a_peer_that_was_held_in_an_earlier_quorum_ends_nothing(manager, script):
@@ -267,14 +267,14 @@ def test_peers_learn_whether_we_are_held(manager, script):
     replica = manager()
     save = replica._user_state_dicts["held"]
     assert save() is False
-    replica.attend()
+    replica.help_peer_heal()
     assert save() is True
 
 
 def test_attend_says_whether_it_was_we_who_healed(manager, script):
     script.quorums = ["nothing", "heal from held", "nothing"]
     held = manager()
-    assert [held.attend() for _ in range(3)] == [False, True, False]
+    assert [held.help_peer_heal() for _ in range(3)] == [False, True, False]
 
 
 # Reports
@@ -328,7 +328,7 @@ def test_only_rank_0_reports_the_event(manager):
 
 def test_held_replicas_ask_for_nothing(manager):
     held = manager()
-    held.attend()
+    held.help_peer_heal()
     assert kinds(held) == [Quorum]
 
 
@@ -340,7 +340,7 @@ def test_gives_up_after_commit_retries_in_a_row_with_the_cause(manager, script):
     replica = manager(commit_retries=2)
     assert [replica.should_commit() for _ in range(2)] == [False, False]
     script.error = SimpleNamespace(original_exception=ConnectionError("connection reset by peer\nTraceback ..."))
-    with pytest.raises(NeverCommits) as raised:
+    with pytest.raises(TooManyFailedCommits) as raised:
         replica.should_commit()
     assert str(raised.value) == (
         "3 outer steps in a row did not commit (monarch.recovery.commit_retries = 2); "
@@ -374,7 +374,7 @@ def test_a_commit_starts_the_count_again(manager, script):
 
 def test_no_retries_means_that_the_first_failure_ends_it(manager, script):
     script.commits = [False]
-    with pytest.raises(NeverCommits):
+    with pytest.raises(TooManyFailedCommits):
         manager(commit_retries=0).should_commit()
 
 

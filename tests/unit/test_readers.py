@@ -3,12 +3,12 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from monarch_titan.training.readers import AWAY_OUTER_STEPS, AWAY_STEPS, Readers, patience
+from monarch_titan.training.data_position import AWAY_OUTER_STEPS, AWAY_STEPS, ShardOwners, patience
 
 
 def after(*outer_steps: str, patience: int = 2) -> list[int]:
     """Shard -> its reader after outer steps, each given as the digits of the replicas that took part."""
-    readers = Readers.at_first(4)
+    readers = ShardOwners.at_first(4)
     for there in outer_steps:
         readers.note([str(replica) in there for replica in range(4)], patience)
     return readers.readers
@@ -43,7 +43,7 @@ def test_patience_is_a_time_to_come_back_in():
 
 @given(st.lists(st.sets(st.integers(0, 3), min_size=1)), st.integers(1, 4))
 def test_whoever_takes_part_reads_its_own_and_nobody_is_given_what_is_not_there(outer_steps, patience):
-    readers = Readers.at_first(4)
+    readers = ShardOwners.at_first(4)
     for there in outer_steps:
         readers.note([replica in there for replica in range(4)], patience)
         assert all(readers.readers[replica] == replica for replica in there)

@@ -9,10 +9,10 @@ import math
 import pytest
 
 from monarch_titan.control.events import OuterStep, Step, to_json
-from monarch_titan.view import reading
-from monarch_titan.view.committed import CommittedTokens
-from monarch_titan.view.reading import EventFile
-from monarch_titan.view.summary import RunSummary
+from monarch_titan.monitor import event_file
+from monarch_titan.monitor.committed_tokens import CommittedTokens
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.summary import RunSummary
 from tests.unit.test_terminal import run_with_a_fault
 
 
@@ -31,7 +31,7 @@ def folded(events):
 
 @pytest.fixture
 def long(monkeypatch):
-    monkeypatch.setattr(reading, "MANY", 0)
+    monkeypatch.setattr(event_file, "MANY", 0)
 
 
 def test_long_file_has_fewer_steps_and_the_same_story(tmp_path, long):

@@ -12,7 +12,7 @@ import tomlkit
 
 from monarch_titan.config import recipes
 from monarch_titan.config.recipes import available, compose, groups, is_recipe, search_path, show, split
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]
 PUBLISHED = sorted(path.stem for path in (ROOT / "recipes").glob("*.yaml"))
@@ -137,7 +137,9 @@ def test_everything_comes_inside_the_wheel():
     package = ROOT / "monarch_titan"
     patterns = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     shipped = {path for pattern in patterns["monarch_titan"] for path in package.glob(pattern)}
-    files = {path for folder in ("configs", "kernels", "recipes", "view") for path in (package / folder).rglob("*.*")}
+    files = {
+        path for folder in ("configs", "kernels", "recipes", "monitor") for path in (package / folder).rglob("*.*")
+    }
     files = {path for path in files if path.suffix not in (".py", ".pyc")}
     assert files - {package / "kernels" / "README.md"} == shipped
     assert (package / "recipes").resolve() == ROOT / "recipes"

@@ -25,8 +25,8 @@ from monarch_titan.control.events import (
     Validation,
     to_json,
 )
-from monarch_titan.view.report import print_report, report
-from monarch_titan.view.summary import RunSummary
+from monarch_titan.monitor.report import print_report, report
+from monarch_titan.monitor.summary import RunSummary
 
 START = 1000.0
 LONG = "torch.OutOfMemoryError: HIP out of memory. Tried to allocate 3.91 GiB. GPU 0 has a capacity of 191.98 GiB."

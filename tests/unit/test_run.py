@@ -12,7 +12,7 @@ import pytest
 
 from monarch_titan import run
 from monarch_titan.config.loader import load
-from monarch_titan.view.summary import RunSummary
+from monarch_titan.monitor.summary import RunSummary
 from tests.unit.test_terminal import run_with_a_fault
 
 LOCAL = Path(__file__).parents[2] / "configs" / "local.toml"

@@ -9,12 +9,12 @@ import sys
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.control.hosts import LaunchError
-from monarch_titan.launch import hosts
-from monarch_titan.launch.hosts import Hosts
-from monarch_titan.launch.invitation import Invitation
-from monarch_titan.launch.scheduler import CommandFailed, JobEnded
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.launch import ssh
+from monarch_titan.launch.agent_connection import ControllerEndpoint
+from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.slurm import Slurm
+from monarch_titan.launch.ssh import Ssh
 from monarch_titan.options import schedulers
 
 
@@ -104,16 +104,16 @@ def test_time_that_is_left(slurm, commands, left, seconds):
 
 def test_machines_of_an_earlier_controller_are_not_free(tmp_path, monkeypatch):
     (tmp_path / "hosts").mkdir()
-    Invitation(address="a", port=1, word="b", jobs={"replica0": "n0"}).write(tmp_path)
+    ControllerEndpoint(address="a", port=1, word="b", jobs={"replica0": "n0"}).write(tmp_path)
     assert (tmp_path / "hosts.json").stat().st_mode & 0o077 == 0
 
     async def scenario():
-        lent = Hosts(schedulers.Hosts(names=["n0", "n1"], ssh=["true"]), tmp_path)
+        lent = Ssh(schedulers.Ssh(names=["n0", "n1"], ssh=["true"]), tmp_path)
         assert await lent.waits_for("n0") == ""
         assert await lent.submit("replica1", 1, ["x"]) == "n1"
         with pytest.raises(JobEnded, match="1 hosts are needed, and 0 of"):
             await lent.submit("replica2", 1, ["x"])
-        monkeypatch.setattr(hosts, "RETURN_SECONDS", 0.0)
+        monkeypatch.setattr(ssh, "RETURN_SECONDS", 0.0)
         with pytest.raises(JobEnded, match="n0 did not call again"):
             await lent.waits_for("n0")
         await lent.cancel("n0")
@@ -129,7 +129,7 @@ def test_dry_run_prints_what_would_be_submitted(tmp_path, capsys):
     assert main([*common, "monarch.scheduler=slurm", "monarch.num_replicas=2", "monarch.spares=1"]) == 0
     printed = capsys.readouterr().out
     assert printed.count("sbatch ") == 3
-    assert f"{sys.executable} -m monarch_titan.actors.host {tmp_path}/out spare0" in printed
+    assert f"{sys.executable} -m monarch_titan.actors.host_agent {tmp_path}/out spare0" in printed
     assert main(common) == 0
     assert capsys.readouterr().out == "Everything would run on this machine.\n"
     assert not (tmp_path / "out").exists()

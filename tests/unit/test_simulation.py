@@ -9,15 +9,14 @@ import time
 import pytest
 
 from monarch_titan.control.controller import Controller
+from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import ReplicaFailed, ReplicaLeft
-from monarch_titan.control.finish import Finish
-from monarch_titan.control.ledger import DataLedger
-from monarch_titan.control.record import ReplicaRecord
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.spares import Spares
 from monarch_titan.options.sections import Lighthouse, Monarch
-from monarch_titan.training.batches import Batches
-from monarch_titan.training.readers import Readers
+from monarch_titan.training.data_position import Batches, ShardOwners
 from tests.simulation.cluster import LAUNCH, play
 from tests.simulation.invariants import broken, told
 from tests.simulation.quorum import JOIN, SLOW
@@ -263,15 +262,15 @@ def _mix_up_ranks(monkeypatch):
 
 
 def _go_on_where_it_was_last(monkeypatch):
-    go_to = Batches.go_to
-    monkeypatch.setattr(Batches, "go_to", lambda self, count: go_to(self, max([count, *self._marks])))
+    seek = Batches.seek
+    monkeypatch.setattr(Batches, "seek", lambda self, count: seek(self, max([count, *self._marks])))
 
 
 def _read_on_by_everybody(monkeypatch):
     def of(self, replica):
         return [shard for shard, reader in enumerate(self.readers) if reader == replica or self.missed[shard]]
 
-    monkeypatch.setattr(Readers, "of", of)
+    monkeypatch.setattr(ShardOwners, "of", of)
 
 
 def _take_a_failed_replica_for_one_with_a_state(monkeypatch):
@@ -308,11 +307,11 @@ def _take_no_spare(monkeypatch):
 
 
 def _hold_nobody_at_the_end(monkeypatch):
-    monkeypatch.setattr(Finish, "_all_held", lambda self: any(record.held for record in self._records))
+    monkeypatch.setattr(EndBarrier, "_all_held", lambda self: any(record.held for record in self._records))
 
 
 def _help_nobody_at_the_end(monkeypatch):
-    monkeypatch.setattr(Finish, "_quorum_wanted", lambda self: False)
+    monkeypatch.setattr(EndBarrier, "_quorum_wanted", lambda self: False)
 
 
 def _dying(moment: Moment, *nths: int) -> Schedule:

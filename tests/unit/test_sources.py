@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from monarch_titan.config.sources import gather, parse_override
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from monarch_titan.control.events import (
     WriteFailed,
     to_json,
 )
-from monarch_titan.view.summary import RunSummary, State
+from monarch_titan.monitor.summary import RunSummary, State
 
 START = 1000.0
 STARTED = RunStarted(

@@ -29,10 +29,10 @@ from monarch_titan.control.events import (
     Scaled,
     SpareReady,
 )
-from monarch_titan.launch.ports import reserved_port
-from monarch_titan.observers.prometheus import Prometheus
-from monarch_titan.observers.spans import Spans
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
+from monarch_titan.launch.contracts import reserved_port
+from monarch_titan.monitor.opentelemetry import Spans
+from monarch_titan.monitor.prometheus import Prometheus
 from tests.unit.test_terminal import START, run_with_a_fault, until
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -173,7 +173,7 @@ def test_the_next_run_of_a_process_gets_the_port_at_once(port):
 
 
 def test_the_port_is_free_soon_after_the_end(port, monkeypatch):
-    monkeypatch.setattr("monarch_titan.observers.prometheus.LAST_VALUES_SECONDS", 0.1)
+    monkeypatch.setattr("monarch_titan.monitor.prometheus.LAST_VALUES_SECONDS", 0.1)
     observer = Prometheus(f"127.0.0.1:{port}")
     for event in run_with_a_fault():
         observer(event)
@@ -434,7 +434,7 @@ def test_spans_arrive_at_an_endpoint(monkeypatch):
 
 @pytest.mark.parametrize("listens", [False, True], ids=["refuses", "does not answer"])
 def test_a_dead_endpoint_costs_the_end_of_a_run_a_moment_and_one_line(listens, monkeypatch, caplog):
-    monkeypatch.setattr("monarch_titan.observers.spans.LAST_SPANS_SECONDS", 1.5)
+    monkeypatch.setattr("monarch_titan.monitor.opentelemetry.LAST_SPANS_SECONDS", 1.5)
     with socket.socket() as endpoint:
         endpoint.bind(("127.0.0.1", 0))
         if listens:

@@ -26,7 +26,7 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
-from monarch_titan.view.terminal import TerminalView, frame, terminal
+from monarch_titan.monitor.terminal import TerminalView, frame, terminal
 
 START = 1000.0
 
@@ -282,7 +282,7 @@ def test_a_character_that_the_terminal_does_not_know_is_written_as_its_number(tm
 
 
 def test_a_terminal_has_the_encoding_that_python_uses_for_it():
-    code = "from monarch_titan.view.terminal import terminal; terminal().write('L\\u00e4ufe')"
+    code = "from monarch_titan.monitor.terminal import terminal; terminal().write('L\\u00e4ufe')"
     for locale, written in ({"LC_ALL": "C"}, "L\u00e4ufe".encode()), ({"PYTHONIOENCODING": "latin-1"}, b"L\xe4ufe"):
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONUTF8"} | locale
         done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
 ANY_TEXT = st.text(st.characters())  # lone surrogates too, unlike the default of st.text()
 

@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
     Validation,
     to_json,
 )
-from monarch_titan.observers.tracker import Tracker
+from monarch_titan.monitor.trackers import Tracker
 from tests.unit.test_terminal import START, run_with_a_fault
 
 STAND_IN = """

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.training import transfer
-from monarch_titan.training.transfer import StateServer
+from monarch_titan.training import state_transport
+from monarch_titan.training.state_transport import StateServer
 
 SECONDS = timedelta(seconds=5)
 
@@ -70,7 +70,7 @@ def take(server, address=None, step=3, limit=SECONDS):
 
 @pytest.mark.parametrize("stretch", [7, 64, 2**24])
 def test_a_state_arrives_as_it_was(server, monkeypatch, stretch):
-    monkeypatch.setattr(transfer, "STRETCH", stretch)
+    monkeypatch.setattr(state_transport, "STRETCH", stretch)
     shared = torch.arange(5)
     state = {
         "weight": torch.randn(6, 5).to(torch.bfloat16),

@@ -58,7 +58,7 @@ STREAM = '''
 import datasets
 from torchtitan.hf_datasets import DatasetConfig, text_datasets
 from monarch_titan import upstream
-from monarch_titan.data.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
 def documents(path):
     texts = [f"document {number} " * 5 for number in range(200)]
@@ -677,7 +677,7 @@ def test_quorum_client_asks_for_the_attempt_after_the_answer():
 def test_owner_is_what_a_configuration_builds():
     from torchtitan.components.tokenizer import BaseTokenizer
 
-    from monarch_titan.data.byte_tokenizer import ByteTokenizer
+    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
     assert upstream.owner(ByteTokenizer.Config) is ByteTokenizer
     assert isinstance(ByteTokenizer.Config().build(), BaseTokenizer)

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from monarch_titan.cli import main
-from monarch_titan.config.base import native_paths
 from monarch_titan.config.loader import find
+from monarch_titan.titan.v3.base_config import native_paths
 from monarch_titan.validate import examine
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaFailed, ReplicasDiffer, RunStarted
-from monarch_titan.view.verdict import Soak, Verdict, print_verdict
+from monarch_titan.monitor.chaos_verdict import Soak, Verdict, print_verdict
 
 WINDOW = 10
 STARTED = RunStarted(

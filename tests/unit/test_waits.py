@@ -2,14 +2,14 @@
 
 import asyncio
 
-from monarch_titan.control.waits import Changes
+from monarch_titan.control.tasks import ConditionSignal
 
 
 def test_many_changes_are_looked_at_together_and_none_is_missed():
     looked = []
 
     async def scenario():
-        changes, reports = Changes(), []
+        changes, reports = ConditionSignal(), []
 
         def arrived():
             looked.append(len(reports))
@@ -32,6 +32,6 @@ def test_a_condition_is_looked_at_once_more_when_the_time_is_over():
     async def scenario():
         holds = []
         asyncio.get_running_loop().call_later(0.01, holds.append, True)
-        return await Changes().until(lambda: bool(holds), within=0.05)
+        return await ConditionSignal().until(lambda: bool(holds), within=0.05)
 
     assert asyncio.run(scenario())

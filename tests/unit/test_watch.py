@@ -9,8 +9,15 @@ import sys
 
 import pytest
 
-from monarch_titan.actors import watch
-from monarch_titan.actors.watch import LAST_BYTES, LAST_LINES, ExitCodes, MemoryKills, last_lines, out_of_memory_kills
+from monarch_titan.actors import process_exit
+from monarch_titan.actors.process_exit import (
+    LAST_BYTES,
+    LAST_LINES,
+    ExitCodes,
+    MemoryKills,
+    last_lines,
+    out_of_memory_kills,
+)
 
 
 def test_last_lines_are_those_that_say_something(tmp_path):
@@ -38,8 +45,8 @@ def test_kernel_counts_the_processes_that_it_kills_for_memory():
 
 def test_process_that_dies_is_not_told_of_memory_that_ran_out_long_ago(monkeypatch: pytest.MonkeyPatch):
     counted = 3
-    monkeypatch.setattr(watch, "out_of_memory_kills", lambda: counted)
-    monkeypatch.setattr(watch, "MEMORY_SECONDS", 0.01)
+    monkeypatch.setattr(process_exit, "out_of_memory_kills", lambda: counted)
+    monkeypatch.setattr(process_exit, "MEMORY_SECONDS", 0.01)
     kills = MemoryKills()
     assert not kills.any, "before there was a replica here"
     counted = 4

@@ -10,7 +10,7 @@ from torchtitan.models.llama3 import model_registry
 
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.options.errors import ConfigError
+from monarch_titan.errors import ConfigError
 
 BASE = '[torchtitan]\nmodule = "{}"\nconfig = "{}"\n'
 

@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from monarch_titan.control import finish, waits
+from monarch_titan.control import end_of_run, tasks
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -21,11 +21,11 @@ def _frozen():
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch):
     """Nothing in these tests happens by time alone: changes are looked at one by one."""
-    monkeypatch.setattr(waits, "TOGETHER_SECONDS", 0.0)
+    monkeypatch.setattr(tasks, "TOGETHER_SECONDS", 0.0)
 
 
 @pytest.fixture
 def impatient(monkeypatch):
     """Waits that are there for a slow world are short."""
-    monkeypatch.setattr(finish, "ATTEND_AGAIN_SECONDS", 0.01)
-    monkeypatch.setattr(waits, "TELL_SECONDS", 0.01)
+    monkeypatch.setattr(end_of_run, "ATTEND_AGAIN_SECONDS", 0.01)
+    monkeypatch.setattr(tasks, "TELL_SECONDS", 0.01)

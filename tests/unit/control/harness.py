@@ -7,7 +7,18 @@ import gc
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from monarch_titan.control.controller import Controller, RunFailed
+from monarch_titan.control.contracts import (
+    DataPositions,
+    EndEarly,
+    Failure,
+    JoinQuorum,
+    Launch,
+    Leave,
+    LighthouseRestarts,
+    Order,
+    PeerGone,
+)
+from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import (
     Event,
     OuterStep,
@@ -20,17 +31,7 @@ from monarch_titan.control.events import (
     TrainerFinished,
 )
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.replica import (
-    DataPositions,
-    EndEarly,
-    Failure,
-    JoinQuorum,
-    Launch,
-    Leave,
-    LighthouseRestarts,
-    Order,
-    PeerGone,
-)
+from monarch_titan.errors import RunFailed
 
 WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1, heals=False)
 START, RESPAWN, REALLOCATE = Action.START, Action.RESPAWN, Action.REALLOCATE

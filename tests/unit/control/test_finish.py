@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from monarch_titan.control import finish
+from monarch_titan.control import end_of_run
 from monarch_titan.control.events import ReplicaFailed, ReplicaFinished
-from monarch_titan.control.waits import Changes
+from monarch_titan.control.tasks import ConditionSignal
 from tests.unit.control.harness import RESPAWN, START, fail, policy, settle, train
 
 
@@ -279,7 +279,7 @@ def test_ranks_that_tell_of_their_healing_one_after_the_other_are_waited_for(imp
 
 
 def test_replica_that_never_reaches_the_last_outer_step_fails_the_run(impatient, monkeypatch):
-    monkeypatch.setattr(finish, "ALIGN_SECONDS", 0.1)
+    monkeypatch.setattr(end_of_run, "ALIGN_SECONDS", 0.1)
 
     async def scenario(run):
         for replica_id, outer_step in enumerate([3, 3, 2]):
@@ -303,7 +303,7 @@ def test_replica_that_dies_in_the_last_quorum_is_waited_for(impatient):
 
 
 def test_replica_that_dies_in_the_last_quorum_may_take_long_to_come_back(impatient, monkeypatch):
-    monkeypatch.setattr(finish, "ALIGN_SECONDS", 0.05)
+    monkeypatch.setattr(end_of_run, "ALIGN_SECONDS", 0.05)
     hosts = asyncio.Event()
 
     async def wait_for_hosts(_):
@@ -316,7 +316,7 @@ def test_replica_that_dies_in_the_last_quorum_may_take_long_to_come_back(impatie
             await asyncio.sleep(0.001)
         run.before_launch = wait_for_hosts
         await fail(run, 2)
-        await asyncio.sleep(2 * finish.ALIGN_SECONDS)
+        await asyncio.sleep(2 * end_of_run.ALIGN_SECONDS)
         run[1].quorum.clear()
         hosts.set()
         await settle()
@@ -367,7 +367,7 @@ def test_nobody_leaves_while_one_waits_in_a_quorum_and_all_help_it_out(impatient
 
 def test_what_comes_about_in_the_moment_of_the_timeout_counts():
     async def wait() -> bool:
-        changes, happened = Changes(), []
+        changes, happened = ConditionSignal(), []
         waiting = asyncio.create_task(changes.until(lambda: bool(happened), within=0))
         await asyncio.sleep(0)
         happened.append(True)

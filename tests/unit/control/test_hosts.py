@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from monarch_titan.control import launches
+from monarch_titan.control import replica_launcher
+from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import ReplicaFailed, ReplicaLeft, ReplicaLost
-from monarch_titan.control.hosts import LaunchError
 from tests.unit.control.harness import REALLOCATE, RESPAWN, Run, fail, policy, settle, train
 
 
@@ -20,7 +20,7 @@ def used(run: Run, replica: int) -> list[int]:
 @pytest.fixture
 def queue(monkeypatch):
     """Hosts of replica 2 that come when the test says so; all others come at once."""
-    monkeypatch.setattr(launches, "QUEUE_SECONDS", 0.0)
+    monkeypatch.setattr(replica_launcher, "QUEUE_SECONDS", 0.0)
     come = asyncio.Event()
 
     async def wait(name):

@@ -1,6 +1,6 @@
 """Positions from which a replica can go on, in its own shard or in what another has left."""
 
-from monarch_titan.control.ledger import KEPT, DataLedger, of_rank
+from monarch_titan.control.data_positions import KEPT, DataLedger, of_rank
 
 
 def ledger(*reports: tuple[int, int, int, str]) -> DataLedger:

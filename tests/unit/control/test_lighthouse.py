@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from monarch_titan.control import waits
+from monarch_titan.control import tasks
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed
 from tests.unit.control.harness import RESPAWN, START, FakeReplica, fail, policy, settle, train
 
@@ -143,11 +143,11 @@ def test_call_that_takes_long_keeps_neither_the_loop_nor_the_process():
     over = threading.Event()
 
     async def interrupted():
-        assert await waits.on_a_thread(lambda: 3) == 3
+        assert await tasks.on_a_thread(lambda: 3) == 3
         with pytest.raises(ZeroDivisionError):
-            await waits.on_a_thread(lambda: 1 / 0)
+            await tasks.on_a_thread(lambda: 1 / 0)
         async with asyncio.timeout(0.01):
-            await waits.on_a_thread(over.wait)
+            await tasks.on_a_thread(over.wait)
 
     with pytest.raises(TimeoutError):
         asyncio.run(interrupted())  # which waits for threads of asyncio's own

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from monarch_titan.control import waits
+from monarch_titan.control import tasks
 from monarch_titan.control.events import ReplicaFinished
 from tests.unit.control.harness import RESPAWN, START, fail, settle, train
 
@@ -34,7 +34,7 @@ def test_peer_that_cannot_be_told_holds_up_nothing(monkeypatch, answer):
                 raise RuntimeError("it is failing")
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(waits, "TELL_SECONDS", 0.01)
+        monkeypatch.setattr(tasks, "TELL_SECONDS", 0.01)
         run[0].hear_of_peer = mute
         await fail(run, 1)
         await asyncio.sleep(0.05)

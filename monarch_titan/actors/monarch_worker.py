@@ -1,0 +1,17 @@
+"""Monarch's part of a host: starts and ends processes there for the controller."""
+
+import sys
+
+from monarch_titan.actors.process_exit import end_with_parent
+
+
+def main(address: str) -> None:
+    """Serve at an address such as ``tcp://10.0.0.7:41439`` for as long as the host program lives."""
+    end_with_parent()
+    from monarch.actor import run_worker_loop_forever
+
+    run_worker_loop_forever(address=address, ca="trust_all_connections")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,1 @@
+"""Tests of this host's GPUs: whether they compute correctly, communicate and train."""

@@ -1,0 +1,113 @@
+"""Whether the FP8 operations write the reference's bytes on a device, and how fast beside a copy."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from monarch_titan.float8 import ops, reference
+from monarch_titan.float8.format import ELEMENTS, SCALES, Format
+from monarch_titan.gpu_check import devices
+
+COLUMNS = 4096
+RANKS = 4
+"""Whose messages are summed."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Call:
+    """One operation with its arguments, and memory for what it writes."""
+
+    operation: str
+    arguments: tuple[Any, ...]
+    out: torch.Tensor
+
+    @property
+    def name(self) -> str:
+        """``unpack, bf16``; the sums have no dtype."""
+        if self.operation.startswith("reduce"):
+            return f"{self.operation}, {RANKS} ranks"
+        dtypes = [tensor.dtype for tensor in (*self._tensors, self.out)]
+        return f"{self.operation}, {'bf16' if torch.bfloat16 in dtypes else 'f32'}"
+
+    @property
+    def moved(self) -> int:
+        """Bytes that it must read and write."""
+        written = self.arguments[1].nbytes if self.operation == "quantize_pack_ef" else 0  # the residual
+        return sum(tensor.nbytes for tensor in self._tensors) + written + self.out.nbytes
+
+    @property
+    def _tensors(self) -> list[torch.Tensor]:
+        listed = [argument if isinstance(argument, list) else [argument] for argument in self.arguments]
+        return [each for each in itertools.chain(*listed) if isinstance(each, torch.Tensor)]
+
+    def run(self) -> None:
+        """Write ``out`` on its device."""
+        getattr(ops.implementation(self.out.device), self.operation)(*self.arguments, out=self.out)
+
+    def is_right(self) -> bool:
+        """Whether it writes what the reference does on the host."""
+        host = [_on_host(argument) for argument in self.arguments]
+        expected = getattr(reference, self.operation)(*host)
+        self.run()
+        pairs = [(self.out, expected.view(self.out.shape))]
+        if self.operation == "quantize_pack_ef":
+            pairs.append((self.arguments[1], host[1]))
+        return all(torch.equal(ours.cpu().view(torch.uint8), theirs.view(torch.uint8)) for ours, theirs in pairs)
+
+
+def _on_host(argument: Any) -> Any:
+    if isinstance(argument, list):
+        return [_on_host(each) for each in argument]
+    return argument.cpu().clone() if isinstance(argument, torch.Tensor) else argument
+
+
+def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
+    """Every operation that takes numbers like ``x``, whose length is a multiple of ``COLUMNS``."""
+    kernels = ops.implementation(x.device)
+    wire = kernels.quantize_pack(x, 1, format)
+    residual = x.float() / 64
+    yield Call(operation="quantize_pack", arguments=(x, 1, format), out=torch.empty_like(wire))
+    yield Call(operation="quantize_pack_ef", arguments=(x, residual, 1, format), out=torch.empty_like(wire))
+    spans = [x.flip(0)], [x], None, 1, format
+    yield Call(operation="pseudograd_pack", arguments=spans, out=torch.empty_like(wire))
+    yield Call(operation="unpack", arguments=(wire, x.numel(), x.dtype, format), out=torch.empty_like(x))
+    if format.scale == "fp32":  # rows have no other
+        matrix = x.view(-1, COLUMNS)
+        rows = kernels.quantize_rows(matrix, format)
+        yield Call(operation="quantize_rows", arguments=(matrix, format), out=torch.empty_like(rows))
+        yield Call(operation="dequantize_rows", arguments=(rows, x.dtype, format), out=torch.empty_like(matrix))
+
+
+def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
+    """The operations that sum the messages of several ranks."""
+    wires = ops.implementation(x.device).quantize_pack(x, 1, format).repeat(RANKS, 1)
+    total = torch.empty_like(x, dtype=torch.float32)
+    yield Call(operation="reduce_segments", arguments=(wires, x.numel(), format), out=total)
+    yield Call(operation="reduce_requant", arguments=(wires, format), out=torch.empty_like(wires[0]))
+
+
+def wrong(index: int) -> list[str]:
+    """Operations that write something else than the reference on the accelerator with this number."""
+    device, random, numel = devices.select(index), torch.Generator().manual_seed(0), 16 * COLUMNS
+    x = torch.randn(numel, generator=random) * torch.exp2(torch.randint(-20, 20, (numel,), generator=random))
+    found = []
+    for element, scale, dtype in itertools.product(ELEMENTS, SCALES, (torch.float32, torch.bfloat16)):
+        given, format = x.to(device, dtype), Format(element=element, scale=scale)
+        several = itertools.chain(calls(given, format), sums(given, format))
+        found += [f"{call.name} ({element}, {scale})" for call in several if not call.is_right()]
+    return found
+
+
+def rates(index: int) -> dict[str, float]:
+    """Operation -> its rate, of that of a copy on the same accelerator, in bytes read and written a second."""
+    device = devices.select(index)
+    x = torch.randn(devices.copied_bytes(device) // 16 // COLUMNS * COLUMNS, device=device)
+    copied = torch.empty_like(x)
+    copy = 2 * x.nbytes / devices.seconds_of(lambda: copied.copy_(x), device)
+    several = itertools.chain(calls(x, Format()), calls(x.bfloat16(), Format()), sums(x, Format()))
+    return {call.name: call.moved / devices.seconds_of(call.run, device) / copy for call in several}

@@ -1,0 +1,61 @@
+"""Which observers a configuration asks for: the only place that knows all of them.
+
+The part of callbacks that is called on the controller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from monarch_titan.control.events import Event, ReplicaFailed, Scaled
+from monarch_titan.training.callbacks import Callback, build_callbacks, call, load_callback
+
+if TYPE_CHECKING:
+    from monarch_titan.control.events import Event
+    from monarch_titan.options.sections import Monarch
+    from monarch_titan.training.trainer import MonarchTrainer
+
+
+def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
+    """Those of a run that writes to ``folder``. Raises ConfigError where one cannot do its work."""
+    observers: list[Callable[[Event], None]] = []
+    telemetry, metrics = config.monarch.telemetry, config.metrics
+    if telemetry.prometheus:
+        from monarch_titan.monitor.prometheus import Prometheus
+
+        observers.append(Prometheus(telemetry.prometheus))
+    if telemetry.opentelemetry:
+        from monarch_titan.monitor.opentelemetry import Spans
+
+        observers.append(Spans())
+    if metrics.enable_tensorboard or metrics.enable_wandb:
+        from monarch_titan.monitor.trackers import Tracker
+
+        observers.append(Tracker(config, folder))
+    if called := reacting(config.monarch):
+        observers.append(called)
+    return observers
+
+
+REACTIONS = ("on_failure", "on_replicas")
+
+
+def reacting(config: Monarch) -> Callable[[Event], None] | None:
+    """Shows events to those callbacks of a run that react to any; None where there is none."""
+    paths = [
+        path
+        for path in config.callbacks
+        if any(getattr(load_callback(path), name) is not getattr(Callback, name) for name in REACTIONS)
+    ]
+    callbacks = build_callbacks(config, paths)
+
+    def callbacks_on_the_controller(event: Event) -> None:
+        match event:
+            case ReplicaFailed():
+                call(callbacks, "on_failure", event)
+            case Scaled():
+                call(callbacks, "on_replicas", event.to_replicas)
+
+    return callbacks_on_the_controller if paths else None

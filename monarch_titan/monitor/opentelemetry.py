@@ -1,0 +1,160 @@
+"""A run as a trace of OpenTelemetry, sent by its official SDK."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Mapping
+
+from opentelemetry.context import Context
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import SERVICE_NAME, OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
+from opentelemetry.util.types import AttributeValue
+
+from monarch_titan.control import events
+from monarch_titan.errors import ConfigError
+from monarch_titan.monitor.summary import Failure, RunSummary, first_line
+
+logger = logging.getLogger(__name__)
+
+LAST_SPANS_SECONDS = 3.0
+"""How long the end of a run waits for them to be sent."""
+
+COMPLAINS_EVERY = 3600.0
+"""Seconds between two lines about an endpoint that does not answer."""
+
+
+class _Seldom(logging.Filter):
+    """Lets a record pass if none has for long: the exporter has several for each batch that it cannot send."""
+
+    next = 0.0
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.created < self.next:
+            return False
+        self.next = record.created + COMPLAINS_EVERY
+        return True
+
+
+_seldom = _Seldom()
+
+COMPLAIN = (__name__, "opentelemetry.exporter.otlp.proto.http.trace_exporter", "opentelemetry.sdk._shared_internal")
+"""Loggers that tell of spans which cannot be sent."""
+
+
+class Spans:
+    """Sends a span for each outer step of each replica and for each recovery, all in the trace of the run.
+
+    Args:
+        exporter: where they go; by default to where the variables ``OTEL_EXPORTER_OTLP_*`` say.
+
+    Raises ConfigError where the SDK refuses such a variable.
+    """
+
+    def __init__(self, exporter: SpanExporter | None = None) -> None:
+        _seldom.next = 0.0
+        for name in COMPLAIN:
+            logging.getLogger(name).addFilter(_seldom)
+        resource = Resource.create({SERVICE_NAME: "monarch_titan"}).merge(OTELResourceDetector().detect())
+        self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+        try:
+            self._provider.add_span_processor(BatchSpanProcessor(exporter or OTLPSpanExporter()))
+        except ValueError as error:
+            rule = "have OTEL_* variables that its SDK takes"
+            raise ConfigError(f"monarch.telemetry.opentelemetry must {rule}, got: {error}") from error
+        self._tracer = self._provider.get_tracer("monarch_titan")
+        self._summary = RunSummary()
+        self._run: Span | None = None
+        self._context = Context()
+
+    def __call__(self, event: events.Event) -> None:
+        """Add one event; the last one returns when all spans are sent, or cannot be in a few seconds."""
+        self._summary(event)
+        match event:
+            case events.RunStarted():
+                self._start(event)
+            case events.OuterStep():
+                self._add_outer_step(event)
+            case events.RunFinished():
+                self._end(event)
+
+    def _start(self, event: events.RunStarted) -> None:
+        attributes = {
+            "dump_folder": event.dump_folder,
+            "replicas": event.num_replicas,
+            "ranks_per_replica": event.ranks_per_replica,
+            "steps": event.steps,
+            "method": event.method,
+            "device": event.device,
+            **{f"version.{package}": version for package, version in event.versions.items()},
+        }
+        self._run = self._tracer.start_span(
+            "run", Context(), attributes=_named(attributes), start_time=_nanoseconds(event.time)
+        )
+        self._context = set_span_in_context(self._run)
+
+    def _add_outer_step(self, event: events.OuterStep) -> None:
+        attributes = {
+            "replica": event.replica,
+            "outer_step": event.outer_step,
+            "step": event.step,
+            "participants": event.participants,
+            "committed": event.committed,
+            "contributed": event.contributed,
+            "bytes": event.bytes,
+        }
+        error = None if event.committed else event.error or "not committed"
+        self._add("outer step", event.time - event.seconds, event.time, attributes, error)
+        for failure in self._summary.replicas[event.replica].failures:
+            if event.committed and failure.back == event.time:
+                self._add_recovery(failure, event.time)
+
+    def _add_recovery(self, failure: Failure, end: float, error: str | None = None) -> None:
+        event = failure.event
+        attributes = {
+            "replica": event.replica,
+            "attempt": event.attempt,
+            "step": event.step,
+            "cause": failure.cause,
+            "log": event.log,
+            "injected": failure.injected,
+            **({} if event.rank is None else {"rank": event.rank}),
+        }
+        self._add("recovery", failure.since, end, attributes, error)
+
+    def _add(
+        self, name: str, begin: float, end: float, attributes: Mapping[str, AttributeValue], error: str | None
+    ) -> None:
+        span = self._tracer.start_span(
+            name, self._context, attributes=_named(attributes), start_time=_nanoseconds(begin)
+        )
+        if error is not None:
+            span.set_status(Status(StatusCode.ERROR, first_line(error)))
+        span.end(_nanoseconds(end))
+
+    def _end(self, event: events.RunFinished) -> None:
+        for failure in self._summary.failures:
+            if failure.back is None:
+                self._add_recovery(failure, event.time, "the replica did not come back")
+        if self._run is not None:
+            self._run.set_attribute("monarch_titan.status", event.status)
+            if event.status == "failed":
+                self._run.set_status(Status(StatusCode.ERROR, event.reason))
+            self._run.end(_nanoseconds(event.time))
+        # The SDK itself would wait half a minute for an endpoint that does not answer.
+        sending = threading.Thread(target=self._provider.shutdown, name="last spans", daemon=True)
+        sending.start()
+        sending.join(LAST_SPANS_SECONDS)
+        if sending.is_alive():
+            logger.warning("OpenTelemetry's endpoint does not answer: the last spans of the run are not sent.")
+
+
+def _named(attributes: Mapping[str, AttributeValue]) -> dict[str, AttributeValue]:
+    return {f"monarch_titan.{name}": value for name, value in attributes.items()}
+
+
+def _nanoseconds(time: float) -> int:
+    return int(time * 1e9)

@@ -1,0 +1,554 @@
+"""The state of a run, folded from its events.
+
+The fold also writes the sentences a user must not miss (:class:`Note`), so that the terminal, the report and any
+other view tell the same story in the same words. It is a long file because each event has its place in that story.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Literal
+
+from monarch_titan.control import events
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.step_means import StepMeans
+
+SMOOTHING = 0.5
+"""Weight of the newest step in the tokens a second of a replica."""
+
+FAULT_WINDOW = 60.0
+"""Seconds within which a failure is put down to the fault injected before it."""
+
+TOLD_ROWS = 10
+"""That were left out of the data, each in a note of its own; of more, the number is enough."""
+
+MANY_TOKENS = 1024
+"""Of a step for a rank, which take a CPU some seconds even with the smallest models."""
+
+Kind = Literal["bad", "warning", "good", "info"]
+
+
+class State(Enum):
+    """What a replica is doing; the value is the word to show."""
+
+    STARTING = "starting"
+    TRAINING = "training"
+    HEALING = "healing"
+    WAITING = "waiting for peers"
+    BEHIND = "waits to heal"
+    READY = "ready"
+    FINISHED = "finished"
+    RESPAWNING = "respawning"
+    REALLOCATING = "reallocating"
+    STOPPED = "stopped"
+    LOST = "lost"
+    LEFT = "left"
+
+
+SHARING = {State.TRAINING, State.WAITING, State.FINISHED, State.STOPPED}
+ALIVE = {State.STARTING, State.BEHIND, State.TRAINING, State.HEALING}
+AFTER_FAILURE = {"respawn": State.RESPAWNING, "reallocate": State.REALLOCATING, "give up": State.LOST}
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Note:
+    """One sentence worth keeping, ``seconds`` after the start of the run."""
+
+    seconds: float
+    kind: Kind
+    text: str
+
+
+@dataclass(kw_only=True, slots=True)
+class Failure:
+    """One failure of a replica, and when the replica was back."""
+
+    event: events.ReplicaFailed
+    since: float
+    """Epoch seconds of the injected fault, or of the failure when there was none."""
+    injected: bool
+    peers: events.OuterStep | None = None
+    """The first outer step that another replica committed afterwards."""
+    started: float | None = None
+    """Epoch seconds when its processes were up again."""
+    back: float | None = None
+    """Epoch seconds of the first outer step the replica committed afterwards."""
+
+    @property
+    def cause(self) -> str:
+        return first_line(self.event.cause)
+
+    @property
+    def recovery_seconds(self) -> float | None:
+        """Seconds from the fault to the replica's next committed outer step; None while it has not come back."""
+        return None if self.back is None else max(0.0, self.back - self.since)
+
+
+@dataclass(kw_only=True, slots=True)
+class ReplicaSummary:
+    """Where one replica stands."""
+
+    replica: int
+    state: State = State.STARTING
+    attempts: int = 0
+    step: int = 0
+    loss: float | None = None
+    loss_step: int = 0
+    """The step that ``loss`` is of."""
+    reports_from: int = 0
+    """The first step that it trained on the state of its peers, since it last copied that."""
+    tokens: int = 0
+    """Tokens trained in all attempts, those that a failure threw away included."""
+    outer_step: int = 0
+    """Number of the last outer step it committed."""
+    outer_steps: int = 0
+    """Outer steps that it committed itself: less than ``outer_step`` when it missed some."""
+    outer_failures: int = 0
+    """Outer steps that it took part in and that did not commit."""
+    failures: list[Failure] = field(default_factory=list)
+    healed: bool = False
+    """Whether the state came from a peer since the last committed outer step."""
+    faults: list[events.FaultInjected] = field(default_factory=list)
+    """Faults that no failure has answered yet."""
+    recent_tokens: float = 0.0
+    recent_seconds: float = 0.0
+    hosts: list[str] = field(default_factory=list)
+    """Of each rank."""
+
+    @property
+    def tokens_per_second(self) -> float | None:
+        """Over the last few steps of this attempt; None before the first."""
+        return self.recent_tokens / self.recent_seconds if self.recent_seconds > 0 else None
+
+
+class RunSummary:
+    """The state of the run whose events it was called with; a new ``run_started`` begins anew.
+
+    ``replicas`` maps a replica's number to its :class:`ReplicaSummary`; ``notes`` are in the order of arrival.
+    """
+
+    def __init__(self) -> None:
+        self._previous: RunSummary | None = None
+        """The run before this one in the same folder, whether this one continues it or not."""
+        self._clear(None)
+
+    def _clear(self, started: events.RunStarted | None) -> None:
+        self.started = started
+        self.finished: events.RunFinished | None = None
+        self.replicas = {r: ReplicaSummary(replica=r) for r in range(started.num_replicas if started else 0)}
+        self.spares = dict.fromkeys(range(started.spares if started else 0), State.STARTING)
+        """Number of each hot spare -> what it is doing."""
+        self.step = 0
+        """Furthest inner step of any replica."""
+        self.participants: int | None = None
+        """Replicas in the newest quorum."""
+        self._losses, self._validations = StepMeans(), StepMeans()
+        self._trained_at_end: dict[int, int] | None = None
+        self.resumed = 0
+        """The step at which it goes on with another run; 0 for a run of its own."""
+        self._continued: RunSummary | None = None
+        """The run that this one continues, if its events are known."""
+        self._outer_steps_before = 0
+        """Committed by the run that this one goes on with."""
+        self._rows_left_out: set[int] = set()
+        self._more_left_out = 0
+        self.lighthouse_failures = 0
+        self.notes: list[Note] = []
+        self._start = started.time if started else None
+        self._last = started.time if started else 0.0
+        self._first_step: tuple[float, int] | None = None
+        self._unanswered: list[Failure] = []
+        """Those after which no other replica has committed an outer step yet."""
+
+    @classmethod
+    def read(cls, path: Path) -> RunSummary:
+        """The summary of the last run in an ``events.jsonl``; lines this version cannot read are left out.
+
+        Raises FileNotFoundError when there is no such file.
+        """
+        summary = cls()
+        with contextlib.closing(EventFile(path)) as file:
+            for event in file.rest():
+                summary(event)
+        return summary
+
+    def __str__(self) -> str:
+        loss = f", {self.loss_phrase}" if self.loss_phrase else ""
+        return f"{self.status} after {self.elapsed:.1f} s: step {self.step} of {self.steps}{loss}"
+
+    @property
+    def steps(self) -> int:
+        """Inner steps that each replica is to take."""
+        return self.started.steps if self.started else 0
+
+    @property
+    def method(self) -> str:
+        """``none``, ``local_sgd`` or ``diloco``."""
+        return self.started.method if self.started else "none"
+
+    @property
+    def status(self) -> str:
+        """``succeeded``, ``failed``, ``interrupted``, or ``running`` while no end has been recorded."""
+        return self.finished.status if self.finished else "running"
+
+    @property
+    def elapsed(self) -> float:
+        """Seconds from the start of the run to its end or, before that, to its last event."""
+        return self.finished.seconds if self.finished else self.seconds_at(self._last)
+
+    @property
+    def failures(self) -> list[Failure]:
+        """Failures of all replicas, oldest first."""
+        every = (failure for replica in self.replicas.values() for failure in replica.failures)
+        return sorted(every, key=lambda failure: failure.event.time)
+
+    @property
+    def parts(self) -> list[RunSummary]:
+        """The runs that this one continues, as far as their events are known, oldest first, and itself."""
+        found: list[RunSummary] = [self]
+        while (before := found[0]._continued) is not None:
+            found.insert(0, before)
+        return found
+
+    @property
+    def all_failures(self) -> list[tuple[Failure, RunSummary]]:
+        """Failures in all ``parts``, oldest first, each with its part."""
+        return [(failure, part) for part in self.parts for failure in part.failures]
+
+    @property
+    def outer_steps(self) -> int:
+        """Outer steps the run has committed: the furthest of any replica, less those of runs that it goes on with."""
+        furthest = max((replica.outer_step for replica in self.replicas.values()), default=0)
+        return max(0, furthest - self._outer_steps_before)
+
+    @property
+    def training(self) -> dict[int, int]:
+        """Replicas that train on the common state, or did when the run ended -> the first step that each reports."""
+        if self._trained_at_end is not None:
+            return self._trained_at_end
+        # Replicas that start together are waited for, those that come later are not.
+        first = self.outer_steps == 0
+        return {
+            number: replica.reports_from
+            for number, replica in self.replicas.items()
+            if replica.state in SHARING or (first and replica.state is State.STARTING and replica.attempts < 2)
+        }
+
+    @property
+    def mean_loss(self) -> tuple[int, float] | None:
+        """The newest step that all replicas that train have reported, and their mean loss there."""
+        return self._losses.newest(self.training)
+
+    @property
+    def loss(self) -> float | None:
+        """The loss of ``mean_loss``; None before the first."""
+        return None if self.mean_loss is None else self.mean_loss[1]
+
+    @property
+    def loss_phrase(self) -> str:
+        """``loss 5.0000``, with its step if that is not the newest step of the run; empty before the first."""
+        return "" if self.mean_loss is None else loss_at(*self.mean_loss, self.step)
+
+    @property
+    def mean_validation(self) -> tuple[int, float] | None:
+        """As ``mean_loss``, on the data held out."""
+        return self._validations.newest(self.training)
+
+    @property
+    def validation(self) -> str | None:
+        """``mean_validation`` in a phrase."""
+        found = self.mean_validation
+        return None if found is None else f"validation loss {loss_text(found[1])} at step {found[0]}"
+
+    @property
+    def tokens_per_second(self) -> float:
+        """Tokens a second of all replicas over the whole run, launches and recoveries included."""
+        return sum(replica.tokens for replica in self.replicas.values()) / self.elapsed if self.elapsed > 0 else 0.0
+
+    def seconds_at(self, time: float) -> float:
+        """Seconds since the start of the run at an epoch time; 0 when a host's clock runs behind."""
+        return 0.0 if self._start is None else max(0.0, time - self._start)
+
+    def remaining_seconds(self, now: float) -> float | None:
+        """Seconds to the last step at the run's mean pace so far; None before there is one."""
+        if self._first_step is None or self.step <= self._first_step[1]:
+            return None
+        since, first = self._first_step
+        return max(0.0, now - since) / (self.step - first) * max(0, self.steps - self.step)
+
+    def __call__(self, event: events.Event) -> None:
+        """Add one event. Those that change nothing a user sees are let pass."""
+        if isinstance(event, events.RunStarted):
+            if self.started is not None:
+                self._previous = copy.copy(self)
+            self._clear(event)
+            for text in event.notes:
+                self._note(event, "info", text)
+            return
+        if self._start is None:
+            self._start = event.time
+        self._last = max(self._last, event.time)
+        match event:
+            case events.Step():
+                self._add_step(event)
+            case events.Validation():
+                self._validations.add(event.replica, event.step, event.loss)
+            case events.RowsLeftOut():
+                self._add_left_out(event)
+            case events.Quorum():
+                self._add_quorum(event)
+            case events.OuterStep():
+                self._add_outer_step(event)
+            case events.ReplicaStarted():
+                if not any(replica.attempts for replica in self.replicas.values()):
+                    self._announce_steps(event)
+                replica = self._replica(event.replica)
+                replica.state, replica.attempts, replica.healed = State.STARTING, event.attempt + 1, False
+                replica.hosts = event.hosts
+                for failure in replica.failures:
+                    failure.started = failure.started or event.time
+                if event.spare is not None:
+                    self.spares[event.spare] = State.STARTING  # the next of its number
+                    self._note(event, "good", f"spare {event.spare} takes the place of replica {event.replica}")
+            case events.ReplicaBehind():
+                self._replica(event.replica).state = State.BEHIND
+            case events.SpareStarted():
+                self.spares[event.spare] = State.STARTING
+            case events.SpareReady():
+                self.spares[event.spare] = State.READY
+            case events.SpareFailed():
+                self.spares[event.spare] = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+                then = "giving it up" if event.action == "give up" else "starting another"
+                log = f", log: {event.log}" if event.log else ""
+                self._note(event, "bad", f"spare {event.spare} failed: {first_line(event.cause)}; {then}{log}")
+            case events.HostsAwaited():
+                job = f" (job {event.number})" if event.number else ""
+                self._note(event, "info", f"{event.job} waits for hosts{job}: {event.reason}")
+            case events.HostsLeftOut():
+                which = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
+                self._note(event, "bad", f"{which} left out from now on: {event.reason}")
+            case events.ReplicaFailed():
+                self._add_failure(event)
+            case events.ReplicaLost():
+                self._replica(event.replica).state = State.LOST
+                after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
+                self._note(event, "bad", f"replica {event.replica} lost after {after}")
+            case events.ReplicaLeft():
+                self._replica(event.replica).state = State.LEFT
+                why = ": the time of its hosts is nearly up, and it moves to others" if event.moves else ""
+                self._note(event, "good", f"replica {event.replica} has left{why}")
+            case events.Scaled():
+                self._scale(event)
+            case events.ReplicaFinished():
+                replica = self._replica(event.replica)
+                replica.state, replica.step, replica.outer_step = State.WAITING, event.step, event.outer_step
+                self.step = max(self.step, event.step)
+                where = f"replica {event.replica} finished at step {event.step}"
+                self._note(event, "info", f"{where}, waiting for its peers")
+            case events.FaultInjected():
+                target = f"the lighthouse (pid {event.pid})"
+                if event.replica is not None:
+                    self._replica(event.replica).faults.append(event)
+                    who = "actor" if event.rank is None else f"rank {event.rank}"
+                    target = f"replica {event.replica} {who} (pid {event.pid})"
+                self._note(event, "warning", f"fault injected: {event.signal} to {target} at step {event.step}")
+            case events.ReplicaSlow():
+                peers = f"its peers wait, who trained {event.others:.1f} s for outer step {event.outer_step}"
+                took = f"while it took {event.seconds:.1f} s"
+                self._note(event, "warning", f"replica {event.replica} is slow: {peers}, {took}")
+            case events.WriteFailed():
+                what, then = "events.jsonl", "training goes on, its events are kept in memory"
+                if event.replica is not None:
+                    part, it = (f"checkpoint of step {event.step}", "it") if event.step else ("metrics", "them")
+                    then = "it is tried again" if event.again else f"training goes on without {it}"
+                    what = f"replica {event.replica}'s {part}"
+                self._note(event, "bad", f"{what} could not be written: {event.error}; {then}")
+            case events.LighthouseFailed():
+                self.lighthouse_failures += 1
+                self._note(event, "bad", f"lighthouse failed: {first_line(event.cause)}; starting it again")
+            case events.LighthouseStarted() if self.lighthouse_failures:
+                self._note(event, "good", f"lighthouse answers again at {event.address}")
+            case events.Resumed():
+                self._add_resumed(event)
+            case events.ObserverFailed():
+                self._note(event, "bad", f"{event.observer} is shown no more events: {event.error}; training goes on")
+            case events.RunEnding():
+                then = "all replicas save and end after their next outer step; once more stops them now"
+                self._note(event, "warning", f"{event.reason}: {then}")
+            case events.RunFinished():
+                self._end(event)
+
+    def _replica(self, number: int) -> ReplicaSummary:
+        return self.replicas.setdefault(number, ReplicaSummary(replica=number))
+
+    def _note(self, event: events.Event, kind: Kind, text: str) -> None:
+        self.notes.append(Note(seconds=self.seconds_at(event.time), kind=kind, text=text))
+
+    def _announce_steps(self, event: events.ReplicaStarted) -> None:
+        """Say how much there is to do before the first step is reported, which may take minutes."""
+        if self.started is None or not (tokens := self.started.rank_tokens):
+            return
+        slow = self.started.device == "cpu" and tokens >= MANY_TOKENS
+        less = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
+        self._note(event, "info", f"the first step begins, with {tokens:,} tokens for each rank{less}")
+
+    def _scale(self, event: events.Scaled) -> None:
+        change = f"from {event.from_replicas} to {event.to_replicas} replicas"
+        self._note(event, "good", f"scaled {change} ({event.reason})")
+        for number in range(event.to_replicas):
+            if (replica := self._replica(number)).state in (State.LEFT, State.LOST):
+                replica.state = State.STARTING
+        for number, replica in self.replicas.items():
+            # What still runs leaves by itself.
+            if number >= event.to_replicas and replica.state in (State.RESPAWNING, State.REALLOCATING, State.LOST):
+                replica.state = State.LEFT
+
+    def _add_resumed(self, event: events.Resumed) -> None:
+        for line in event.ignored:
+            self._note(event, "warning", f"checkpoint not used: {line}")
+        if not event.step:
+            self._note(event, "warning", "no checkpoint can be used, training begins anew")
+            return
+        self._continued = self._previous
+        while self._continued is not None and self._continued.step < event.step:
+            self._continued = self._continued._previous  # that one began anew, and left the checkpoints alone
+        self.step = self.resumed = event.step
+        self._outer_steps_before = event.outer_step
+        self._note(event, "info", f"resumed from the checkpoints of step {event.step}, outer step {event.outer_step}")
+        for replica in sorted(set(self.replicas) - set(event.replicas)):
+            self._note(event, "warning", f"replica {replica} has no part of it and heals from its peers")
+        for line in event.notes:
+            self._note(event, "warning", line)
+
+    def _add_step(self, event: events.Step) -> None:
+        replica = self._replica(event.replica)
+        if not math.isfinite(event.loss) and (replica.loss is None or math.isfinite(replica.loss)):
+            self._note(event, "bad", f"replica {event.replica} loss is {event.loss} at step {event.step}")
+        replica.step, replica.loss, replica.loss_step = event.step, event.loss, event.step
+        replica.tokens += event.tokens
+        # Means of tokens and of seconds, not of their ratio: a slow step weighs as long as it lasted.
+        replica.recent_tokens += SMOOTHING * (event.tokens - replica.recent_tokens)
+        replica.recent_seconds += SMOOTHING * (event.seconds - replica.recent_seconds)
+        self.step = max(self.step, event.step)
+        if self._first_step is None:
+            self._first_step = event.time, event.step
+        if replica.state is State.STARTING:
+            # A relaunched replica trains for nobody until its peers' state has replaced its own.
+            heals = replica.attempts > 1 and len(self.replicas) > 1 and self.method != "none"
+            replica.state = State.HEALING if heals else State.TRAINING
+        elif replica.state is State.HEALING and self.method == "none":
+            replica.state, replica.reports_from = State.TRAINING, event.step
+        if replica.state in SHARING and event.step >= replica.reports_from:
+            self._losses.add(event.replica, event.step, event.loss)
+
+    def _add_left_out(self, event: events.RowsLeftOut) -> None:
+        new = [why for row, why in zip(event.rows, event.why, strict=False) if row not in self._rows_left_out]
+        for why in new[: max(0, TOLD_ROWS - self.rows_left_out)]:
+            self._note(event, "warning", f"left out of the data: {why}")
+        self._rows_left_out.update(event.rows)
+        self._more_left_out += event.more
+
+    @property
+    def rows_left_out(self) -> int:
+        """Documents that nothing could be learned from."""
+        return len(self._rows_left_out) + self._more_left_out
+
+    def _add_quorum(self, event: events.Quorum) -> None:
+        replica = self._replica(event.replica)
+        self.participants = event.participants
+        replica.healed = replica.healed or event.healing
+        # A finished replica still attends quorums for peers that are not, and stays a finished one.
+        if replica.state in ALIVE:
+            replica.state = State.HEALING if event.healing else State.TRAINING
+
+    def _add_outer_step(self, event: events.OuterStep) -> None:
+        replica = self._replica(event.replica)
+        if not event.committed:
+            replica.outer_failures += 1
+            why = f": {first_line(event.error)}" if event.error else ""
+            what = f"outer step {event.outer_step + 1} at step {event.step}"
+            self._note(event, "warning", f"replica {event.replica} did not commit {what}{why}")
+            return
+        for failure in self._unanswered:
+            if failure.event.replica != event.replica:
+                failure.peers = event
+        self._unanswered = [failure for failure in self._unanswered if failure.peers is None]
+        replica.outer_steps += 1
+        replica.outer_step, replica.step = event.outer_step, event.step
+        if not event.contributed:
+            replica.loss = None  # it has healed: its last loss is of another step and of what is gone
+        if not event.contributed or replica.state in (State.HEALING, State.BEHIND):
+            replica.reports_from = event.step + 1
+        self.step = max(self.step, event.step)
+        if replica.state in ALIVE:
+            replica.state = State.TRAINING
+            self._back(event, replica)
+
+    def _back(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
+        """Settle the failures that this outer step ends."""
+        settled = [failure for failure in replica.failures if failure.back is None]
+        for failure in settled:
+            failure.back = event.time
+        how = "healed from its peers" if replica.healed else "commits again"
+        if settled:
+            what = "the fault" if settled[0].injected else "its failure"
+            after = f", back {settled[0].recovery_seconds:.1f} s after {what}"
+            self._note(event, "good", f"replica {event.replica} {how} at step {event.step}{after}")
+        elif replica.healed:
+            self._note(event, "good", f"replica {event.replica} {how} at step {event.step}")
+        replica.healed = False
+
+    def _add_failure(self, event: events.ReplicaFailed) -> None:
+        replica = self._replica(event.replica)
+        faults = [fault for fault in replica.faults if 0 <= event.time - fault.time <= FAULT_WINDOW]
+        since = min((fault.time for fault in faults), default=event.time)
+        replica.failures.append(Failure(event=event, since=since, injected=bool(faults)))
+        self._unanswered.append(replica.failures[-1])
+        replica.faults.clear()
+        replica.state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+        replica.recent_tokens = replica.recent_seconds = 0.0
+        who = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
+        if event.rank is not None and len({host for each in self.replicas.values() for host in each.hosts}) > 1:
+            who += f" on {replica.hosts[event.rank]}"
+        then = "giving it up" if replica.state is State.LOST else replica.state.value
+        cause = first_line(event.cause)
+        log = f", log: {event.log}" if event.log else ""
+        self._note(event, "bad", f"{who} failed at step {event.step}: {cause}; {then}{log}")
+
+    def _end(self, event: events.RunFinished) -> None:
+        self._trained_at_end = self.training
+        self.finished = event
+        for replica in self.replicas.values():
+            gone = replica.state in (State.LOST, State.LEFT)
+            if replica.state is State.WAITING or (event.status == "succeeded" and not gone):
+                replica.state = State.FINISHED
+            elif not gone:
+                replica.state = State.STOPPED
+        reason = f": {first_line(event.reason)}" if event.reason else ""
+        kinds: dict[str, Kind] = {"succeeded": "good", "interrupted": "warning"}
+        self._note(event, kinds.get(event.status, "bad"), f"run {event.status} after {event.seconds:.1f} s{reason}")
+
+
+def first_line(text: str) -> str:
+    """The line of a cause that says most: the last of a traceback, else the first; empty if there is none."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()] or [""]
+    return lines[-1] if lines[0].startswith("Traceback") else lines[0]
+
+
+def loss_text(loss: float) -> str:
+    """Four decimals, or a power of ten for what would not fit the column."""
+    return f"{loss:.4f}" if abs(loss) < 1000 or not math.isfinite(loss) else f"{loss:.2e}"
+
+
+def loss_at(of: int, loss: float, step: int) -> str:
+    """``loss 5.0000``, with the step that it is ``of`` if that is another than ``step``."""
+    return f"loss {loss_text(loss)}" + ("" if of == step else f" at step {of}")
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

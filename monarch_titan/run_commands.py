@@ -1,0 +1,232 @@
+"""Commands for a run that goes on or is over, from any machine that sees its folder."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import shutil
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from monarch_titan.arguments import PROGRAM, completed, saved_steps, write_new
+from monarch_titan.control import requests
+from monarch_titan.control.checkpoints import PARTIAL
+from monarch_titan.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from monarch_titan.monitor.dashboard import Dashboard
+    from monarch_titan.training.trainer import MonarchTrainer
+
+PORT = 8650
+
+
+def scale(options: argparse.Namespace) -> int:
+    """Give a run that goes on another number of replicas."""
+    return _ask(options.run_dir, replicas=options.replicas)
+
+
+def stop(options: argparse.Namespace) -> int:
+    """End a run as Ctrl-C does, with all its jobs; a second time, at once."""
+    return _ask(options.run_dir, stop=True)
+
+
+def attach(options: argparse.Namespace) -> int:
+    """Show a run that goes on as its own terminal does. Ctrl-C leaves it alone."""
+    from rich.console import Console
+
+    from monarch_titan.monitor.logs import follow
+
+    folder = _run_folder(options)
+    try:
+        follow(folder, Console(), lambda: requests.lives(folder))
+    except KeyboardInterrupt:
+        print(f"monarch-titan: the run in {folder} goes on")
+    return 0
+
+
+def dashboard(options: argparse.Namespace) -> int:
+    """Serve a page that shows a run, live while it goes on. Ctrl-C ends the page and leaves the run alone."""
+    from monarch_titan.monitor.dashboard import Dashboard
+
+    folder = _run_folder(options)
+    try:
+        server = _served(
+            lambda port: Dashboard(folder, options.host, port, lambda: requests.lives(folder)), options.port
+        )
+    except (OSError, OverflowError) as error:
+        why = str(getattr(error, "strerror", None) or error).rstrip(".")
+        given = f"{options.host!r} and {options.port or PORT}"
+        raise ConfigError(f"--host and --port must be free on this machine, got {given}: {why}.") from error
+    print(f"{folder.absolute().name} is at {server.url}", flush=True)
+    with contextlib.suppress(KeyboardInterrupt):
+        server.serve_forever()
+    return 0
+
+
+def _served(serve: Callable[..., Dashboard], port: int | None) -> Dashboard:
+    """At the port that was asked for; else at the usual one, or any where that is taken."""
+    if port is None:
+        with contextlib.suppress(OSError):
+            return serve(port=PORT)
+    return serve(port=port or 0)
+
+
+def join(options: argparse.Namespace) -> int:
+    """Lend this machine to a run whose controller is on another one, until it ends."""
+    import asyncio
+
+    from monarch_titan.actors.host_agent import serve
+
+    if not options.run_dir.is_dir():
+        raise ConfigError(f"{options.run_dir} must be the dump_folder of a run, under the same path on all its hosts.")
+    return asyncio.run(serve(options.run_dir.absolute(), None))
+
+
+def logs(options: argparse.Namespace) -> int:
+    """Print what all ranks have printed, in the order of time, each line with its replica, rank and step."""
+    from monarch_titan.monitor.logs import lines
+
+    folder = _run_folder(options)
+    replica, rank = ("*" if number is None else number for number in (options.replica, options.rank))
+    chosen = f"replica_{replica}/rank_{rank}.log"
+    if not options.follow and not any(folder.glob(chosen)):
+        raise ConfigError(f"{folder} has no log {chosen}.")
+    try:
+        for line in lines(folder, chosen, lambda: options.follow and requests.lives(folder)):
+            print(line, flush=options.follow)
+    except KeyboardInterrupt:
+        return 0
+    except BrokenPipeError:  # as by head, which has enough
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    return 0
+
+
+def report(options: argparse.Namespace) -> int:
+    """Show what happened in a run."""
+    from rich.console import Console
+
+    from monarch_titan.monitor.report import report
+
+    if options.output is None:
+        return report(options.run_dir, Console())
+    from monarch_titan.monitor.dashboard import of_folder
+
+    folder = _run_folder(options)
+    write_new(options.output, of_folder(folder, lives=requests.lives(folder)))
+    return 0
+
+
+def export(options: argparse.Namespace) -> int:
+    """Write the model of a run's checkpoint to a folder that transformers loads."""
+    from rich.console import Console
+
+    from monarch_titan.config.loader import load
+    from monarch_titan.config.resume import checkpoint_folders
+    from monarch_titan.control.checkpoints import MODELS, newest_part, sealed_steps
+
+    run, console = _run_folder(options), Console(stderr=True)
+    if options.output is not None:
+        _require_empty(options.output)
+    config = load(run / "config.toml")
+    _require_exportable(config)
+    folders = checkpoint_folders(config, run)
+    with console.status("Comparing the checkpoint with its checksums"):
+        part, ignored = newest_part(folders, options.step)
+    for line in ignored:
+        print(f"{PROGRAM}: not exported: {line}", file=sys.stderr)
+    if part is None:
+        there = ", ".join(map(str, sealed_steps(folders))) or "none"
+        if options.step is None:
+            raise ConfigError(f"{run} must have a whole checkpoint, got {there}.")
+        raise ConfigError(f"--step must be one with a whole checkpoint, got {options.step}; {run} has {there}.")
+    # At its end, the run may have saved the model there for plain PyTorch.
+    folder = options.output or run / part.relative_to(run).parts[0] / MODELS / part.name
+    if any(folder.glob("*.safetensors")):
+        raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
+    config.checkpoint.export_dtype = options.dtype or config.checkpoint.export_dtype
+    if not _write_model(config, part, folder, console):
+        print(f"{PROGRAM}: transformers has no such model: {folder} has no config.json", file=sys.stderr)
+    print(folder)
+    return 0
+
+
+def export_options(verb: argparse.ArgumentParser) -> None:
+    """What ``export`` takes besides the run's folder."""
+    verb.epilog = (
+        "It takes one process and no GPU, 10 GB of memory for a model of 70 billion parameters, and 2 or 4 bytes a "
+        "parameter on the disk. The run may still be training."
+    )
+    step = "which checkpoint; default: the newest that is whole"
+    completed(verb.add_argument("--step", type=int, metavar="N", help=step), saved_steps)
+    folder = "a new or an empty one; default: replica_0/model/step-N in RUN_DIR"
+    verb.add_argument("-o", "--output", type=Path, metavar="FOLDER", help=folder)
+    dtype = "of the weights; default: checkpoint.export_dtype of the run"
+    verb.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
+
+
+def _require_exportable(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
+    from monarch_titan.config.data_checks import check_tokenizer
+
+    if config.model_spec.state_dict_adapter is None:
+        name = f"{config.model_spec.name} {config.model_spec.flavor}"
+        raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
+    check_tokenizer(config)
+
+
+def _write_model(config: MonarchTrainer.Config, checkpoint: Path, folder: Path, console: Console) -> bool:
+    """Export a step's folder to an empty one; as ``Export.finish``."""
+    from rich.progress import track
+
+    from monarch_titan.titan.export import Export
+    from monarch_titan.titan.hugging_face import find_experts
+    from monarch_titan.titan.v3.meta_model import MetaModel
+
+    spec, assets = MetaModel(config).config.model_spec, config.hf_assets_path  # as the trainers have it
+    adapter = spec.state_dict_adapter(spec.model, assets)
+    find_experts(adapter)
+    tokenizer, dtype = config.tokenizer.build(tokenizer_path=assets), config.checkpoint.export_dtype
+    model = Export(
+        checkpoint=checkpoint, folder=folder, model=spec.model, adapter=adapter, tokenizer=tokenizer, assets=assets,
+        dtype=dtype,
+    )  # fmt: skip
+    try:
+        model.begin()
+        model.write(shown=lambda files: track(files, "Writing", console=console, transient=True))
+        return model.finish()
+    except OSError as error:
+        raise ConfigError(f"{checkpoint} cannot be exported to {folder}: {error.strerror or error}.") from error
+    finally:
+        shutil.rmtree(model.partial, ignore_errors=True)
+
+
+def _require_empty(folder: Path) -> None:
+    """Raise ConfigError for a folder that something would be written over in."""
+    try:
+        found = sorted(path.name for path in folder.iterdir())
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise ConfigError(f"--output must be a folder, got '{folder}': {error.strerror}.") from error
+    if found and found != [PARTIAL]:  # of an export that was killed
+        raise ConfigError(f"--output must be a new or an empty folder, got '{folder}' with {found[0]}.")
+
+
+def _run_folder(options: argparse.Namespace) -> Path:
+    folder: Path = options.run_dir
+    if not (folder / "events.jsonl").is_file():
+        raise ConfigError(f"{folder} must be the dump_folder of a run.")
+    return folder
+
+
+def _ask(run_dir: Path, **question: object) -> int:
+    try:
+        print(f"monarch-titan: {requests.ask(run_dir, question)}")
+    except requests.Refused as refused:
+        raise ConfigError(str(refused)) from refused
+    return 0
