@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import upstream, versions
+from monarch_titan import titan, upstream, versions
 from monarch_titan.arguments import (
     PROGRAM,
     Parser,
@@ -190,7 +190,7 @@ def demo(options: argparse.Namespace) -> int:
     config = load(Path(__file__).with_name("configs") / "local.toml", *options.overrides)
     replica = min(1, config.monarch.num_replicas - 1)
     rank = min(1, config.monarch.ranks_per_replica - 1)
-    step = config.training.steps // 2
+    step = titan.facts(config).steps // 2
     config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
     return _run_and_report(config)
 
@@ -218,7 +218,8 @@ def chaos(options: argparse.Namespace) -> int:
             timer.start()
 
     with _described(options, notes=False) as config:
-        if config.checkpoint.enable and (step := saved_step(Path(config.dump_folder))):
+        facts = titan.facts(config)
+        if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
             raise ConfigError(f"dump_folder must have no checkpoints, from which chaos would go on, got {value}.")
         if not config.monarch.faults.seed:
@@ -226,7 +227,7 @@ def chaos(options: argparse.Namespace) -> int:
             print(
                 f"{PROGRAM}: the same failures again: monarch.faults.seed={config.monarch.faults.seed}", file=sys.stderr
             )
-        config.training.steps, config.lr_scheduler.total_steps = CHAOS_STEPS, None
+        facts.steps, facts.schedule_steps = CHAOS_STEPS, None
         config.monarch.compare_replicas = "outer_step"
         config.monarch.faults.mtbf_seconds = options.mtbf
         try:
@@ -249,10 +250,8 @@ def completion(options: argparse.Namespace) -> int:
 
 def _train_as_rank(options: argparse.Namespace) -> int:
     """Train as one of torchrun's ranks."""
-    upstream.install_cpu_device()  # before TorchTitan is imported
-    from torchtitan.tools.logging import init_logger
-
-    init_logger()
+    titan.install_cpu_device()  # before TorchTitan is imported
+    titan.start_logging()
     with _described(options, notes=os.environ.get("RANK") == "0") as config:
         trainer = config.build()
         try:

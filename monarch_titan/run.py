@@ -15,17 +15,10 @@ from typing import Any
 
 from rich.console import Console
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.config.checks import check, check_here
 from monarch_titan.config.notes import notes
-from monarch_titan.config.resume import (
-    check_continued,
-    check_weights,
-    checkpoint_folders,
-    checkpoint_to_resume,
-    first_weights,
-    resume_point,
-)
+from monarch_titan.config.resume import checkpoint_folders, checkpoint_to_resume, resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control import requests
 from monarch_titan.control.checkpoints import ResumePoint, ledger, step_folder
@@ -43,8 +36,6 @@ from monarch_titan.monitor.observers import chosen
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import messages, shown
-from monarch_titan.titan.v3 import cpu
-from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER
 from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
@@ -86,13 +77,14 @@ def train(
 
 
 def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], None]]) -> RunSummary:
-    if config.debug.seed is None:
-        config.debug.seed = 0  # replicas start equal by starting from one seed; TorchTitan would draw one for each
+    facts = titan.facts(config)
+    if facts.seed is None:
+        facts.seed = 0  # replicas start equal by starting from one seed; TorchTitan would draw one for each
     resolved = to_toml(config)  # before it is adapted to the machine at hand: another may train it again
     if config.monarch.scheduler == "local":
-        cpu.adapt(config)
+        titan.adapt_to_device(config)
     check(config)
-    check_weights(config)
+    titan.check_weights(config)
     check_here(config)
     check_memory(config)
     folder = Path(config.dump_folder).absolute()
@@ -101,7 +93,7 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
         checkpoint = resume_point(config, folder)
         if checkpoint.step:
             saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
-            check_continued(config, step_folder(saved, checkpoint.step))
+            titan.check_continued(config, step_folder(saved, checkpoint.step))
         observers = [*chosen(config, folder), *observers]
         _write_config(resolved, folder / "config.toml")
         return _recorded(config, folder, checkpoint, observers)
@@ -185,32 +177,21 @@ def _recorded(
 
 
 def _run_started(config: MonarchTrainer.Config, folder: Path) -> RunStarted:
+    facts, ranks = titan.facts(config), config.monarch.ranks_per_replica
     return RunStarted(
         dump_folder=str(folder),
         num_replicas=config.monarch.num_replicas,
         min_replicas=config.monarch.live_replicas_needed,
-        ranks_per_replica=config.monarch.ranks_per_replica,
-        steps=config.training.steps,
+        ranks_per_replica=ranks,
+        steps=facts.steps,
         method=config.fault_tolerance.semi_sync_method if config.fault_tolerance.enable else "none",
         sync_steps=config.fault_tolerance.sync_steps,
         device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
         versions=_versions(),
         spares=config.monarch.spares,
-        rank_tokens=_rank_tokens(config),
+        rank_tokens=facts.step_batch * facts.seq_len // ranks if facts.is_language_model else 0,
         notes=notes(config),
     )
-
-
-def _rank_tokens(config: MonarchTrainer.Config) -> int:
-    """Tokens that a rank trains in a step; 0 for a model that is no language model."""
-    if not hasattr(config.model_spec.model, "layers"):
-        return 0
-    training, degrees, ranks = config.training, config.parallelism, config.monarch.ranks_per_replica
-    sharing = degrees.tensor_parallel_degree * degrees.context_parallel_degree * degrees.pipeline_parallel_degree
-    batch = training.local_batch_size * ranks // sharing
-    if training.global_batch_size > 0:
-        batch = training.global_batch_size
-    return batch * training.seq_len // ranks
 
 
 def _resumed(checkpoint: ResumePoint) -> Resumed:
@@ -225,7 +206,7 @@ def _resumed(checkpoint: ResumePoint) -> Resumed:
 
 async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, events: EventLog) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
-    monarch = config.monarch
+    monarch, checkpoints = config.monarch, titan.facts(config).checkpoints
     forks = monarch.fork_server is not False and monarch.scheduler == "local"
     upstream.set_monarch_environment(forks=monarch.fork_server is not False, here=monarch.scheduler == "local")
     from monarch_titan.launch.launcher import launcher, tls_environment
@@ -233,7 +214,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
     os.environ.update(tls_environment(monarch))
     from monarch_titan.actors.cluster import MonarchCluster
 
-    alone = monarch.num_replicas == 1 and config.checkpoint.enable
+    alone = monarch.num_replicas == 1 and checkpoints
     began = (folder / "config.toml").stat().st_mtime  # by the clock of whoever keeps the checkpoints
     async with (
         launcher(monarch, folder, _needs(config), events) as hosts,
@@ -263,7 +244,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
         try:
             run = alongside(controller.run(), cluster.hand_on(controller.receive))
             # Where there are checkpoints, a first signal has training saved before it ends.
-            await interruptible(run, lambda number: config.checkpoint.enable and controller.end(number.name))
+            await interruptible(run, lambda number: checkpoints and controller.end(number.name))
         finally:
             for task in beside:
                 task.cancel()
@@ -271,9 +252,8 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
 
 def _needs(config: MonarchTrainer.Config) -> dict[str, Any]:
     """What other machines must have to train it."""
-    data = getattr(config.dataloader, "dataset_path", None)
-    assets = None if config.hf_assets_path == BYTE_TOKENIZER else config.hf_assets_path
-    given = [data, assets, first_weights(config)]
+    facts = titan.facts(config)
+    given = [facts.data.path, facts.tokenizer_folder, titan.first_weights(config)]
     return {"files": [str(Path(path).absolute()) for path in given if path], "versions": _versions()}
 
 
@@ -297,7 +277,7 @@ async def _newest_checkpoint(config: MonarchTrainer.Config, folder: Path, began:
 
 def _ledger(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint) -> DataLedger:
     """Where the data stands: at the checkpoint that the run goes on from, if there is one."""
-    if not checkpoint.step or "dataloader" in config.checkpoint.exclude_from_loading:
+    if not checkpoint.step or not titan.facts(config).loads_data_position:
         return DataLedger()
     return ledger(checkpoint_folders(config, folder), checkpoint.step)
 

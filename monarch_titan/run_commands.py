@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from monarch_titan import titan
 from monarch_titan.arguments import PROGRAM, completed, saved_steps, write_new
 from monarch_titan.control import requests
 from monarch_titan.control.checkpoints import PARTIAL
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from monarch_titan.monitor.dashboard import Dashboard
-    from monarch_titan.training.trainer import MonarchTrainer
+    from monarch_titan.titan.export import Export
 
 PORT = 8650
 
@@ -133,7 +134,9 @@ def export(options: argparse.Namespace) -> int:
     if options.output is not None:
         _require_empty(options.output)
     config = load(run / "config.toml")
-    _require_exportable(config)
+    from monarch_titan.titan.export import Export, require_exportable
+
+    require_exportable(config)
     folders = checkpoint_folders(config, run)
     with console.status("Comparing the checkpoint with its checksums"):
         part, ignored = newest_part(folders, options.step)
@@ -148,8 +151,8 @@ def export(options: argparse.Namespace) -> int:
     folder = options.output or run / part.relative_to(run).parts[0] / MODELS / part.name
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
-    config.checkpoint.export_dtype = options.dtype or config.checkpoint.export_dtype
-    if not _write_model(config, part, folder, console):
+    model = Export.of(titan.MetaModel(config).config, part, folder, dtype=options.dtype)
+    if not _write_model(model, console):
         print(f"{PROGRAM}: transformers has no such model: {folder} has no config.json", file=sys.stderr)
     print(folder)
     return 0
@@ -169,38 +172,17 @@ def export_options(verb: argparse.ArgumentParser) -> None:
     verb.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
 
 
-def _require_exportable(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
-    from monarch_titan.config.data_checks import check_tokenizer
-
-    if config.model_spec.state_dict_adapter is None:
-        name = f"{config.model_spec.name} {config.model_spec.flavor}"
-        raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
-    check_tokenizer(config)
-
-
-def _write_model(config: MonarchTrainer.Config, checkpoint: Path, folder: Path, console: Console) -> bool:
+def _write_model(model: Export, console: Console) -> bool:
     """Export a step's folder to an empty one; as ``Export.finish``."""
     from rich.progress import track
 
-    from monarch_titan.titan.export import Export
-    from monarch_titan.titan.hugging_face import find_experts
-    from monarch_titan.titan.v3.meta_model import MetaModel
-
-    spec, assets = MetaModel(config).config.model_spec, config.hf_assets_path  # as the trainers have it
-    adapter = spec.state_dict_adapter(spec.model, assets)
-    find_experts(adapter)
-    tokenizer, dtype = config.tokenizer.build(tokenizer_path=assets), config.checkpoint.export_dtype
-    model = Export(
-        checkpoint=checkpoint, folder=folder, model=spec.model, adapter=adapter, tokenizer=tokenizer, assets=assets,
-        dtype=dtype,
-    )  # fmt: skip
     try:
         model.begin()
         model.write(shown=lambda files: track(files, "Writing", console=console, transient=True))
         return model.finish()
     except OSError as error:
-        raise ConfigError(f"{checkpoint} cannot be exported to {folder}: {error.strerror or error}.") from error
+        reason = error.strerror or error
+        raise ConfigError(f"{model.checkpoint} cannot be exported to {model.folder}: {reason}.") from error
     finally:
         shutil.rmtree(model.partial, ignore_errors=True)
 

@@ -4,11 +4,7 @@ For debugging one replica under torchrun on a machine without an accelerator; ``
 same where there is one.
 """
 
-from monarch_titan import upstream
+from monarch_titan import titan
 
 if __name__ == "__main__":
-    upstream.install_cpu_device()
-
-    from torchtitan.train import main
-
-    main()
+    titan.main()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
+from monarch_titan import titan
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, load_given
 from monarch_titan.errors import ConfigError
@@ -123,7 +124,7 @@ def _measured(
     try:
         with located(rows, source):
             check(config)
-            if not hasattr(config.model_spec.model, "layers"):
+            if not titan.facts(config).is_language_model:
                 return None, []
             estimate = measure(config)
             if shortage := estimate.shortage():
@@ -135,11 +136,10 @@ def _measured(
 
 def _missing(config: MonarchTrainer.Config) -> str:
     from monarch_titan.config.checks import check_here
-    from monarch_titan.config.resume import check_weights
     from monarch_titan.estimate.job import check_memory
 
     try:
-        check_weights(config)
+        titan.check_weights(config)
         check_here(config, create=False)
         check_memory(config)
     except ConfigError as error:
@@ -150,8 +150,8 @@ def _missing(config: MonarchTrainer.Config) -> str:
 def print_examination(found: Examination, source: str, console: Console) -> None:
     """The rows, a summary line and what is wrong."""
     model = ""
-    if found.config is not None and found.config.model_spec is not None:
-        model = f", {found.config.model_spec.name} {found.config.model_spec.flavor}"
+    if found.config is not None and (name := titan.facts(found.config).model_name):
+        model = f", {name}"
     console.print(Text(f"{source}: {found.dialect}{model}", style="bold"), soft_wrap=True)
     for row in found.rows:
         console.print(_line(row), soft_wrap=True)

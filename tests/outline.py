@@ -20,6 +20,7 @@ from types import UnionType
 from typing import Any, Literal, Union
 from unittest import mock
 
+from monarch_titan.config.loader import base_config
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import expressible
 from monarch_titan.options.sections import Base
@@ -65,9 +66,9 @@ def configurations() -> Iterator[tuple[str, str, Any]]:
         for name, function in vars(registry).items():
             if base._makes_config(function) and name != "default_adamw":
                 with contextlib.suppress(ConfigError):  # it needs a package that is not installed
-                    yield module, name, base.base_config(Base(module=module, config=name))
+                    yield module, name, base_config(Base(module=module, config=name))
         for flavor in base._flavors(registry.__name__.removesuffix(".config_registry"))[:1]:
-            yield module, "", base.base_config(Base(module=module, flavor=flavor))
+            yield module, "", base_config(Base(module=module, flavor=flavor))
 
 
 # Two configurations with the same description give the same messages ------------------------------------------------
@@ -194,7 +195,7 @@ def text() -> str:
     writer, made = Writer(), defaultdict(list)
     for module, name, config in configurations():
         made[writer.made(config)].append(f"{module}:{name}")
-    classes = base.torchtitan_classes()
+    classes = outline.torchtitan_classes()
     for cls in (classes.local_text, classes.streamed_text, classes.byte_tokenizer, classes.tokenizer):
         writer.add(cls)
     for name in CONVERTERS.values():
@@ -214,9 +215,9 @@ def text() -> str:
 
 
 if __name__ == "__main__":
-    from monarch_titan import upstream
+    from monarch_titan.titan.v3 import compat
 
-    upstream.install_cpu_device()
+    compat.install_cpu_device()
     with on_any_gpu():
         FILE.write_text(text(), encoding="utf-8")
     for arguments in (["format"], ["check", "--fix"], ["format"]):

@@ -3,9 +3,9 @@
 The fork server loads this module before it forks; a trainer that was not forked loads it when it starts.
 """
 
-from monarch_titan import upstream
+from monarch_titan import titan
 
-upstream.install_cpu_device()
+titan.install_cpu_device()
 
 
 import monarch_titan.titan.byte_tokenizer  # noqa: E402

@@ -20,7 +20,7 @@ from typing import Any
 from monarch.actor import Actor, Channel, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.actors.process_exit import place_of_processes
 from monarch_titan.control.contracts import (
     DataPositions,
@@ -185,8 +185,6 @@ class TrainerActor(Actor):
         sys.stdout, sys.stderr = lossy(1), lossy(2)
 
     def _build(self, folder: Path) -> Any:
-        from torchtitan.observability import structured_logger
-        from torchtitan.tools.logging import init_logger
 
         import monarch_titan.actors.preload  # noqa: F401
         from monarch_titan.training.context import Assignment, Progress
@@ -197,13 +195,10 @@ class TrainerActor(Actor):
         # Its sockets go where the run's are: a trainer that is killed removes none, and their names must be short.
         sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
-        init_logger()
-        logging.getLogger("monarch_titan").setLevel(logging.INFO)
         config = pickle.loads(self.setup.config)
         config.dump_folder = str(folder)
-        structured_logger.init_structured_logger(
-            source="training", output_dir=config.dump_folder, enable=config.debug.enable_structured_logging
-        )
+        titan.start_logging(config)
+        logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:
             setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")
         self.place = Assignment(Progress(config.monarch.recovery))

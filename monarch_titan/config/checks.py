@@ -5,28 +5,22 @@ TorchTitan and TorchFT check much of this too, but inside the trainers, after mi
 
 from __future__ import annotations
 
+import codecs
 import importlib.util
 import inspect
 import os
-import re
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
 
-from monarch_titan import upstream
-from monarch_titan.config.data_checks import check_data, check_tokenizer
-from monarch_titan.config.float8_checks import check_float8_comm, check_kernels
-from monarch_titan.control.checkpoints import MODELS
+from monarch_titan import titan, upstream
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import own_devices
 from monarch_titan.options.given import at_least, positive, require
-from monarch_titan.titan.v3.base_config import nearest
-from monarch_titan.titan.v3.quantization import enabled_converters
-from monarch_titan.titan.v3.rules import check_parallelism, check_without_accelerator
 from monarch_titan.training import callbacks
 from monarch_titan.training.fragments import own_optimizer
 
@@ -34,10 +28,6 @@ if TYPE_CHECKING:
     from monarch_titan.options.schedulers import Kubernetes
     from monarch_titan.options.sections import FaultTolerance, Monarch
     from monarch_titan.training.trainer import MonarchTrainer
-
-
-OPTIMIZERS = ("Adam", "AdamW", "DistMuon")
-"""What TorchTitan 0.3 knows by name."""
 
 
 CLIENTS = {"kubernetes": ("kubernetes", "kubernetes"), "skypilot": ("sky", "skypilot")}
@@ -51,12 +41,11 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
         files: whether its data is to be looked at, too, which may be somewhere else.
     """
     _check_monarch(config)
-    _check_training(config)
-    _check_optimizer(config)
+    titan.check_training(config)
     _check_fault_tolerance(config)
-    check_parallelism(config)
+    titan.check_parallelism(config)
     check_float8_comm(config)
-    check_data(config, files=files)
+    _check_data(config, files=files)
 
 
 def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
@@ -74,8 +63,8 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
         raise ConfigError(f"Linux must be 5.3 or newer here, to see processes end: {error.strerror}.") from error
     if scheduler == "local":
         _check_devices(config)
-        _check_converters(config)
-    check_tokenizer(config)
+        titan.check_converters_here(config)
+    titan.check_tokenizer(config)
     if create:
         _check_dump_folder(config.dump_folder)
 
@@ -102,7 +91,7 @@ def _check_kubernetes(options: Kubernetes) -> None:
 def _check_devices(config: MonarchTrainer.Config) -> None:
     """Each rank has an accelerator of its own, or can do without."""
     if upstream.accelerator() is None:
-        check_without_accelerator(config)
+        titan.check_without_accelerator(config)
     if (own := own_devices()) is None:
         return
     monarch, devices = config.monarch, len(own.names)
@@ -116,43 +105,6 @@ def _check_devices(config: MonarchTrainer.Config) -> None:
     rule = f"be at most {most} on {devices} accelerators, with monarch.procs_per_host {each}{spares}"
     require(monarch.num_replicas <= most, "monarch.num_replicas", rule, monarch.num_replicas)
     check_kernels(config)
-
-
-def _check_converters(config: MonarchTrainer.Config) -> None:
-    """TorchTitan checks this too, inside the trainers."""
-    try:
-        for converter in enabled_converters(config):
-            converter.build()
-    except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.converters: this machine cannot convert the model: {error}") from error
-
-
-def _check_optimizer(config: MonarchTrainer.Config) -> None:
-    """Each group's arguments, by giving them to the optimizer that they are for."""
-    for index, group in enumerate(config.optimizer.param_groups):
-        path = f"optimizer.param_groups.{index}"
-        name, arguments = group.optimizer_name, group.optimizer_kwargs
-        require(name in OPTIMIZERS, f"{path}.optimizer_name", f"be one of {', '.join(OPTIMIZERS)}", name)
-        try:
-            re.compile(group.pattern)
-        except re.error as error:
-            raise ConfigError(
-                f"{path}.pattern must be a regular expression ({error}), got {group.pattern!r}."
-            ) from error
-        require("lr" in arguments, f"{path}.optimizer_kwargs", "hold lr", arguments)
-        optimizer = getattr(torch.optim, name, None)
-        if optimizer is None:
-            continue  # TorchTitan's own, with arguments that only a model on its meshes can check
-        known = inspect.signature(optimizer).parameters
-        for option in arguments:
-            if option not in known or option == "params":
-                raise ConfigError(f"unknown option {path}.optimizer_kwargs.{option}{nearest(option, known)}")
-        for option, value in arguments.items():
-            try:
-                optimizer([torch.zeros(1, requires_grad=True)], **{option: value})
-            except (TypeError, ValueError, RuntimeError) as error:
-                place = f"{path}.optimizer_kwargs.{option}"
-                raise ConfigError(f"{place} must be what {name} takes ({error}), got {value!r}.") from error
 
 
 def _check_monarch(config: MonarchTrainer.Config) -> None:
@@ -275,46 +227,19 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     rule = f"be divisible by {path}.num_fragments ({ours.num_fragments})"
     require(ours.sync_steps % ours.num_fragments == 0, f"{path}.sync_steps", rule, ours.sync_steps)
     _check_delay(ours)
-    if config.monarch.shard_validation and config.validator.enable:
+    facts = titan.facts(config)
+    if config.monarch.shard_validation and facts.validates:
         rule = f"be a multiple of {path}.sync_steps ({ours.sync_steps}) with monarch.shard_validation"
-        require(config.validator.freq % ours.sync_steps == 0, "validator.freq", rule, config.validator.freq)
+        require(facts.validation_interval % ours.sync_steps == 0, "validator.freq", rule, facts.validation_interval)
 
 
 def _check_delay(ours: FaultTolerance) -> None:
-    delay, interval = ours.fragment_sync_delay, ours.sync_steps // ours.num_fragments
+    delay, interval = ours.fragment_sync_delay, ours.interval
     path = "fault_tolerance.fragment_sync_delay"
-    rule = f"be at least 0 and below the {interval} steps between two outer steps"
-    require(0 <= delay < interval, path, rule, delay)
     rule = f'be 0 with fault_tolerance.semi_sync_method "{ours.semi_sync_method}", because only "diloco" can wait'
     require(delay == 0 or ours.semi_sync_method == "diloco", path, rule, delay)
-
-
-def _check_training(config: MonarchTrainer.Config) -> None:
-    at_least(1, config.training, "training", "steps", "seq_len", "local_batch_size", "gc_freq")
-    positive(config.training, "training", "max_norm")
-    at_least(1, config.metrics, "metrics", "log_freq")
-    schedule, path = config.lr_scheduler, "lr_scheduler"
-    at_least(0, schedule, path, "warmup_steps")
-    rule = f"be at least training.steps ({config.training.steps}), or the learning rate falls below zero"
-    enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps
-    require(enough, f"{path}.total_steps", rule, schedule.total_steps)
-    for name in ("decay_ratio", "min_lr_factor"):
-        value = getattr(schedule, name)
-        require(value is None or 0 <= value <= 1, f"{path}.{name}", "be between 0 and 1", value)
-    positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
-    real = config.comm.mode in ("default", "torchcomms")
-    require(real, "comm.mode", "be a real backend, which replicas can be joined with", config.comm.mode)
-    seed = config.checkpoint.create_seed_checkpoint
-    rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
-    require(not seed, "checkpoint.create_seed_checkpoint", rule, seed)
-    kind = type(config.checkpoint).__qualname__
-    ours = not config.checkpoint.enable or kind == "CheckpointManager.Config"
-    require(ours, "checkpoint", "be TorchTitan's CheckpointManager, which replicas can be resumed from", kind)
-    folder = config.checkpoint.folder
-    below = not (os.path.isabs(folder) or "://" in folder or ".." in Path(folder).parts)
-    require(below, "checkpoint.folder", "be a path below the folder of each replica", folder)
-    other = os.path.normpath(folder) != MODELS
-    require(other, "checkpoint.folder", "be another folder than that of the last model", folder)
+    rule = f"be at least 0 and below the {interval} steps between two outer steps"
+    require(0 <= delay < interval, path, rule, delay)
 
 
 def _check_dump_folder(folder: str) -> None:
@@ -326,3 +251,70 @@ def _check_dump_folder(folder: str) -> None:
     except OSError as error:
         value = f"{folder!r}: {error.strerror}"
         raise ConfigError(f"dump_folder must be a folder that can be written, got {value}.") from error
+
+
+def check_float8_comm(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError if ``[float8_comm]`` does not fit the replica, whose parallelism was checked before."""
+    at_least(0, config.float8_comm, "float8_comm", "min_numel")
+    _check_regions(config)
+    titan.check_float8_comm(config, _float8_paths(config))
+
+
+def _float8_paths(config: MonarchTrainer.Config) -> list[str]:
+    """Return the options of ``[float8_comm]`` that are enabled and have tensors to send."""
+    unused = titan.facts(config).unused_float8_paths
+    paths = ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
+    return [path for path in paths if getattr(config.float8_comm, path) and path not in unused]
+
+
+def _check_regions(config: MonarchTrainer.Config) -> None:
+    ours, path = config.fault_tolerance, "fault_tolerance"
+    at_least(0, ours, path, "replicas_per_region")
+    if ours.replicas_per_region:
+        rule = f"be true with {path}.replicas_per_region ({ours.replicas_per_region})"
+        require(
+            config.float8_comm.between_replicas,
+            "float8_comm.between_replicas",
+            rule,
+            config.float8_comm.between_replicas,
+        )
+        rule = f"be gloo with {path}.replicas_per_region ({ours.replicas_per_region})"
+        require(ours.process_group != "nccl", f"{path}.process_group", rule, ours.process_group)
+
+
+def check_kernels(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError where a path needs code for this machine's GPU, and there is neither any nor a compiler."""
+    from monarch_titan.float8 import compiled
+
+    paths = _float8_paths(config)
+    if not paths or (architecture := compiled.architecture()) is None:
+        return
+    try:
+        compiled.check(architecture)
+    except compiled.NoCodeObjects as missing:
+        raise ConfigError(f"float8_comm.{paths[0]} cannot be used here: {missing}") from missing
+
+
+def _check_data(config: MonarchTrainer.Config, *, files: bool) -> None:
+    facts = titan.facts(config)
+    rule = "be true with several replicas, or the first whose data ends would end the training of the others"
+    require(facts.data.infinite or config.monarch.shards == 1, "dataloader.infinite", rule, False)
+    for dataset in filter(None, (facts.data, facts.validation_data)):
+        if dataset.name == "local_text" and files:
+            _check_dataset(dataset.section, dataset.path, dataset.encoding)
+
+
+def _check_dataset(option: str, path: str | None, encoding: str) -> None:
+    from monarch_titan.data.text_files import check_dataset_path
+
+    try:
+        codecs.lookup(encoding)
+    except LookupError:
+        require(False, f"{option}.encoding", "be an encoding that Python knows, such as cp1252", encoding)
+    try:
+        check_dataset_path(path, encoding)
+    except ConfigError as error:
+        raise ConfigError(str(error).replace("dataloader.", f"{option}.")) from error
+    except OSError as error:
+        value = f"{error.filename!r}: {error.strerror}"
+        raise ConfigError(f"{option}.dataset_path must be readable, got {value}.") from error

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from monarch_titan import titan
 from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
@@ -178,13 +179,11 @@ class _Translator:
 
     def _native(self, key: str, item: SourcedValue) -> bool:
         """Whether a key that the era did not know goes on as one of 0.3.0's; the others end in a row here."""
-        from monarch_titan.titan.v3.base_config import native_paths
-
         section = key.split(".", maxsplit=1)[0]
         if section in OWN_SECTIONS:
             return True
         sections = {name.split(".")[0] for name in self._rules}
-        native = native_paths("flux", "flux-dev") if self._flux else native_paths()
+        native = titan.native_paths("flux", "flux-dev") if self._flux else titan.native_paths()
         names = re.sub(r"\.\d+(?=\.|$)", ".0", key)
         above = {names[: dot.start()] for dot in re.finditer(r"\.", names)}
         tables = {path.rpartition(".")[0] for path in native} - {"optimizer.param_groups.0.optimizer_kwargs"}

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.config import legacy
 from monarch_titan.config.legacy import ERA
 from monarch_titan.config.notes import notes
@@ -24,17 +24,11 @@ from monarch_titan.config.sources import gather, with_overrides
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves
 from monarch_titan.options.overlay import apply
-from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.titan.v3 import schema
-from monarch_titan.titan.v3.base_config import base_config, select_components
-from monarch_titan.titan.v3.options import CLASSES, outline
-from monarch_titan.titan.v3.quantization import check_converters
+from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-SECTIONS = {"torchtitan": Base, "fault_tolerance": FaultTolerance, "float8_comm": Float8Comm, "monarch": Monarch}
-"""The sections of our own, which need no TorchTitan to be checked."""
 
 OWN = {"fault_tolerance", "monarch"}
 """Those that ask for replicas to be joined."""
@@ -101,16 +95,15 @@ def check_keys(given: SourcedValue) -> bool:
     the options.
     """
     chosen = given.value.get("torchtitan")
-    config = outline(apply(Base(), chosen, "torchtitan")) if chosen else None
-    if config is None:
-        return False
-    with _blamed_on(given.value.get("activation_checkpoint", given)):
-        select_components(config, given.plain(), CLASSES)
-    assert chosen is not None
-    if "converters" in chosen.value:
-        check_converters(chosen.value["converters"], vars(schema))
-    apply(config, _with_model_alone(_without_mode(given)))
-    return True
+    return chosen is not None and titan.check_keys(apply(Base(), chosen, "torchtitan"), given)
+
+
+def base_config(base: Base) -> MonarchTrainer.Config:
+    """Return the configuration that ``[torchtitan]`` names, with this package's sections. Raises ConfigError."""
+    config = titan.base_config(base)
+    from monarch_titan.training.trainer import as_monarch
+
+    return dataclasses.replace(as_monarch(config), torchtitan=base)
 
 
 def build(given: SourcedValue) -> MonarchTrainer.Config:
@@ -128,12 +121,7 @@ def build(given: SourcedValue) -> MonarchTrainer.Config:
         config = base_config(base)
     if not OWN & given.value.keys() and (config.monarch, config.fault_tolerance) == (Monarch(), FaultTolerance()):
         config.fault_tolerance = FaultTolerance(enable=False)  # nobody spoke of replicas: plain TorchTitan
-    content = given.plain()
-    with _blamed_on(given.value.get("activation_checkpoint", given)):
-        select_components(config, content)
-    if "converters" in chosen.value:
-        check_converters(chosen.value["converters"])
-    config = apply(config, _with_model_alone(_without_mode(given)))
+    config = titan.apply_options(config, given)
     follow(config, given)
     return _with_ranks(config, given)
 
@@ -155,43 +143,12 @@ def _with_ranks(config: MonarchTrainer.Config, given: SourcedValue) -> MonarchTr
     section = given.value.get("monarch")
     if (section is not None and "procs_per_host" in section.value) or config.monarch.ranks_per_replica > 1:
         return config
-    degrees = config.parallelism
-    shard, ranks = degrees.data_parallel_shard_degree, 1
-    for name in ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel"):
-        ranks *= getattr(degrees, f"{name}_degree")
-    ranks = max(ranks, 1) * max(shard, 1)
-    if shard == -1:  # the experts' ranks are those of the others, so there must be enough
-        ranks *= max(1, degrees.expert_parallel_degree // ranks)
+    facts = titan.facts(config)
+    ranks = max(facts.dp_replicate * facts.tp * facts.pp * facts.cp, 1) * max(facts.dp_shard, 1)
+    if facts.dp_shard == -1:  # the experts' ranks are those of the others, so there must be enough
+        ranks *= max(1, facts.ep // ranks)
     config.monarch = dataclasses.replace(config.monarch, procs_per_host=ranks)
     return config
-
-
-def _without_mode(given: SourcedValue) -> SourcedValue:
-    """``given`` without ``activation_checkpoint.mode``, which chose a class and is no field of it."""
-    section = given.value.get("activation_checkpoint")
-    if section is None or not isinstance(section.value, dict) or "mode" not in section.value:
-        return given
-    rest = {name: item for name, item in section.value.items() if name != "mode"}
-    value = dict(given.value) | {"activation_checkpoint": dataclasses.replace(section, value=rest)}
-    if section.value["mode"].plain() == "none":
-        if rest:
-            option, item = next(iter(rest.items()))
-            raise ConfigError(f'{item.where}: activation_checkpoint.{option} has no meaning with mode "none".')
-        del value["activation_checkpoint"]
-    return dataclasses.replace(given, value=value)
-
-
-def _with_model_alone(given: SourcedValue) -> SourcedValue:
-    """``given`` with ``checkpoint.last_save_model_only`` where a model is to be exported: TorchTitan asks for both.
-
-    Nothing is lost by it, because a run saves a state to continue from as well.
-    """
-    section = given.value.get("checkpoint")
-    exported = section.value.get("last_save_in_hf") if section and isinstance(section.value, dict) else None
-    if exported is None or exported.value is not True:
-        return given
-    section = dataclasses.replace(section, value=section.value | {"last_save_model_only": exported})
-    return dataclasses.replace(given, value=given.value | {"checkpoint": section})
 
 
 def _check_own_sections(given: SourcedValue) -> None:
@@ -249,9 +206,10 @@ def follow(config: MonarchTrainer.Config, given: SourcedValue) -> None:
     if free("fault_tolerance.sync_steps", *leaders) and ours.semi_sync_method == "diloco" and fragments > 0:
         interval = max(-(-ours.sync_steps // fragments), delay + 1)  # steps between two fragments
         ours.sync_steps = interval * fragments
-    shared = config.monarch.shard_validation and config.validator.enable and ours.sync_steps > 0
+    facts = titan.facts(config)
+    shared = config.monarch.shard_validation and facts.validates and ours.sync_steps > 0
     if shared and _at(given, "validator.freq") is None:
-        config.validator.freq = -(-config.validator.freq // ours.sync_steps) * ours.sync_steps
+        facts.validation_interval = -(-facts.validation_interval // ours.sync_steps) * ours.sync_steps
 
 
 def _at(given: SourcedValue, path: str) -> SourcedValue | None:

@@ -6,10 +6,7 @@ import itertools
 import os
 from typing import TYPE_CHECKING
 
-from monarch_titan import upstream
-from monarch_titan.config.data_checks import never_ends
-from monarch_titan.options.sections import unused_paths
-from monarch_titan.titan.v3.quantization import skipped_in_vain
+from monarch_titan import titan, upstream
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -23,17 +20,18 @@ RANKS_A_CORE = 4
 
 def notes(config: MonarchTrainer.Config) -> list[str]:
     """All that there is to say."""
-    needless = [f"float8_comm.{path} has nothing to carry here: {why}" for path, why in unused_paths(config).items()]
+    needless = [
+        f"float8_comm.{path} has nothing to carry here: {why}"
+        for path, why in titan.facts(config).unused_float8_paths.items()
+    ]
     return [
-        *skipped_in_vain(config),
         *needless,
         *not_saved(config),
         *saved_later(config),
-        *warmed_up(config),
+        *titan.notes(config),
         *read_by_all(config),
         *crowded(config),
         *over_gloo(config),
-        *never_ends(config),
     ]
 
 
@@ -51,44 +49,24 @@ def over_gloo(config: MonarchTrainer.Config) -> list[str]:
 
 def not_saved(config: MonarchTrainer.Config) -> list[str]:
     """A run that saves nothing, by the option that would change it."""
-    saving = config.checkpoint
-    if saving.enable and not saving.load_only:
+    facts = titan.facts(config)
+    if facts.checkpoints and not facts.load_only:
         return []
-    option = "checkpoint.load_only = true" if saving.enable else "checkpoint.enable = false"
-    if saving.last_save_in_hf:
+    option = "checkpoint.load_only = true" if facts.checkpoints else "checkpoint.enable = false"
+    if facts.exports:
         return [f"checkpoint.last_save_in_hf: no model is saved with {option}"]
     return [f"{option}: nothing is saved, and a run that ends early can only begin again"]
 
 
 def saved_later(config: MonarchTrainer.Config) -> list[str]:
     """When checkpoints really come: with the first outer step at or after each multiple of ``checkpoint.interval``."""
-    ours, saving = config.fault_tolerance, config.checkpoint
-    outer = max(1, ours.sync_steps // max(1, ours.num_fragments))
-    if not (saving.enable and ours.enable) or ours.semi_sync_method == "none" or saving.interval % outer == 0:
+    ours, facts = config.fault_tolerance, titan.facts(config)
+    outer, interval = ours.interval, facts.checkpoint_interval
+    if not (facts.checkpoints and ours.enable) or interval % outer == 0:
         return []
-    due = (
-        step for step in itertools.count(outer, outer) if step // saving.interval > (step - outer) // saving.interval
-    )
+    due = (step for step in itertools.count(outer, outer) if step // interval > (step - outer) // interval)
     steps = ", ".join(str(step) for step in itertools.islice(due, 3))
-    return [f"checkpoint.interval = {saving.interval}: checkpoints come with outer steps, at steps {steps} and so on"]
-
-
-def warmed_up(config: MonarchTrainer.Config) -> list[str]:
-    """A schedule of the learning rate that does not fit the run, which TorchTitan shortens or the run cuts off."""
-    schedule, steps = config.lr_scheduler, config.training.steps
-    total, warmup = schedule.total_steps or steps, schedule.warmup_steps
-    if warmup >= steps:
-        return [
-            f"lr_scheduler.warmup_steps = {warmup}: the learning rate only rises in this run of {steps} steps "
-            "(training.steps)"
-        ]
-    ratio = schedule.decay_ratio
-    if ratio is None or not 0 <= ratio <= 1 or warmup + (falling := round(total * ratio)) <= total:
-        return []
-    return [
-        f"lr_scheduler.decay_ratio = {ratio}: the learning rate falls in {total - warmup} steps, not in "
-        f"{falling}, because {warmup} of {total} steps are for lr_scheduler.warmup_steps"
-    ]
+    return [f"checkpoint.interval = {interval}: checkpoints come with outer steps, at steps {steps} and so on"]
 
 
 def crowded(config: MonarchTrainer.Config) -> list[str]:
@@ -109,12 +87,11 @@ def read_by_all(config: MonarchTrainer.Config) -> list[str]:
 
     The library ``datasets`` deals out files only to a number of readers that divides theirs.
     """
-    files, degrees, ranks = FILES.get(config.dataloader.dataset), config.parallelism, config.monarch.ranks_per_replica
-    others = degrees.tensor_parallel_degree * degrees.context_parallel_degree * degrees.pipeline_parallel_degree
-    readers = config.monarch.shards * max(1, ranks // max(1, others))
+    facts = titan.facts(config)
+    files, readers = FILES.get(facts.data.name), config.monarch.shards * facts.dp_ranks
     if files is None or files % readers == 0:
         return []
-    fitting = [shards for shards in range(1, 1025) if files % (readers // config.monarch.shards * shards) == 0]
+    fitting = [shards for shards in range(1, 1025) if files % (facts.dp_ranks * shards) == 0]
     more = next((shards for shards in fitting if shards >= config.monarch.shards), None)
     hint = f"; monarch.max_replicas = {more} would divide them" if more is not None else ""
-    return [f"each of {readers} ranks downloads all {files} files of {config.dataloader.dataset}{hint}"]
+    return [f"each of {readers} ranks downloads all {files} files of {facts.data.name}{hint}"]

@@ -8,8 +8,9 @@ from typing import Any
 
 import tomlkit
 
+from monarch_titan import titan
+from monarch_titan.config.loader import base_config
 from monarch_titan.options.overlay import expressible
-from monarch_titan.titan.v3.base_config import base_config, checkpointing_modes, select_components
 
 NO_BASE = "Made in Python: to train this file, name the configuration function that it started from in [torchtitan]."
 
@@ -22,19 +23,15 @@ def to_toml(config: Any) -> str:
     """
     chosen = config.torchtitan
     base = base_config(chosen) if chosen.config or chosen.flavor else None
-    mode = _checkpointing_mode(config)
-    if base is not None:
-        validates = getattr(config.validator, "dataloader", None)
-        named = {"hf_assets_path": config.hf_assets_path, "dataloader": {"dataset": config.dataloader.dataset}}
-        named |= {"activation_checkpoint": {"mode": mode}}
-        named |= {"validator": {"dataloader": {"dataset": getattr(validates, "dataset", None)}}}
-        select_components(base, named)
     exchanged: list[str] = []
-    if base is not None and _model(config) != _model(base):
-        exchanged.append("model_spec")
+    if base is not None:
+        titan.match_components(base, config)
+        if titan.facts(config).model_name != titan.facts(base).model_name:
+            exchanged.append("model_spec")
     content = _table(config, base, "", exchanged)
-    if mode is not None and not isinstance(content.get("activation_checkpoint"), str):
-        content["activation_checkpoint"] = {"mode": mode} | content.get("activation_checkpoint", {})
+    for section, keys in titan.extra_keys(config).items():
+        if not isinstance(content.get(section), str):
+            content[section] = keys | content.get(section, {})
     document = tomlkit.document()
     if base is None:
         document.add(tomlkit.comment(NO_BASE))
@@ -44,16 +41,6 @@ def to_toml(config: Any) -> str:
     for name in sorted(content, key=lambda name: (_is_table(content[name]), name != "torchtitan")):
         document.add(name, tomlkit.item(content[name]))
     return tomlkit.dumps(document)
-
-
-def _checkpointing_mode(config: Any) -> str | None:
-    """The name of the policy of activation checkpointing; None for one that has no name of ours."""
-    kinds = {kind: name for name, kind in checkpointing_modes().items()}
-    return kinds.get(type(config.activation_checkpoint))
-
-
-def _model(config: Any) -> tuple[str, str] | None:
-    return config.model_spec and (config.model_spec.name, config.model_spec.flavor)
 
 
 def _table(config: Any, base: Any, option: str, exchanged: list[str]) -> dict[str, Any]:

@@ -17,17 +17,14 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import capacity
-from monarch_titan.titan.v3.meta_model import MetaModel
-from monarch_titan.titan.v3.rules import check_parallelism
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from monarch_titan.estimate.memory import Memory
-    from monarch_titan.titan.v3.meta_model import MetaModel, Part
     from monarch_titan.training.trainer import MonarchTrainer
 
 GIB = 2**30
@@ -93,7 +90,7 @@ class Estimate:
         return f"{line}; experts: {experts}" if self.active != self.parameters else line
 
     def shortage(self) -> str | None:
-        """What does not fit in the memory of ``monarch.target_gpu``, and what would help; None if it fits or none is named."""
+        """Return the error and its remedies if a rank does not fit into ``monarch.target_gpu``, else None."""
         if self.gpu is None:
             return None
         size, kind = capacity(self.gpu), self.worst
@@ -115,20 +112,19 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
 
     Raises ConfigError for degrees that do not fit the model, and with TorchTitan's own words for what else it refuses.
     """
-    check_parallelism(config)
-    if not hasattr(config.model_spec.model, "layers"):
-        raise ConfigError(f"torchtitan.config must give a language model to be measured, got {config.model_spec.name}.")
+    titan.check_parallelism(config)
+    if not (facts := titan.facts(config)).is_language_model:
+        raise ConfigError(f"torchtitan.config must give a language model to be measured, got {facts.model_name}.")
     if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
-    from monarch_titan.titan.v3.meta_model import MetaModel
 
-    model, kinds, notes = MetaModel(config), [], []
+    model, kinds, notes = titan.MetaModel(config), [], []
     for rank in model.first_ranks():
         with model.on_rank(rank) as part:
             kinds.append(_kind(model, part))
             notes += _padding(part)
     dims = model.dims
-    parameters, active = _count(model.whole)
+    parameters, active = titan.parameter_counts(model.whole)
     return Estimate(
         num_replicas=config.monarch.num_replicas,
         hosts_per_replica=config.monarch.hosts_per_replica,
@@ -145,46 +141,31 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     )
 
 
-def _kind(model: MetaModel, part: Part) -> Kind:
+def _kind(model: titan.MetaModel, part: titan.Part) -> Kind:
     from monarch_titan.estimate.memory import rank_memory
-    from monarch_titan.titan.v3.meta_model import local
 
     return Kind(
         rank=part.rank,
         coordinates=part.coordinates,
         ranks=model.world_size // model.dims.pp,
-        parameters=sum(local(parameter).numel() for module in part.modules for parameter in module.parameters()),
+        parameters=sum(shard.numel() for shard in part.shards()),
         stages=len(part.modules),
         memory=rank_memory(model.config, part),
     )
 
 
-def _count(model: Any) -> tuple[int, int]:
-    """All parameters, and those that one token goes through."""
-    total = active = sum(parameter.numel() for parameter in model.parameters())
-    for module in model.modules():
-        if hasattr(module, "routed_experts"):
-            experts = module.routed_experts.inner_experts
-            numel = sum(parameter.numel() for parameter in experts.parameters())
-            active -= numel - numel * module.router.top_k // experts.num_experts
-    return total, active
-
-
 def _idle(config: MonarchTrainer.Config) -> list[str]:
     """What the degrees allow and what costs something all the same."""
-    degrees, batch = config.parallelism, config.training.local_batch_size
-    if degrees.pipeline_parallel_degree == 1:
-        return []
-    microbatches, pp = batch // degrees.pipeline_parallel_microbatch_size, degrees.pipeline_parallel_degree
+    facts = titan.facts(config)
+    microbatches, pp = facts.local_batch // facts.microbatch, facts.pp
     if microbatches >= pp:
         return []
     return [f"training.local_batch_size gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."]
 
 
-def _padding(part: Part) -> list[str]:
-    from monarch_titan.titan.v3.meta_model import is_short
+def _padding(part: titan.Part) -> list[str]:
 
-    short = [name for module in part.modules for name, parameter in module.named_parameters() if is_short(parameter)]
+    short = part.short_parameters()
     if not short:
         return []
     return [f"On rank {part.rank} {len(short)} parameters have fewer rows than ranks that share them, as {short[0]}."]
@@ -195,21 +176,19 @@ def _padding(part: Part) -> list[str]:
 
 def _advice(config: MonarchTrainer.Config, mixture: bool) -> dict[str, list[str]]:
     """Options that make each item smaller, the nearest first."""
-    from torchtitan.distributed.activation_checkpoint import FullAC
 
-    degrees, training, ours = config.parallelism, config.training, config.fault_tolerance
+    facts, ours = titan.facts(config), config.fault_tolerance
     shards = ["more monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1"]
-    if degrees.data_parallel_replicate_degree > 1:
+    if facts.dp_replicate > 1:
         shards.insert(0, "parallelism.data_parallel_replicate_degree = 1")
-    offload = [] if training.enable_cpu_offload else ["training.enable_cpu_offload = true"]
-    states = config.optimizer.implementation
-    bf16 = [] if states == "fused_opt_states_bf16" else ['optimizer.implementation = "fused_opt_states_bf16"']
+    offload = [] if facts.offloads else ["training.enable_cpu_offload = true"]
+    bf16 = [] if facts.bf16_optimizer_states else ['optimizer.implementation = "fused_opt_states_bf16"']
     experts = ["more parallelism.expert_parallel_degree"] if mixture else []
     whole = [*experts, "more parallelism.tensor_parallel_degree"]
-    if degrees.pipeline_parallel_degree == 1 and degrees.fsdp_reshard_after_forward == "never":
+    if facts.pp == 1 and facts.reshard_policy == "never":
         whole.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
-    full = isinstance(config.activation_checkpoint, FullAC.Config)
-    tokens = ["less training.local_batch_size"] if training.local_batch_size > 1 else []
+    full = facts.recomputed == 1
+    tokens = ["less training.local_batch_size"] if facts.local_batch > 1 else []
     tokens += ["more parallelism.context_parallel_degree", "less training.seq_len"]
     fragments = [] if ours.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     return {
@@ -280,15 +259,15 @@ COPIES = 3
 
 def check_memory(config: MonarchTrainer.Config) -> None:
     """Raise ConfigError where parameters, gradients and optimizer states alone are more than there is room for."""
-    monarch, spec = config.monarch, config.model_spec
-    if monarch.scheduler != "local" or upstream.accelerator() is not None or not hasattr(spec.model, "layers"):
+    monarch, facts = config.monarch, titan.facts(config)
+    if monarch.scheduler != "local" or upstream.accelerator() is not None or not facts.is_language_model:
         return
-    size = sum(parameter.numel() * parameter.element_size() for parameter in MetaModel(config).whole.parameters())
-    needed = COPIES * size * monarch.num_replicas * config.parallelism.data_parallel_replicate_degree
+    size = sum(parameter.numel() * parameter.element_size() for parameter in titan.MetaModel(config).whole.parameters())
+    needed = COPIES * size * monarch.num_replicas * facts.dp_replicate
     memory = psutil.virtual_memory().total + psutil.swap_memory().total
     if needed > memory:
         raise ConfigError(
-            f"{spec.name} {spec.flavor} must fit into the memory of this machine, which has no GPU: "
+            f"{facts.model_name} must fit into the memory of this machine, which has no GPU: "
             f"{monarch.num_replicas} replicas (monarch.num_replicas) need at least {needed / 2**30:,.0f} GiB, got "
             f"{memory / 2**30:,.0f} GiB."
         )

@@ -12,24 +12,18 @@ The allocator's fragmentation, the communication libraries' own buffers (0.5 to 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import torch
-from torchtitan.config import TORCH_DTYPE_MAP
-from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
 
-from monarch_titan.titan.v3.meta_model import Part, fsdp_units, gathered_numel, local
-from monarch_titan.titan.v3.model_size import activation_bytes, logit_bytes
-from monarch_titan.titan.v3.quantization import enabled_converters
+from monarch_titan import titan
+from monarch_titan.training.tensors import local
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-STATES = {"Adam": 2, "AdamW": 2, "DistMuon": 1}
-"""Tensors of a parameter's size that each of TorchTitan's optimizers keeps."""
 FP32 = 4
 
 
@@ -59,7 +53,7 @@ class Memory:
         return sum(self.state.values()) + max(sum(self.training.values()), sum(self.exchange.values()))
 
 
-def rank_memory(config: MonarchTrainer.Config, part: Part) -> Memory:
+def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     """Count the bytes of one rank."""
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
@@ -68,16 +62,16 @@ def rank_memory(config: MonarchTrainer.Config, part: Part) -> Memory:
         # The shard's storage, which FSDP pads to the size of the largest rank's.
         "parameters": sum(local(p).untyped_storage().nbytes() for _, p in parameters),
         "gradients": sum(_nbytes(p) for _, p in parameters if p.requires_grad),
-        "optimizer states": _optimizer_states(config, parameters),
+        "optimizer states": titan.optimizer_bytes(config, parameters),
         "outer state": outer,
     }
     training = {
         **_fsdp_buffers(config, part),
-        "activations": activation_bytes(config, part),
-        "logits": logit_bytes(config, part),
+        "activations": titan.activation_bytes(config, part),
+        "logits": titan.logit_bytes(config, part),
     }
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
-    if config.training.enable_cpu_offload:
+    if titan.facts(config).offloads:
         host = sharded | {"exchange between replicas": exchange}
         return Memory(state=kept, training=training, exchange={}, host=host)
     exchanged = {"exchange between replicas": exchange}
@@ -86,30 +80,13 @@ def rank_memory(config: MonarchTrainer.Config, part: Part) -> Memory:
     return Memory(state=sharded | kept, training=training, exchange=exchanged)
 
 
-def _parameters(part: Part) -> Iterator[tuple[str, torch.Tensor]]:
+def _parameters(part: titan.Part) -> Iterator[tuple[str, torch.Tensor]]:
     for module in part.modules:
         yield from module.named_parameters()
 
 
 def _nbytes(tensor: torch.Tensor) -> int:
     return local(tensor).nbytes
-
-
-def _optimizer_states(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> int:
-    """The first group whose pattern fits takes a parameter, as in TorchTitan's OptimizersContainer."""
-    optimizer = config.optimizer
-    bf16 = optimizer.implementation == "fused_opt_states_bf16"
-    groups = [(re.compile(group.pattern), group) for group in optimizer.param_groups]
-    total = 0
-    for name, parameter in parameters:
-        group = next((group for pattern, group in groups if pattern.search(name)), None)
-        if group is None or not parameter.requires_grad:
-            continue
-        adam = group.optimizer_name in ("Adam", "AdamW")
-        size = 2 if bf16 and adam else parameter.element_size()
-        states = STATES.get(group.optimizer_name, 2) + bool(adam and group.optimizer_kwargs.get("amsgrad"))
-        total += local(parameter).numel() * states * size
-    return total
 
 
 def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> tuple[int, int]:
@@ -137,21 +114,17 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
     return copies * FP32 * numel, exchange
 
 
-def _fsdp_buffers(config: MonarchTrainer.Config, part: Part) -> dict[str, int]:
+def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, int]:
     """Parameters in one piece and gradients before they are reduced.
 
     FSDP gathers the next unit while it computes one, so two are there, and those that are not resharded. A backward
     pass has one unit's gradients in the compute dtype and, to be reduced, in the reduce dtype. With pipeline
     parallelism gradients are reduced only after the last micro-batch and nothing is resharded between: all of it stays.
     """
-    training, policy = config.training, config.parallelism.fsdp_reshard_after_forward
-    pipelined = config.parallelism.pipeline_parallel_degree > 1
-    size, reduced = (
-        TORCH_DTYPE_MAP[dtype].itemsize for dtype in (training.mixed_precision_param, training.mixed_precision_reduce)
-    )
-    units = [(name, sum(map(gathered_numel, unit))) for module in part.modules for name, unit in fsdp_units(module)]
+    facts, units = titan.facts(config), part.gathered_units()
+    policy, pipelined, size, reduced = facts.reshard_policy, facts.pp > 1, facts.param_bytes, facts.reduce_bytes
     numels = sorted((numel for _, numel in units), reverse=True)
-    if pipelined or not get_fsdp_reshard_after_forward_policy(policy, pipelined):
+    if pipelined or not facts.reshards:
         gathered = sum(numels)
     else:
         stays = [(name, numel) for name, numel in units if policy != "always" and name in ("", "norm", "lm_head")]
@@ -170,4 +143,4 @@ def _float8_copies(config: MonarchTrainer.Config) -> int:
     """Bytes a parameter of the unit at hand that float8 adds: its cast weights, what FSDP gathers of it in FP8, and
     what FSDP sends and receives of its gradient."""
     comm = config.float8_comm
-    return int(bool(enabled_converters(config))) + comm.all_gather + 2 * comm.reduce_scatter
+    return titan.facts(config).quantized + comm.all_gather + 2 * comm.reduce_scatter

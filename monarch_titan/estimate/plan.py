@@ -11,10 +11,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import Estimate, measure
-from monarch_titan.estimate.throughput import LINE, Costs, Gpu, Layout, exchange, known, sensitivity, step
+from monarch_titan.estimate.throughput import LINE, Gpu, Layout, exchange, known, sensitivity, step
 from monarch_titan.options.given import require
+from monarch_titan.titan.port import Costs
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -138,10 +140,9 @@ def divided(config: MonarchTrainer.Config, found: Plan) -> list[Plan]:
 
 
 def _worked_out(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumed) -> Plan:
-    from monarch_titan.titan.v3.model_size import costs
 
     estimate, monarch, ours = measure(config), config.monarch, config.fault_tolerance
-    model, arranged, replicas = costs(estimate.model), layout(config, estimate), monarch.num_replicas
+    model, arranged, replicas = titan.costs(estimate.model), layout(config, estimate), monarch.num_replicas
     sync_steps = 1 if ours.semi_sync_method == "none" else ours.sync_steps
     sent = FLOAT8_BYTES if config.float8_comm.between_replicas else 4
 
@@ -187,29 +188,8 @@ def _shown(seconds: float, ours: FaultTolerance, step_seconds: float) -> float:
 
 def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
     """How the configuration has a replica train."""
-    from torchtitan.config import TORCH_DTYPE_MAP
-    from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
-    from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
-    from torchtitan.models.common.token_dispatcher import DeepEPTokenDispatcher, HybridEPTokenDispatcher
 
-    from monarch_titan.titan.v3.quantization import enabled_converters
-
-    training, parallelism, degrees, float8 = config.training, config.parallelism, estimate.degrees, config.float8_comm
-    pipelined, data = degrees["pp"] > 1, degrees["dp_replicate"] * degrees["dp_shard"]
-    at_once = parallelism.pipeline_parallel_microbatch_size if pipelined else training.local_batch_size
-    batch = training.global_batch_size if training.global_batch_size > 0 else training.local_batch_size * data
-    recomputed = 0.0
-    match config.activation_checkpoint:
-        case FullAC.Config():
-            recomputed = 1.0
-        case SelectiveAC.Config():
-            recomputed = 0.5
-        case MemoryBudgetAC.Config(memory_budget=budget):
-            recomputed = 1.0 - budget
-    parameter, gradient = (
-        TORCH_DTYPE_MAP[dtype].itemsize for dtype in (training.mixed_precision_param, training.mixed_precision_reduce)
-    )
-    grouping = (DeepEPTokenDispatcher.Config, HybridEPTokenDispatcher.Config)
+    facts, degrees, float8 = titan.facts(config), estimate.degrees, config.float8_comm
     return Layout(
         ranks=estimate.hosts_per_replica * estimate.procs_per_host,
         tensor=degrees["tp"],
@@ -217,17 +197,17 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         pipeline=degrees["pp"],
         stages=estimate.worst.stages,
         expert=degrees["ep"],
-        sequences=at_once,
-        seq_len=training.seq_len,
-        passes=max(1, batch // (at_once * data)),
-        recomputed=recomputed,
-        float8=bool(enabled_converters(config)),
-        compiled=config.compile.enable and "model" in config.compile.components,
-        hides_tensor=config.compile.enable_async_tensor_parallel,
-        resharded=get_fsdp_reshard_after_forward_policy(parallelism.fsdp_reshard_after_forward, pipelined),
-        once_a_host=any(any(config.model_spec.model.traverse(kind)) for kind in grouping),
-        gathered_bytes=1 if float8.all_gather else parameter,
-        reduced_bytes=1 if float8.reduce_scatter else gradient,
+        sequences=facts.microbatch,
+        seq_len=facts.seq_len,
+        passes=max(1, facts.step_batch // (facts.microbatch * facts.dp_ranks)),
+        recomputed=facts.recomputed,
+        float8=facts.quantized,
+        compiled=facts.compiled,
+        hides_tensor=facts.async_tp,
+        resharded=facts.reshards,
+        once_a_host=facts.dispatches_per_host,
+        gathered_bytes=1 if float8.all_gather else facts.param_bytes,
+        reduced_bytes=1 if float8.reduce_scatter else facts.reduce_bytes,
         dispatched_bytes=1.5 if float8.expert_dispatch else 2,  # tokens come back in bf16
     )
 

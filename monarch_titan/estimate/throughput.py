@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan.port import Costs
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -109,31 +110,6 @@ TENSOR_MESSAGES = 10
 """Times that a block gathers or scatters its hidden states in tensor parallelism, in a forward and a backward pass."""
 HIDDEN = 0.7
 """Share of these that does not show where they travel while parts of the products are computed."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Costs:
-    """What a token costs in a whole model: sums over its blocks."""
-
-    layers: int
-    hidden: int
-    matrices: float
-    """Elements of the matrices that it is multiplied with, those of the output layer left out."""
-    vocabulary: int
-    attention: float
-    """Sizes of its queries and values, of all heads together."""
-    between: float
-    """Elements that a forward pass reads and writes between matrix products."""
-    parameters: float
-    experts: float = 0.0
-    """Of the parameters, those of routed experts."""
-    dispatched: float = 0.0
-    """Elements of the hidden states that it sends to experts, one way."""
-    top_k: int = 0
-
-    def operations(self, seq_len: int) -> float:
-        """Floating-point operations of a forward and a backward pass, with attention to what came before only."""
-        return 6 * (self.matrices + self.vocabulary * self.hidden) + 3 * seq_len * self.attention
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from monarch_titan import titan
 from monarch_titan.control.events import Event, ReplicaFailed, Scaled
 from monarch_titan.training.callbacks import Callback, build_callbacks, call, load_callback
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
     """Those of a run that writes to ``folder``. Raises ConfigError where one cannot do its work."""
     observers: list[Callable[[Event], None]] = []
-    telemetry, metrics = config.monarch.telemetry, config.metrics
+    telemetry, facts = config.monarch.telemetry, titan.facts(config)
     if telemetry.prometheus:
         from monarch_titan.monitor.prometheus import Prometheus
 
@@ -30,7 +31,7 @@ def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event]
         from monarch_titan.monitor.opentelemetry import Spans
 
         observers.append(Spans())
-    if metrics.enable_tensorboard or metrics.enable_wandb:
+    if facts.tensorboard or facts.wandb:
         from monarch_titan.monitor.trackers import Tracker
 
         observers.append(Tracker(config, folder))

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan import titan
 from monarch_titan.control import events
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.event_file import EventFile
@@ -142,12 +143,12 @@ class Tracker:
 
     def _open(self) -> list[_TensorBoard | _WandB]:
         """Begin where the run stands: one that fails before its first step leaves nothing behind."""
-        metrics, writers = self._config.metrics, []
+        facts, writers = titan.facts(self._config), []
         self._past = _past(self._folder / "events.jsonl", self._past.began, self._resumed)
         self._since = self._summary.started.time if self._summary.started else self._now, self._past.tokens
-        if metrics.enable_tensorboard:
-            writers.append(_TensorBoard(self._folder / metrics.save_tb_folder, self._resumed + 1))
-        if metrics.enable_wandb:
+        if facts.tensorboard:
+            writers.append(_TensorBoard(self._folder / facts.tensorboard_folder, self._resumed + 1))
+        if facts.wandb:
             writers.append(_WandB(self._config, self._folder, self._past.began))
         return writers
 

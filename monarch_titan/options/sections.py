@@ -12,14 +12,11 @@ Which paths of ``[float8_comm]`` have nothing to carry in a configuration.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from monarch_titan.control.faults import Faults
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.schedulers import Kubernetes, SkyPilot, Slurm, Ssh, Tls
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 
 @dataclass(kw_only=True, slots=True)
@@ -132,6 +129,11 @@ class FaultTolerance:
     process_group_timeout_ms: int = 30_000
     """Longest wait of a collective across replicas and of a state transfer between peers; a commit vote may take three
     times as long."""
+
+    @property
+    def interval(self) -> int:
+        """Inner steps between two exchanges of the replicas; at least 1, even before the options are checked."""
+        return 1 if self.semi_sync_method == "none" else max(1, self.sync_steps // max(1, self.num_fragments))
 
 
 @dataclass(kw_only=True, slots=True)
@@ -296,19 +298,5 @@ class Monarch:
         return self.num_replicas if self.max_replicas is None else self.max_replicas
 
 
-def unused_paths(config: MonarchTrainer.Config) -> dict[str, str]:
-    """Paths that are switched on and have nothing to carry, and why: the same file may be for more ranks."""
-    comm, degrees, alone = config.float8_comm, config.parallelism, {}
-    tp, cp, ep = degrees.tensor_parallel_degree, degrees.context_parallel_degree, degrees.expert_parallel_degree
-    shards = degrees.data_parallel_shard_degree
-    if shards == -1:
-        others = degrees.data_parallel_replicate_degree * tp * cp * degrees.pipeline_parallel_degree
-        shards = config.monarch.ranks_per_replica // max(1, others)
-    if shards * cp == 1 and not (ep > 1 and tp > ep):
-        why = "each rank has all parameters, dp_shard * cp = 1"
-        alone |= {"all_gather": why, "reduce_scatter": why}
-    if ep == 1:
-        alone["expert_dispatch"] = "parallelism.expert_parallel_degree is 1"
-    if not config.fault_tolerance.enable:
-        alone["between_replicas"] = "fault_tolerance.enable is false"
-    return {path: why for path, why in alone.items() if getattr(comm, path)}
+SECTIONS = {"torchtitan": Base, "fault_tolerance": FaultTolerance, "float8_comm": Float8Comm, "monarch": Monarch}
+"""The sections that this package adds to TorchTitan's."""

@@ -1,0 +1,70 @@
+"""The only room that imports TorchTitan or reads its options by name.
+
+Other rooms use the names below, as ``titan.facts(config)``, and the types of ``port.py``. Each name is imported on
+first use, because TorchTitan takes seconds to load. A version of TorchTitan is a folder that provides them: ``v3``.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from monarch_titan.titan.v3.base_config import base_config, debug_config, extend_config
+    from monarch_titan.titan.v3.checkpoint_checks import (
+        change_notes,
+        check_changes,
+        check_continued,
+        check_weights,
+        first_weights,
+        options_then,
+    )
+    from monarch_titan.titan.v3.compat import install_cpu_device, main, start_logging
+    from monarch_titan.titan.v3.cpu import adapt_to_device
+    from monarch_titan.titan.v3.facts import facts
+    from monarch_titan.titan.v3.meta_model import MetaModel, Part
+    from monarch_titan.titan.v3.model_size import (
+        activation_bytes,
+        costs,
+        logit_bytes,
+        optimizer_bytes,
+        parameter_counts,
+    )
+    from monarch_titan.titan.v3.optimizers import scale_learning_rate
+    from monarch_titan.titan.v3.options import apply_options, check_keys, extra_keys, match_components, native_paths
+    from monarch_titan.titan.v3.parallelism import check_parallelism, check_without_accelerator
+    from monarch_titan.titan.v3.rules import (
+        check_converters_here,
+        check_float8_comm,
+        check_tokenizer,
+        check_training,
+        notes,
+    )
+    from monarch_titan.titan.v3.trainer import Checkpointer, Trainer, canonical_fqn, init_optim_state, prepare
+
+MODULES = {
+    # Configurations
+    "base_config": "base_config debug_config extend_config",
+    "options": "apply_options check_keys extra_keys match_components native_paths",
+    "facts": "facts",
+    # Checks before any process starts
+    "rules": "check_converters_here check_float8_comm check_tokenizer check_training notes",
+    "parallelism": "check_parallelism check_without_accelerator",
+    "checkpoint_checks": "change_notes check_changes check_continued check_weights first_weights options_then",
+    # Estimates
+    "meta_model": "MetaModel Part",
+    "model_size": "activation_bytes costs logit_bytes optimizer_bytes parameter_counts",
+    # Training
+    "compat": "install_cpu_device main start_logging",
+    "cpu": "adapt_to_device",
+    "trainer": "Checkpointer Trainer canonical_fqn init_optim_state prepare",
+    "optimizers": "scale_learning_rate",
+}
+"""The modules of a version's folder, and the names that each provides."""
+
+
+def __getattr__(name: str) -> Any:
+    for module, names in MODULES.items():
+        if name in names.split():
+            return getattr(importlib.import_module(f"{__name__}.v3.{module}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

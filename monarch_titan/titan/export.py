@@ -26,10 +26,10 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.control.checkpoints import PARTIAL
-from monarch_titan.errors import one_line
-from monarch_titan.titan.hugging_face import complete, for_transformers, write_json
+from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.titan.hugging_face import complete, find_experts, for_transformers, write_json
 
 FILE_BYTES = 2 * 10**9
 
@@ -57,6 +57,27 @@ class Export:
     """``hf_assets_path``."""
     dtype: str
     """One of ``checkpoint.export_dtype``."""
+
+    @classmethod
+    def of(cls, config: Any, checkpoint: Path, folder: Path, *, tokenizer: Any = None, dtype: str = "") -> Export:
+        """Describe the export of a checkpoint.
+
+        Args:
+            config: the configuration of a built trainer or of a ``MetaModel``, in which the model is complete.
+            tokenizer, dtype: by default as the configuration names them.
+        """
+        spec, assets = config.model_spec, config.hf_assets_path
+        adapter = spec.state_dict_adapter(spec.model, assets)
+        find_experts(adapter)
+        return cls(
+            checkpoint=checkpoint,
+            folder=folder,
+            model=spec.model,
+            adapter=adapter,
+            tokenizer=config.tokenizer.build(tokenizer_path=assets) if tokenizer is None else tokenizer,
+            assets=assets,
+            dtype=dtype or config.checkpoint.export_dtype,
+        )
 
     @property
     def partial(self) -> Path:
@@ -230,3 +251,12 @@ def _are_separate(parts: Iterable[dict[str, torch.Tensor]], whole: dict[str, tor
         return False
     shapes = {name: tensor.shape for name, tensor in converted}
     return shapes == {name: tensor.shape for name, tensor in convert(whole).items()} and len(shapes) == len(converted)
+
+
+def require_exportable(config: Any) -> None:
+    """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
+
+    if config.model_spec.state_dict_adapter is None:
+        name = f"{config.model_spec.name} {config.model_spec.flavor}"
+        raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
+    titan.check_tokenizer(config)

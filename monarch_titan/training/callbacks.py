@@ -7,10 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from torchtitan.components.metrics import BaseLogger
-
+from monarch_titan import titan
 from monarch_titan.control.import_path import imported
-from monarch_titan.titan.v3.optimizers import set_rates
 from monarch_titan.training.global_request import GlobalRequest
 
 if TYPE_CHECKING:
@@ -186,11 +184,7 @@ class Callbacks:
 
     def _set_lr_factor(self, factor: float) -> None:
         self.lr_factor = factor
-        for scheduler in self._trainer.lr_schedulers.schedulers:
-            groups = scheduler.optimizer.param_groups
-            scheduler.base_lrs = [factor * group["initial_lr"] for group in groups]
-            schedules = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
-            set_rates(scheduler.optimizer, [base * schedule(scheduler.last_epoch) for base, schedule in schedules])
+        titan.scale_learning_rate(self._trainer.lr_schedulers, factor)
 
     def state_dict(self) -> dict[str, Any]:
         """For checkpoints and peers: bytes, because a callback's state may be anything."""
@@ -211,10 +205,10 @@ class Callbacks:
         self._set_lr_factor(state["lr_factor"])
 
 
-class CallbackLogger(BaseLogger):
+class CallbackLogger:
     """A logger that shows callbacks what it is given."""
 
-    def __init__(self, logger: BaseLogger, callbacks: Callbacks) -> None:
+    def __init__(self, logger: Any, callbacks: Callbacks) -> None:
         self._logger, self._callbacks = logger, callbacks
 
     def log(self, metrics: dict[str, Any], step: int) -> None:

@@ -33,9 +33,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
-from torchtitan.components.checkpointer import DATALOADER, CheckpointManager
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.control.checkpoints import (
     MODELS,
     RankManifest,
@@ -48,7 +47,6 @@ from monarch_titan.control.checkpoints import (
     write_positions,
 )
 from monarch_titan.control.events import WriteFailed
-from monarch_titan.options.overlay import derive
 from monarch_titan.titan.export import Export
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.tensors import on_all_ranks
@@ -67,20 +65,11 @@ FULL = 2**16
 """Bytes free on a disk that is full: a file system keeps a few."""
 
 
-def of_replica(config: Any) -> Any:
-    """The configuration of TorchTitan's CheckpointManager as that of a replica's; any other as it is."""
-    if type(config) is not CheckpointManager.Config:
-        return config
-    config = derive(config, ReplicaCheckpoints.Config)
-    config.last_save_model_only |= config.last_save_in_hf  # a state to go on from is saved beside it
-    return config
-
-
-class ReplicaCheckpoints(CheckpointManager):
+class ReplicaCheckpoints(titan.Checkpointer):
     """Saves with the peers and seals what it saved; loads what the controller chose."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(CheckpointManager.Config):
+    class Config(titan.Checkpointer.Config):
         """TorchTitan's options."""
 
     trainer: MonarchTrainer
@@ -99,27 +88,23 @@ class ReplicaCheckpoints(CheckpointManager):
         if self._context.load_step:
             self._load_from(step_folder(Path(self.folder), self._context.load_step), part)
         self.states[REPLICA] = part
-        if (step := self._context.load_step) and step == self.trainer.config.training.steps and not self.load_only:
+        if (step := self._context.load_step) and step == titan.facts(self.trainer.config).steps and not self.load_only:
             self._save_model(step)  # the run that trained it may not have asked for it
-
-    @property
-    def _reads_on(self) -> bool:
-        return DATALOADER not in self.exclude_from_loading
 
     def resume_data(self) -> int:
         """Batches of our shard that were drawn before the checkpoint, where TorchTitan has put the dataloader."""
-        if not self.enable or not self._context.load_step or not self._reads_on:
+        if not self.enable or not self._context.load_step or not self.loads_data_position:
             return 0
         return read_seal(step_folder(Path(self.folder), self._context.load_step), dist.get_rank()).batches
 
     def _load_from(self, folder: Path, part: _Part) -> None:
         membership, seal = self.trainer.membership, read_seal(folder, 0)
         names = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
-        part.expect(seal, self._reads_on, names)
+        part.expect(seal, self.loads_data_position, names)
         with torch.no_grad():
             dcp.load({REPLICA: part}, checkpoint_id=str(folder))
         self._random = part.random
-        if membership is not None and self._reads_on:
+        if membership is not None and self.loads_data_position:
             # A replica that dies before its next outer step goes on from here.
             membership.report_position(seal.outer_step, membership.batches.own.position())
             marks = read_positions(folder, dist.get_rank())
@@ -216,7 +201,7 @@ class ReplicaCheckpoints(CheckpointManager):
                 time.sleep(AGAIN_SECONDS)
 
     def _save_last_step(self, curr_step: int) -> None:
-        upstream.save_full_state(self, step_folder(Path(self.folder), curr_step))
+        self.save_full_state(step_folder(Path(self.folder), curr_step))
 
     def _save_model(self, step: int) -> None:
         """Save the parameters of a checkpoint alone, in a folder of their own, where that is asked for.
@@ -227,7 +212,8 @@ class ReplicaCheckpoints(CheckpointManager):
             return
         models = Path(self._context.dump_folder) / MODELS
         if self.last_save_in_hf:
-            export = self._export(step, step_folder(models, step))
+            trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
+            export = Export.of(trainer.config, checkpoint, step_folder(models, step), tokenizer=trainer.tokenizer)
             with self._context.progress.waiting():  # however large the model is
                 self._write(step, export.on_all_ranks, export.partial, last=True)
         else:
@@ -237,18 +223,6 @@ class ReplicaCheckpoints(CheckpointManager):
                 self._write(step, save, step_folder(models, step), last=True)
             finally:
                 self.folder = states
-
-    def _export(self, step: int, folder: Path) -> Export:
-        config = self.trainer.config
-        return Export(
-            checkpoint=step_folder(Path(self.folder), step),
-            folder=folder,
-            model=config.model_spec.model,
-            adapter=self.sd_adapter,
-            tokenizer=self.trainer.tokenizer,
-            assets=config.hf_assets_path,
-            dtype=config.checkpoint.export_dtype,
-        )
 
     def _wait_for_saving(self) -> None:
         try:

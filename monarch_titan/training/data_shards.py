@@ -5,21 +5,20 @@ Data that ends, on all ranks of a replica at one step: whoever went on alone wou
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.options.overlay import derive
+from monarch_titan.titan.port import BuildShard
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
     from monarch_titan.training.quorum import ReplicaManager
-    from monarch_titan.training.trainer import MonarchTrainer
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,36 +35,13 @@ class SharedConfig:
         return self.config.build(dp_world_size=dp_world_size * replicas, dp_rank=rank, **runtime)
 
 
-def shard_by_replica(config: MonarchTrainer.Config, place: Callable[[], ReplicaContext]) -> None:
-    """Make ``config.dataloader`` build the shard of one replica's rank out of ``monarch.shards`` times as many.
-
-    Which replica's is asked when the dataloader is built, the first thing that depends on it: a spare waits there.
-    The dataloader's configuration keeps its type, so that whatever looks for it by type still finds it.
-    """
-    base, shards = type(config.dataloader), config.monarch.shards
-
-    class Sharded(base):  # type: ignore[misc, valid-type]
-        __slots__ = ()
-
-        def build(self, *, dp_world_size: int, dp_rank: int, **kwargs: Any) -> Any:
-            if "snapshot_every_n_steps" in kwargs:
-                # TorchTitan's is for checkpoints: in between, a loader with worker processes tells a place from which
-                # it would have to read again all that it has read since.
-                kwargs["snapshot_every_n_steps"] = 1
-
-            def build_shard(shard: int) -> Any:
-                rank = dp_world_size * shard + dp_rank
-                loader = base.build(self, dp_world_size=dp_world_size * shards, dp_rank=rank, **kwargs)
-                if isinstance(loader, LocalTextDataLoader):
-                    loader.texts.reading_in = Path(context.dump_folder, "reading", f"rank_{context.rank}")
-                    context.texts.append(loader.texts)
-                return loader
-
-            context = place()
-            context.load_shard = build_shard
-            return build_shard(context.replica)
-
-    config.dataloader = derive(config.dataloader, Sharded)
+def open_shard(build: BuildShard, context: ReplicaContext, shard: int) -> Any:
+    """Build this rank's dataloader for a shard. Text datasets are registered, so that skipped rows are reported."""
+    loader = build(shard)
+    if isinstance(loader, LocalTextDataLoader):
+        loader.texts.reading_in = Path(context.dump_folder, "reading", f"rank_{context.rank}")
+        context.texts.append(loader.texts)
+    return loader
 
 
 @dataclass(frozen=True, slots=True)

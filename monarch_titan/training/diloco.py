@@ -36,9 +36,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torchtitan.components.checkpointer.utils import canonical_fqn
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.control import tasks
 from monarch_titan.training.exchange import Exchange, PendingSum
 from monarch_titan.training.fragments import FloatBuffers, Fragment, outer_optimizer, split
@@ -133,7 +132,9 @@ class OuterSync:
         self._at_end = at_end
         # named_parameters() gives a tied parameter once; pipeline stages on one rank never share any.
         parameters: list[tuple[str, torch.Tensor]] = [
-            (canonical_fqn(name), parameter) for model in model_parts for name, parameter in model.named_parameters()
+            (titan.canonical_fqn(name), parameter)
+            for model in model_parts
+            for name, parameter in model.named_parameters()
         ]
         outer = outer_optimizer(config)
         self._alpha, self._delay = config.fragment_update_alpha, config.fragment_sync_delay
@@ -143,7 +144,7 @@ class OuterSync:
         for fragment in self.fragments:
             fragment.residual = self._exchange.new_residual(fragment.numel, device)
         self._buffers = FloatBuffers(model_parts)
-        self.interval = config.sync_steps // config.num_fragments
+        self.interval = config.interval
         """Inner steps between two outer steps, of whichever fragment."""
         self._steps = 0
         self._settled = 0

@@ -9,18 +9,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torchtitan.components.optimizer.utils import init_optim_state
 
+from monarch_titan import titan
 from monarch_titan.training.tensors import host_copy, local, sharded
 
 if TYPE_CHECKING:
     import torchft
-    from torchtitan.trainer import Trainer
 
 State = dict[str, Any]
 
 
-def register(manager: torchft.Manager, trainer: Trainer) -> None:
+def register(manager: torchft.Manager, trainer: titan.Trainer) -> None:
     """Tell the manager how to take and give parameters, buffers, inner optimizers, schedule and step."""
     manager.register_state_dict_fn("model", lambda s: _load_model(trainer, s), lambda: _save_model(trainer))
     manager.register_state_dict_fn(
@@ -31,7 +30,7 @@ def register(manager: torchft.Manager, trainer: Trainer) -> None:
     manager.register_state_dict_fn("trainer", trainer.load_state_dict, trainer.state_dict)
 
 
-def _model_tensors(trainer: Trainer) -> dict[str, torch.Tensor]:
+def _model_tensors(trainer: titan.Trainer) -> dict[str, torch.Tensor]:
     tensors = {}
     for part, model in enumerate(trainer.model_parts):
         for name, tensor in [*sharded(model).named_parameters(), *model.named_buffers()]:
@@ -39,16 +38,16 @@ def _model_tensors(trainer: Trainer) -> dict[str, torch.Tensor]:
     return tensors
 
 
-def _save_model(trainer: Trainer) -> State:
+def _save_model(trainer: titan.Trainer) -> State:
     return {name: host_copy(tensor) for name, tensor in _model_tensors(trainer).items()}
 
 
-def _load_model(trainer: Trainer, state: State) -> None:
+def _load_model(trainer: titan.Trainer, state: State) -> None:
     for name, tensor in _model_tensors(trainer).items():
         tensor.copy_(state[name])
 
 
-def _save_optimizers(trainer: Trainer) -> list[State]:
+def _save_optimizers(trainer: titan.Trainer) -> list[State]:
     states = []
     for optimizer in trainer.optimizers.optimizers:
         groups = [
@@ -64,14 +63,14 @@ def _save_optimizers(trainer: Trainer) -> list[State]:
     return states
 
 
-def _load_optimizers(trainer: Trainer, states: list[State]) -> None:
+def _load_optimizers(trainer: titan.Trainer, states: list[State]) -> None:
     for optimizer, state in zip(trainer.optimizers.optimizers, states, strict=True):
         # Tensors to load into, made anew: init_optim_state does nothing where there is a gradient or any state. Where
         # steps are replayed from a CUDA graph, gradients have to be where they were.
         gradients = [parameter.grad for parameter in _parameters(optimizer)]
         optimizer.zero_grad(set_to_none=True)
         optimizer.state.clear()
-        init_optim_state(optimizer)
+        titan.init_optim_state(optimizer)
         for group, saved in zip(optimizer.param_groups, state["groups"], strict=True):
             group.update(saved)
         for parameter, saved in zip(_parameters(optimizer), state["moments"], strict=True):
@@ -94,7 +93,7 @@ def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"] if parameter.requires_grad]
 
 
-def optimizer_tensors(trainer: Trainer) -> list[torch.Tensor]:
+def optimizer_tensors(trainer: titan.Trainer) -> list[torch.Tensor]:
     """All state tensors of the inner optimizers, in a fixed order."""
     return [
         value

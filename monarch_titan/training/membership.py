@@ -7,6 +7,7 @@ from collections.abc import Generator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from monarch_titan import titan
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState
 from monarch_titan.training import healing
 from monarch_titan.training.checkpoints import random_state, set_random_state
@@ -46,11 +47,11 @@ class Membership:
         healing.register(manager, trainer)
         config = trainer.config
         self._every_step = config.fault_tolerance.semi_sync_method == "none"
-        interval = 1 if self._every_step else config.fault_tolerance.sync_steps // config.fault_tolerance.num_fragments
-        self.seen = CommittedBatches(config.monarch.shards, context.replica, patience(interval))
+        self._facts = titan.facts(config)
+        self.seen = CommittedBatches(config.monarch.shards, context.replica, patience(config.fault_tolerance.interval))
         self.seen.wishes = self._wishes
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
-        manager.register_state_dict_fn("steps", self._end_at, lambda: config.training.steps)
+        manager.register_state_dict_fn("steps", self._end_at, lambda: self._facts.steps)
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
         self._micro_batches = trainer.gradient_accumulation_steps
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
@@ -76,10 +77,10 @@ class Membership:
         return batches
 
     def _at_end(self) -> bool:
-        return self.seen.at_end or self.trainer.step >= self.trainer.config.training.steps
+        return self.seen.at_end or self.trainer.step >= self._facts.steps
 
     def _end_at(self, step: int) -> None:
-        self.trainer.config.training.steps = step
+        self._facts.steps = step
 
     def _wishes(self) -> GlobalRequest:
         """What any rank of this replica asks of all: at an outer step, its ranks say the same."""
@@ -96,7 +97,7 @@ class Membership:
                 self.sync.join()
             if self.committed:  # as its peers do at this step
                 step = self.trainer.step
-                self.trainer.checkpointer.save(step, last_step=step == self.trainer.config.training.steps)
+                self.trainer.checkpointer.save(step, last_step=step == self._facts.steps)
 
     @contextlib.contextmanager
     def until_peers_finished(self) -> Generator[None]:

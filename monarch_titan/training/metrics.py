@@ -1,7 +1,4 @@
-"""Where a trainer's figures go: to the controller, and to a tracker of its own where that is wanted.
-
-Where ``[float8_comm]`` reaches into a trainer: the model's FSDP modules and its token dispatchers.
-"""
+"""Report a trainer's metrics to the controller, and name a replica's run in W&B."""
 
 from __future__ import annotations
 
@@ -9,18 +6,11 @@ import dataclasses
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-import torch
-from torchtitan.components.metrics import BaseLogger
+from typing import Any
 
 from monarch_titan.control.events import Metrics, Step, Validation, WriteFailed
 from monarch_titan.float8.counters import counter
-from monarch_titan.options.sections import Float8Comm, unused_paths
 from monarch_titan.training.context import ReplicaContext
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 
 def wandb_names(context: ReplicaContext, given: Mapping[str, str]) -> dict[str, str]:
@@ -39,10 +29,10 @@ def wandb_names(context: ReplicaContext, given: Mapping[str, str]) -> dict[str, 
     }
 
 
-class StepReporter(BaseLogger):
+class StepReporter:
     """Passes TorchTitan's metrics on to its own logger and the figures of steps and validations to the controller."""
 
-    def __init__(self, logger: BaseLogger, context: ReplicaContext, log_freq: int, world_size: int) -> None:
+    def __init__(self, logger: Any, context: ReplicaContext, log_freq: int, world_size: int) -> None:
         self._logger, self._context = logger, context
         self._log_freq, self._world_size = log_freq, world_size
         self._refused = False
@@ -89,30 +79,6 @@ PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """Those inside a replica."""
 
 REPORTED = ("bytes", "plain_bytes", "seconds")
-
-
-def adapt(config: MonarchTrainer.Config) -> None:
-    """Switch off what has nothing to carry, and have TorchTitan swap the token dispatchers of a model.
-
-    A second call changes nothing.
-    """
-    for path in unused_paths(config):
-        setattr(config.float8_comm, path, False)
-    if not config.float8_comm.expert_dispatch:
-        return
-    from monarch_titan.titan.v3.float8_comm import OVERRIDE
-
-    entry = (OVERRIDE, {"element": config.float8_comm.format})
-    if entry not in config.override.imports:
-        config.override.imports = [*config.override.imports, entry]
-
-
-def install(model: torch.nn.Module, config: Float8Comm) -> None:
-    """Let a model that is sharded already communicate in FP8, where that is switched on."""
-    if config.all_gather or config.reduce_scatter:
-        from monarch_titan.float8 import fsdp
-
-        fsdp.install(model, config)
 
 
 class Traffic:

@@ -68,7 +68,7 @@ def main() -> None:
 def _train(case: dict[str, Any]) -> dict[str, Any]:
     from monarch_titan.config.checks import check
     from monarch_titan.config.loader import load
-    from monarch_titan.titan.v3.cpu import adapt
+    from monarch_titan.titan.v3.cpu import adapt_to_device
 
     folder, ranks = Path(case["folder"]), case["ranks"]
     folder.mkdir(parents=True)
@@ -77,7 +77,7 @@ def _train(case: dict[str, Any]) -> dict[str, Any]:
     config = load(folder / "base.toml", *overrides)
     seed = config.checkpoint.create_seed_checkpoint
     if not seed:
-        adapt(config)
+        adapt_to_device(config)
         check(config)
     port, reserved = reserved_port("localhost")
     pids = {}

@@ -11,7 +11,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.resume import resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.checkpoints import ResumePoint, read_options
-from monarch_titan.titan.v3.changes import check_changes, notes, options_then, recorded
+from monarch_titan.titan.v3.checkpoint_checks import change_notes, check_changes, options_then, recorded
 from tests.unit.test_checkpoints import save
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
@@ -25,7 +25,7 @@ def config(*options):
 def lines(before, after, step=20):
     """The notes of a start with options ``after`` that continues a run with options ``before``."""
     found = ResumePoint(step=step, saved_ranks=1, saved_replicas=3)
-    return notes(recorded(config(*before)), config(*after), found)
+    return change_notes(recorded(config(*before)), config(*after), found)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_options_of_the_first_start_are_named_where_they_are_not_applied(tmp_pat
 
 def test_other_ranks_begin_with_the_new_seed():
     found = ResumePoint(step=20, saved_ranks=2, saved_replicas=3)
-    assert notes(recorded(config()), config("debug.seed=7"), found) == []
+    assert change_notes(recorded(config()), config("debug.seed=7"), found) == []
 
 
 def test_place_in_other_data_is_named_unless_it_is_left_out():

@@ -11,16 +11,17 @@ import pytest
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 
-from monarch_titan import upstream
-from monarch_titan.config.checks import check, check_here
-from monarch_titan.config.float8_checks import check_float8_comm, unused_paths
+from monarch_titan import titan, upstream
+from monarch_titan.config.checks import check, check_float8_comm, check_here
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import crowded, not_saved, read_by_all, saved_later, warmed_up
+from monarch_titan.config.notes import crowded, not_saved, read_by_all, saved_later
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
-from monarch_titan.titan.v3.cpu import adapt
-from monarch_titan.training import metrics as float8_comm
+from monarch_titan.titan.v3 import compat
+from monarch_titan.titan.v3.cpu import adapt_to_device
+from monarch_titan.titan.v3.rules import warmed_up
+from monarch_titan.titan.v3.trainer import adapt_float8_comm
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 
@@ -354,10 +355,10 @@ BALANCER = "parallelism.context_parallel_load_balancer"
 )
 def test_parallelism_that_fits_the_model(resolve, monkeypatch, base, overrides, dtensor):
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    monkeypatch.setattr(upstream, "spmd_backend_needs_dtensor", lambda: dtensor)
+    monkeypatch.setattr(compat, "spmd_backend_needs_dtensor", lambda: dtensor)
     config = resolve(*TITAN, *overrides.split(), base=base)
     before = config.model_spec.model.to_dict()
-    adapt(config)
+    adapt_to_device(config)
     check(config)
     assert config.model_spec.model.to_dict() == before
 
@@ -580,10 +581,10 @@ def test_float8_communication_that_cannot_be(resolve, base, overrides, message):
 def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve, overrides, paths):
     config = resolve(*overrides.split(), base=DEEPSEEK)
     check(config)
-    assert list(unused_paths(config)) == paths
-    float8_comm.adapt(config)
+    assert list(titan.facts(config).unused_float8_paths) == paths
+    adapt_float8_comm(config)
     assert not any(getattr(config.float8_comm, path) for path in paths)
-    assert not unused_paths(config)
+    assert not titan.facts(config).unused_float8_paths
 
 
 @pytest.mark.parametrize(

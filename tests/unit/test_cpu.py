@@ -20,8 +20,8 @@ from torchtitan.models.common.attention import (
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from monarch_titan import upstream
-from monarch_titan.titan.v3 import cpu
-from monarch_titan.titan.v3.cpu import GptOssExperts, SdpaAttention, SdpaVarlenAttention, adapt
+from monarch_titan.titan.v3 import compat, cpu
+from monarch_titan.titan.v3.cpu import GptOssExperts, SdpaAttention, SdpaVarlenAttention, adapt_to_device
 
 BATCH, LENGTH = 2, 24
 
@@ -248,7 +248,7 @@ def compiled_masks(monkeypatch):
 
 def test_masks_are_built_without_the_compiler(monkeypatch):
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    adapt(debug_config("llama3"))
+    adapt_to_device(debug_config("llama3"))
     assert context_parallel._compiled_create_block_mask is cpu.block_mask
     mask = titan_attention.create_attention_mask(noop_mask, BATCH, None, LENGTH, LENGTH, device="cpu")
     assert mask.mask_mod is noop_mask
@@ -301,7 +301,7 @@ def test_overrides_swap_what_needs_a_gpu(name, monkeypatch):
 
     before = found()
     assert before
-    adapt(config)
+    adapt_to_device(config)
     apply_overrides(config.override, config)
     after = found()
     assert [fqn for fqn, _ in after] == [fqn for fqn, _ in before]
@@ -339,23 +339,23 @@ def test_experts_keep_the_dtype_of_their_input():
 def test_adapting_twice_is_adapting_once(monkeypatch, accelerator):
     monkeypatch.setattr(upstream, "accelerator", lambda: accelerator)
     config = debug_config("llama3")
-    adapt(config)
+    adapt_to_device(config)
     parts = [config.override, config.parallelism, config.training]
     once = [dataclasses.asdict(part) for part in parts]
-    adapt(config)
+    adapt_to_device(config)
     assert [dataclasses.asdict(part) for part in parts] == once
 
 
 def test_only_a_cpu_machine_changes_attention_and_precision(monkeypatch):
     config, untouched = debug_config("llama3"), debug_config("llama3")
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    monkeypatch.setattr(upstream, "spmd_backend_needs_dtensor", lambda: False)
-    adapt(config)
+    monkeypatch.setattr(compat, "spmd_backend_needs_dtensor", lambda: False)
+    adapt_to_device(config)
     for part in ("override", "training", "parallelism"):
         assert getattr(config, part) == getattr(untouched, part)
 
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    adapt(config)
+    adapt_to_device(config)
     assert config.override.imports == [*cpu.OVERRIDES]
     assert config.training.disable_cuda_graphs
     assert config.training.mixed_precision_param == "float32"
@@ -366,14 +366,14 @@ def test_overrides_of_the_user_are_kept(monkeypatch):
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
     config = debug_config("llama3")
     config.override.imports = ["my_package.my_override"]
-    adapt(config)
+    adapt_to_device(config)
     assert config.override.imports == ["my_package.my_override", *cpu.OVERRIDES]
 
 
 def test_spmd_backend_follows_the_version_of_torch(monkeypatch):
-    monkeypatch.setattr(upstream, "spmd_backend_needs_dtensor", lambda: True)
+    monkeypatch.setattr(compat, "spmd_backend_needs_dtensor", lambda: True)
     config = debug_config("llama3")
-    adapt(config)
+    adapt_to_device(config)
     assert config.parallelism.spmd_backend == "partial_dtensor"
 
 

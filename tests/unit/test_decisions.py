@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from monarch_titan import titan
 from monarch_titan.control.events import ReplicaFailed, Scaled, Step
 from monarch_titan.monitor.observers import reacting
 from monarch_titan.options.sections import Monarch
@@ -77,6 +78,7 @@ def test_ranks_without_peers_end_together_when_one_has_had_enough(monkeypatch):
     trainer.membership = trainer.context = None
     trainer.step, trainer.device, trainer.checkpointer = 3, "cpu", Mock()
     trainer.config = SimpleNamespace(training=SimpleNamespace(steps=9))
+    trainer._facts = titan.facts(trainer.config)
     assert not trainer._continues()
     assert trainer.config.training.steps == 3
     trainer.checkpointer.save.assert_called_once_with(3, last_step=True)

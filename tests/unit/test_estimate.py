@@ -22,14 +22,15 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC
 from torchtitan.models.deepseek_v3 import model_registry
 
+from monarch_titan.config.loader import base_config
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.titan.v3 import model_size
-from monarch_titan.titan.v3.base_config import as_monarch, base_config
 from monarch_titan.titan.v3.meta_model import MetaModel, local
 from monarch_titan.training.fragments import Fragment, outer_optimizer
+from monarch_titan.training.trainer import as_monarch
 
 LLAMA, MOE = ("llama3", "llama3_debugmodel"), ("deepseek_v3", "deepseek_v3_debugmodel")
 

@@ -22,10 +22,9 @@ from monarch_titan import upstream
 from monarch_titan.cli import main
 from monarch_titan.control.checkpoints import newest_part, step_folder
 from monarch_titan.errors import ConfigError
-from monarch_titan.run_commands import _require_exportable
 from monarch_titan.titan import export
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.export import Export
+from monarch_titan.titan.export import Export, require_exportable
 from monarch_titan.titan.hugging_face import find_experts, for_transformers
 
 RELEASED = Path(__file__).parents[1] / "integration" / "released_run.tar.xz"
@@ -159,7 +158,7 @@ def test_command_refuses_in_a_line(run, tmp_path, capsys):
 def test_model_without_an_adapter_is_refused():
     spec = SimpleNamespace(state_dict_adapter=None, name="mine", flavor="7B")
     with pytest.raises(ConfigError, match="that TorchTitan has a Hugging Face adapter for, got mine 7B"):
-        _require_exportable(SimpleNamespace(model_spec=spec))
+        require_exportable(SimpleNamespace(model_spec=spec))
 
 
 def test_damaged_part_is_left_for_another_replicas(run):

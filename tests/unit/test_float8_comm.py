@@ -3,10 +3,10 @@
 import torch
 from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 
+from monarch_titan.config.loader import base_config
 from monarch_titan.float8.counters import counter
 from monarch_titan.options.sections import Base, Float8Comm
-from monarch_titan.titan.v3.base_config import base_config
-from monarch_titan.training import metrics as float8_comm
+from monarch_titan.titan.v3.trainer import adapt_float8_comm
 from monarch_titan.training.metrics import Traffic
 
 
@@ -20,18 +20,18 @@ def test_dispatchers_are_swapped_once():
     built = config(expert_dispatch=True, format="int8")
     built.parallelism.expert_parallel_degree = 2
     before = list(built.override.imports)
-    float8_comm.adapt(built)
-    float8_comm.adapt(built)
+    adapt_float8_comm(built)
+    adapt_float8_comm(built)
     assert built.override.imports == [
         *before,
-        ("monarch_titan.titan.v3.float8_comm.float8_dispatch", {"element": "int8"}),
+        ("monarch_titan.titan.v3.float8_dispatch.float8_dispatch", {"element": "int8"}),
     ]
 
 
 def test_nothing_is_swapped_without_dispatch():
     built = config(all_gather=True)
     before = list(built.override.imports)
-    float8_comm.adapt(built)
+    adapt_float8_comm(built)
     assert built.override.imports == before
 
 

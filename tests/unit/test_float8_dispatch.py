@@ -17,7 +17,7 @@ from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 
 from monarch_titan.float8.counters import counter
 from monarch_titan.float8.token_exchange import exchange
-from monarch_titan.titan.v3.float8_comm import (
+from monarch_titan.titan.v3.float8_dispatch import (
     OVERRIDE,
     Float8PaddedTokenDispatcher,
     Float8TokenDispatcher,

@@ -15,11 +15,11 @@ from torchtitan.models.gpt_oss.config_registry import gpt_oss_debugmodel
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
-from monarch_titan.config.data_checks import never_ends
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hugging_face import complete, describe, find_experts, for_transformers
 from monarch_titan.titan.v3 import cpu
-from monarch_titan.titan.v3.base_config import as_monarch
+from monarch_titan.titan.v3.rules import never_ends
+from monarch_titan.training.trainer import as_monarch
 from tests.integration.tiny import shrink
 
 TEXT = "d\u00e9j\u00e0 vu \U0001f642\n"
@@ -33,7 +33,7 @@ def small(make):
     for layer in model.layers:
         if getattr(layer, "moe", None) is not None and make is deepseek_v3_debugmodel:
             layer.moe.router = dataclasses.replace(layer.moe.router, score_func="sigmoid")
-    cpu.adapt(config)
+    cpu.adapt_to_device(config)
     apply_overrides(config.override, config)
     return config
 

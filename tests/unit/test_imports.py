@@ -16,6 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan import titan
+from monarch_titan.options.sections import SECTIONS
+
 PACKAGE = Path(__file__).parents[2] / "monarch_titan"
 
 # From the roof down. control needs nothing from the others, so it lies below config, whose sections hold its policy.
@@ -43,11 +46,6 @@ RANK = {room: rank for rank, rooms in enumerate(LAYERS) for room in rooms}
 # Room -> the only packages and modules it may import besides the standard library.
 CONFINED = {
     "control": ("monarch_titan.control", "monarch_titan.errors", "monarch_titan.released"),
-    "view": (
-        "monarch_titan.view",
-        *("monarch_titan.control.checkpoints", "monarch_titan.control.events", "monarch_titan.control.files"),
-        *("numpy", "pyarrow", "rich"),
-    ),
 }
 
 # Packages that are not named after what they are installed as.
@@ -157,6 +155,64 @@ def is_in(name: str, package: str) -> bool:
     return name == package or name.startswith(f"{package}.")
 
 
+def test_views_of_a_run_load_no_torch():
+    views = ", ".join(f"monarch_titan.monitor.{name}" for name in ("dashboard", "logs", "report", "terminal"))
+    assert loaded_by(views) == []
+
+
+def torchtitan_imports(module: Module) -> list[str]:
+    """Imports of TorchTitan or of a version's folder, those for the type checker and by ``import_module`` included."""
+    names = []
+    for node in ast.walk(module.tree):
+        match node:
+            case ast.Import():
+                names += [alias.name for alias in node.names]
+            case ast.ImportFrom():
+                names += [f"{node.module}.{alias.name}" for alias in node.names]
+            case ast.Call(args=[ast.Constant(str(name)), *_]) if "import" in ast.unparse(node.func):
+                names.append(name)
+    return [name for name in names if re.match(r"(torchtitan|monarch_titan\.titan\.v\d)\b", name)]
+
+
+def torchtitan_options(module: Module) -> list[str]:
+    """Reads of ``config.section`` and of ``anything.section.option``, for TorchTitan's sections."""
+    options = {path for path in titan.native_paths() if path.split(".")[0] not in (*SECTIONS, "dump_folder")}
+    reads = []
+    for node in ast.walk(module.tree):
+        match node:
+            case ast.Attribute(owner, name) | ast.Call(
+                ast.Name("getattr" | "setattr"), [owner, ast.Constant(name), *_]
+            ):
+                last = getattr(owner, "attr", None) or getattr(owner, "id", "")
+                nested = isinstance(owner, ast.Attribute) and f"{last}.{name}" in options
+                if nested or (last.endswith("config") and name in options):
+                    reads.append(ast.unparse(node))
+    return reads
+
+
+@pytest.mark.parametrize("uses", [torchtitan_imports, torchtitan_options])
+def test_only_one_room_knows_torchtitan(uses):
+    assert [(module.name, use) for module in modules() if module.room != "titan" for use in uses(module)] == []
+
+
+@pytest.mark.parametrize(
+    ("uses", "code"),
+    [
+        (torchtitan_imports, "import torchtitan"),
+        (torchtitan_imports, "def f():\n from torchtitan.trainer import Trainer"),
+        (torchtitan_imports, "if TYPE_CHECKING:\n from torchtitan import trainer"),
+        (torchtitan_imports, "importlib.import_module('torchtitan.train')"),
+        (torchtitan_imports, "from monarch_titan.titan import v3"),
+        (torchtitan_options, "config.training.steps"),
+        (torchtitan_options, "job.training.steps"),
+        (torchtitan_options, "degrees = self._config.parallelism"),
+        (torchtitan_options, "getattr(config, 'model_spec', None)"),
+    ],
+)
+def test_uses_of_torchtitan_are_seen(uses, code):
+    assert uses(Module("training.example", ast.parse(code)))
+
+
 def private(name: str) -> bool:
     return name.startswith("_") and not name.startswith("__")
 
@@ -190,7 +246,7 @@ def made_by(node: ast.AST) -> Iterator[str]:
 
 def test_only_upstream_touches_private_names():
     for module in modules():
-        if module.room != "upstream":
+        if module.name not in ("upstream", "titan.v3.compat"):
             assert sorted({*private_imports(module), *foreign_attributes(module)}) == [], module.name
 
 
@@ -211,7 +267,11 @@ def test_what_is_imported_is_declared():
     assert {DISTRIBUTIONS.get(name, name) for name in foreign} <= declared
 
 
+def loaded_by(names: str) -> list[str]:
+    """The large libraries that a new process has loaded after importing some modules."""
+    code = f"import sys, {names}; print(*{UPSTREAM} & set(sys.modules))"
+    return subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
+
+
 def test_importing_the_package_loads_neither_torch_nor_monarch():
-    code = "import sys, monarch_titan; print(*sorted({'torch', 'monarch', 'torchtitan', 'torchft'} & set(sys.modules)))"
-    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
-    assert loaded.stdout.split() == []
+    assert loaded_by("monarch_titan, monarch_titan.cli, monarch_titan.config.loader") == []

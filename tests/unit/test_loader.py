@@ -10,15 +10,14 @@ import pytest
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
-from monarch_titan import upstream
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import give
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v3.base_config import as_monarch
-from monarch_titan.training.trainer import MonarchTrainer
+from monarch_titan.titan.v3 import compat
+from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
 BASE = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 
@@ -412,7 +411,7 @@ def test_configuration_derived_from_a_trainers_own_keeps_its_options():
 
     config = as_monarch(Derived(hf_model="mine"))
     assert (config.hf_model, config.monarch.num_replicas) == ("mine", 1)
-    assert issubclass(upstream.owner(type(config)), MonarchTrainer)
+    assert issubclass(compat.owner(type(config)), MonarchTrainer)
 
 
 def test_configuration_of_titans_own_torchft_trainer_is_one_of_ours(write):
@@ -420,8 +419,8 @@ def test_configuration_of_titans_own_torchft_trainer_is_one_of_ours(write):
     ours = config.fault_tolerance
     assert (ours.semi_sync_method, ours.sync_steps, ours.num_fragments) == ("diloco", 10, 2)
     assert (ours.process_group, ours.process_group_timeout_ms) == ("auto", 10_000)
-    assert upstream.owner(type(config)) is MonarchTrainer
-    assert [upstream.owner(type(part)).__name__ for part in (config.optimizer, config.checkpoint)] == [
+    assert compat.owner(type(config)) is MonarchTrainer
+    assert [compat.owner(type(part)).__name__ for part in (config.optimizer, config.checkpoint)] == [
         "OptimizersContainer",
         "CheckpointManager",
     ]

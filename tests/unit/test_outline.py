@@ -9,7 +9,6 @@ from monarch_titan.config import loader
 from monarch_titan.config.loader import build, check_keys, find
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v3 import base_config as base
 from monarch_titan.titan.v3 import options as outline
 from monarch_titan.titan.v3 import schema
 from tests.outline import configurations, described, on_any_gpu
@@ -85,9 +84,9 @@ def test_another_torchtitan_is_asked_itself(write, monkeypatch):
     assert not check_keys(given)
     with pytest.raises(ConfigError, match=r"run\.toml:5: unknown option training\.stepz; did you mean training\.steps"):
         loader.load_given(given)
-    base.native_paths.cache_clear()
-    assert "training.steps" in base.native_paths()
-    base.native_paths.cache_clear()
+    outline.native_paths.cache_clear()
+    assert "training.steps" in outline.native_paths()
+    outline.native_paths.cache_clear()
 
 
 def test_a_users_own_functions_are_asked_themselves(write):

@@ -20,11 +20,11 @@ from monarch_titan.actors.trainer import TrainerActor, _cause
 from monarch_titan.control.contracts import PeerGone
 from monarch_titan.control.events import Event, Step, WriteFailed
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.options.sections import Monarch
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.titan.v3.trainer import sharded_loader
 from monarch_titan.training.context import Assignment, Doing, Progress, ReplicaContext
-from monarch_titan.training.data_shards import SharedConfig, shard_by_replica
+from monarch_titan.training.data_shards import SharedConfig
 from monarch_titan.training.metrics import StepReporter, wandb_names
 
 
@@ -88,10 +88,9 @@ class Loader:
 
 
 def test_data_is_divided_among_as_many_replicas_as_there_can_be():
-    config: Any = SimpleNamespace(dataloader=Loader(), monarch=Monarch(num_replicas=2, max_replicas=4))
-    shard_by_replica(config, lambda: context(3))
-    assert [config.dataloader.build(dp_world_size=2, dp_rank=rank) for rank in range(2)] == [(6, 8), (7, 8)]
-    assert isinstance(config.dataloader, Loader)
+    sharded = sharded_loader(Loader(), 4, lambda build: build(3))
+    assert [sharded.build(dp_world_size=2, dp_rank=rank) for rank in range(2)] == [(6, 8), (7, 8)]
+    assert isinstance(sharded, Loader)
 
 
 def test_validation_data_is_divided_among_the_replicas_that_are_there():
@@ -106,10 +105,9 @@ def test_place_in_the_data_is_exact_with_worker_processes(tmp_path):
     """TorchTitan gives no interval for snapshots where it saves no checkpoints."""
     (tmp_path / "text.txt").write_text("A healed replica reads on where the others know that it was. " * 200)
     loader = LocalTextDataLoader.Config(dataset_path=str(tmp_path), num_workers=1)
-    config: Any = SimpleNamespace(dataloader=loader, monarch=Monarch(num_replicas=1))
-    shard_by_replica(config, lambda: replace(context(0), dump_folder=str(tmp_path / "replica_0")))
+    sharded = sharded_loader(loader, 1, lambda build: build(0))
     options = {"tokenizer": ByteTokenizer(), "seq_len": 32, "local_batch_size": 1, "snapshot_every_n_steps": None}
-    read, again = (config.dataloader.build(dp_world_size=1, dp_rank=0, **options) for _ in range(2))
+    read, again = (sharded.build(dp_world_size=1, dp_rank=0, **options) for _ in range(2))
     batches = iter(read)
     for _ in range(5):
         next(batches)
@@ -120,11 +118,10 @@ def test_place_in_the_data_is_exact_with_worker_processes(tmp_path):
 
 
 def test_whose_shard_it_is_is_asked_when_the_dataloader_is_built():
-    config: Any = SimpleNamespace(dataloader=Loader(), monarch=Monarch(num_replicas=2))
     asked: list[int] = []
-    shard_by_replica(config, lambda: asked.append(1) or context(1))
+    sharded = sharded_loader(Loader(), 2, lambda build: asked.append(1) or build(1))
     assert not asked
-    assert config.dataloader.build(dp_world_size=1, dp_rank=0) == (1, 2)
+    assert sharded.build(dp_world_size=1, dp_rank=0) == (1, 2)
     assert asked == [1]
 
 

@@ -9,11 +9,13 @@ from dataclasses import dataclass, replace
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.estimate.throughput import GPUS, Costs, Gpu, Layout, exchange, sensitivity, step
+from monarch_titan.config.loader import base_config
+from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, exchange, sensitivity, step
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v3.base_config import as_monarch, base_config
+from monarch_titan.titan.port import Costs
 from monarch_titan.titan.v3.meta_model import MetaModel
 from monarch_titan.titan.v3.model_size import costs
+from monarch_titan.training.trainer import as_monarch
 
 
 def dense(

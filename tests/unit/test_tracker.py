@@ -4,10 +4,12 @@ import json
 import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import SCALARS, EventAccumulator
 
+from monarch_titan.config.loader import load
 from monarch_titan.control.events import (
     Metrics,
     OuterStep,
@@ -265,15 +267,25 @@ def test_replica_logs_by_itself_on_request_only(replicas, monkeypatch):
 
     from monarch_titan.training.trainer import MonarchTrainer
 
-    monkeypatch.setattr(Trainer, "init_distributed", lambda self: None)
-    trainer = object.__new__(MonarchTrainer)
-    trainer.place, trainer._later_metrics = SimpleNamespace(given=False), None
-    trainer.config = configured(replicas=replicas)
-    trainer.config.metrics = MetricsProcessor.Config(enable_tensorboard=True)
-    trainer.config.model_spec = SimpleNamespace(parallelize_fn=None)
-    trainer.init_distributed()
-    assert not trainer.config.metrics.enable_tensorboard, "not before it knows whose place it takes"
-    assert (trainer._later_metrics is not None) == replicas
+    def build(trainer, config):
+        trainer.config = config
+        trainer.on_meet()
+        assert not config.metrics.enable_tensorboard, "not before the replica's folder is known"
+        trainer.optimizers = trainer.dataloader = trainer.checkpointer = Mock(optimizers=[])
+        trainer.metrics_processor, trainer.parallel_dims = Mock(), Mock(pp_enabled=False)
+
+    started = []
+    monkeypatch.setattr(Trainer, "__init__", build)
+    monkeypatch.setattr(MonarchTrainer, "reports_loss", lambda self: False)
+    monkeypatch.setattr(
+        MetricsProcessor.Config,
+        "build",
+        lambda self, dump_folder, **_: started.append((self.enable_tensorboard, dump_folder)) or Mock(),
+    )
+    config = load("llama3_debug", "metrics.enable_tensorboard=true", f"monarch.tracker.replicas={replicas}")
+    config.fault_tolerance.enable = False
+    MonarchTrainer(config, place=Mock(wait=lambda: Mock(dump_folder="replica_1")))
+    assert started == [(True, "replica_1")] * replicas
 
 
 def test_trainer_logs_numbers_of_its_own():

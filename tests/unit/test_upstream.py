@@ -35,6 +35,7 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.tools.utils import get_device_info
 
 from monarch_titan import upstream
+from monarch_titan.titan.v3 import compat
 
 TORCH = Version(torch.__version__)
 
@@ -58,6 +59,7 @@ STREAM = '''
 import datasets
 from torchtitan.hf_datasets import DatasetConfig, text_datasets
 from monarch_titan import upstream
+from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
 def documents(path):
@@ -99,7 +101,7 @@ def test_streamed_dataset_knows_where_it_was_told_to_go_on_from():
 
 def test_torch_lacks_set_timeout_before_2_14():
     found = getattr(dist, "set_timeout", None)
-    has_it = found is not None and found.__module__ != upstream.__name__  # another test may have installed ours
+    has_it = found is not None and found.__module__ != compat.__name__  # another test may have installed ours
     assert has_it == (TORCH.release >= (2, 14)), (
         "torch.distributed.set_timeout is there or not against expectation: correct the version in the docstring of "
         "install_cpu_device(), or delete its set_timeout where no supported torch lacks it."
@@ -107,7 +109,7 @@ def test_torch_lacks_set_timeout_before_2_14():
 
 
 def test_spmd_backend_needs_dtensor_agrees_with_the_version_of_torch():
-    assert upstream.spmd_backend_needs_dtensor() == (TORCH.release < (2, 14))
+    assert compat.spmd_backend_needs_dtensor() == (TORCH.release < (2, 14))
 
 
 @pytest.mark.parametrize(
@@ -122,7 +124,7 @@ def test_spmd_backend_needs_dtensor_agrees_with_the_version_of_torch():
 )
 def test_nightly_builds_of_the_next_torch_count_as_it(monkeypatch, version, needed):
     monkeypatch.setattr(torch, "__version__", version)
-    assert upstream.spmd_backend_needs_dtensor() is needed
+    assert compat.spmd_backend_needs_dtensor() is needed
 
 
 def test_flex_attention_does_not_train_on_a_cpu():
@@ -167,7 +169,7 @@ def test_gloo_exchanges_no_parts_of_unequal_size():
         group.alltoall([torch.empty(1), torch.empty(2)], sent, dist.AllToAllOptions()).wait()
 
     assert all(isinstance(error, RuntimeError) for error in in_two_ranks(exchange)), (
-        "gloo's alltoall takes parts of any size now: upstream._all_to_all can be deleted."
+        "gloo's alltoall takes parts of any size now: compat._all_to_all can be deleted."
     )
 
 
@@ -178,7 +180,7 @@ def test_all_to_all_exchanges_parts_of_unequal_size(monkeypatch):
     def exchange(group, rank):
         sent = [torch.full((rank + 1, peer + 1), 10.0 * rank + peer) for peer in range(2)]
         received = [torch.empty(peer + 1, rank + 1) for peer in range(2)]
-        upstream._all_to_all(received, sent, group=group)
+        compat._all_to_all(received, sent, group=group)
         return received
 
     monkeypatch.setattr(dist, "all_to_all_single", single)
@@ -210,7 +212,7 @@ def test_schedules_take_microbatches_since_2_14():
 @pytest.mark.parametrize("method", ["step", "eval"])
 def test_schedule_runs_the_microbatches_that_it_is_given(method):
     given = schedule()
-    upstream.take_microbatches(given)
+    compat.take_microbatches(given)
     args, kwargs, targets, losses = [("a",), ("b",)], [{"k": 1}, {"k": 2}], ["s", "t"], []
     for _ in range(2):  # a second step is like the first
         getattr(given, method)(arg_mbs=args, kwarg_mbs=kwargs, target_mbs=targets, losses=losses)
@@ -252,7 +254,7 @@ def test_fsdp_lets_only_modules_of_one_group_choose_how_they_communicate():
             inside = input_tensor.untyped_storage().data_ptr() == output_tensor.untyped_storage().data_ptr()
             asked.append((output_tensor.numel(), input_tensor.numel(), group.size(), async_op, inside))
 
-    with upstream.fake_world(1, 4, "partial_dtensor"):
+    with compat.fake_world(1, 4, "partial_dtensor"):
         mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
         inner = ShardPlacementResult(Shard(0), FSDPMeshInfo(mesh=mesh["inner"], shard_mesh_dim=0))
         layer = fully_shard(
@@ -282,11 +284,11 @@ def test_fsdp_lets_only_modules_of_one_group_choose_how_they_communicate():
 def test_pipelines_of_all_schedules_can_be_checked_on_paper(schedule):
     config = llama3_debugmodel()
     config.parallelism.pipeline_parallel_schedule, config.parallelism.pipeline_parallel_degree = schedule, 2
-    upstream.check_pipeline(config, ParallelDims.from_config(config.parallelism, 2))
+    compat.check_pipeline(config, ParallelDims.from_config(config.parallelism, 2))
     config.model_spec.model.layers = config.model_spec.model.layers[:1]
     config.parallelism.pipeline_parallel_degree = 4
     with pytest.raises(ValueError, match="cannot be greater than effective layers"):
-        upstream.check_pipeline(config, ParallelDims.from_config(config.parallelism, 4))
+        compat.check_pipeline(config, ParallelDims.from_config(config.parallelism, 4))
 
 
 @no_accelerator
@@ -298,7 +300,8 @@ def test_torchtitan_picks_no_cpu_device_by_itself():
 
 INSTALL = """
 from monarch_titan import upstream
-upstream.install_cpu_device(); upstream.install_cpu_device()
+from monarch_titan.titan.v3 import compat
+compat.install_cpu_device(); compat.install_cpu_device()
 import torch.distributed as dist, torchtitan.tools.utils as tools
 from torchtitan.distributed import utils
 print(tools.device_type, utils.device_type, utils.device_module.get_device_name(), utils.device_module.device_count(),
@@ -321,7 +324,7 @@ def test_a_fake_world_is_on_the_cpu_and_gone_afterwards():
     from torchtitan.distributed import ParallelDims, parallel_dims
 
     device = parallel_dims.device_type
-    with upstream.fake_world(3, 4, "partial_dtensor"):
+    with compat.fake_world(3, 4, "partial_dtensor"):
         dims = ParallelDims(1, 4, 1, 1, 1, 1, 4, "partial_dtensor")
         assert (dims.build_mesh().device_type, dims.get_mesh("fsdp").get_local_rank()) == ("cpu", 3)
     assert parallel_dims.device_type == device and not dist.is_initialized()
@@ -369,7 +372,7 @@ def test_token_dispatchers_exchange_rows_in_a_method_of_their_own(alone):
         return rows * 2
 
     plain, dispatcher = (AllToAllTokenDispatcher.Config(num_experts=2, top_k=2).build() for _ in range(2))
-    upstream.dispatch_with(dispatcher, exchange)
+    compat.dispatch_with(dispatcher, exchange)
     given = torch.randn(5, 4), torch.rand(5, 2), torch.tensor([[0, 1]] * 5), torch.tensor([5, 5])
     for each in (plain, dispatcher):
         each.wire_meshes(ep_mesh=alone)
@@ -425,6 +428,7 @@ LONG = {name: upstream.MONARCH_ENVIRONMENT[name] for name in (upstream.ORPHANED,
 MONARCH_CONFIG = """
 import json, os
 from monarch_titan import upstream
+from monarch_titan.titan.v3 import compat
 upstream.set_monarch_environment()
 from monarch.config import get_global_config
 before = get_global_config()
@@ -517,7 +521,7 @@ def report(status, rank=1):
 def test_torch_2_13_has_what_torchtitan_calls_after_the_first_step_on_accelerators_too(monkeypatch):
     monkeypatch.delattr(torch.distributed, "set_timeout", raising=False)
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    upstream.install_cpu_device()
+    compat.install_cpu_device()
     assert callable(torch.distributed.set_timeout)
 
 
@@ -679,8 +683,6 @@ def test_owner_is_what_a_configuration_builds():
 
     from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
-    assert upstream.owner(ByteTokenizer.Config) is ByteTokenizer
+    assert compat.owner(ByteTokenizer.Config) is ByteTokenizer
     assert isinstance(ByteTokenizer.Config().build(), BaseTokenizer)
-    assert not hasattr(ByteTokenizer.Config, "owner"), (
-        "TorchTitan has a public name for it now: delete upstream.owner()."
-    )
+    assert not hasattr(ByteTokenizer.Config, "owner"), "TorchTitan has a public name for it now: delete compat.owner()."

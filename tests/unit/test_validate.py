@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from monarch_titan.cli import main
 from monarch_titan.config.loader import find
-from monarch_titan.titan.v3.base_config import native_paths
+from monarch_titan.titan.v3.options import native_paths
 from monarch_titan.validate import examine
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'

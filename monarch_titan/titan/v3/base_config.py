@@ -1,29 +1,18 @@
-"""The configuration that a file is laid over: TorchTitan's configuration functions, models and component classes.
-
-TOML holds values and TorchTitan's configurations name classes. What a file says by a name of ours, such as
-``dataset = "local_text"`` or ``mode = "full"``, is exchanged here for the class that it stands for.
-"""
+"""The configuration that ``[torchtitan]`` names: a configuration function, or a model with TorchTitan's defaults."""
 
 from __future__ import annotations
 
 import dataclasses
-import difflib
-import functools
 import importlib
 import inspect
 import pkgutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from monarch_titan import upstream
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.overlay import paths
+from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
-from monarch_titan.titan.v3.options import CLASSES, Classes, outline
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
+from monarch_titan.titan.v3 import compat
 
 BYTE_TOKENIZER = "byte_tokenizer"
 """The ``hf_assets_path`` that stands for the project's tokenizer, which reads nothing."""
@@ -36,67 +25,76 @@ FRESH = "profiler metrics dataloader lr_scheduler training parallelism checkpoin
 its own defaults."""
 
 
-@functools.cache
-def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozenset[str]:
-    """Every option of the configurations around a model, by its dotted path."""
-    base = Base(module=module, flavor=flavor)
-    if (config := outline(base)) is not None:
-        modes = CLASSES.checkpointing
-    else:
-        config, modes = base_config(base), checkpointing_modes()
-    kinds = [mode for mode in modes.values() if dataclasses.is_dataclass(mode)]
-    below = {f"activation_checkpoint.{path}" for mode in kinds for path in paths(mode())}
-    return frozenset(paths(config)) | below | {"activation_checkpoint.mode"}
-
-
-def base_config(base: Base) -> MonarchTrainer.Config:
-    """The configuration that ``base`` names, as one of ours.
+def base_config(base: Base) -> Any:
+    """Return the configuration that ``base`` names.
 
     Raises ConfigError if there is no such module, function or model, or if it needs a package that is not installed.
     """
     registry = _registry(base.module)
-    if base.config:
-        config = as_monarch(_configuration(registry, base.config))
-        model = _model(base) if base.flavor else config.model_spec
-    else:
-        model = _model(base)
-        config = as_monarch(_around(model, registry))
-    # A new object: a configuration function may give the same one again.
-    changes: dict[str, Any] = {"model_spec": model, "loss": _loss_for(config.loss, model)}
-    return dataclasses.replace(config, torchtitan=base, **changes)
+    if not base.config:
+        return _around(_model(base), registry)
+    config = _configuration(registry, base.config)
+    _require_trainer_config(config)
+    model = _model(base) if base.flavor else config.model_spec
+    # A copy, because a configuration function may return the same object again.
+    return dataclasses.replace(config, model_spec=model, loss=_loss_for(config.loss, model))
 
 
-def as_monarch(config: Any) -> MonarchTrainer.Config:
-    """A configuration of TorchTitan's core trainer, or of one derived from it, with our sections at their defaults."""
+def debug_config(module: str) -> Any:
+    """Return the debug model of a module, set up to train on a CPU in seconds and to download nothing."""
+    from torchtitan.components.checkpoint import CheckpointManager
+
+    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+    from monarch_titan.titan.text_loader import LocalTextDataLoader
+
+    config = _configuration(_registry(module), f"{module}_debugmodel")
+    config.dataloader = LocalTextDataLoader.Config()
+    config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), BYTE_TOKENIZER
+    config.training.steps = 100
+    config.training.seq_len = 128
+    config.training.local_batch_size = 2
+    config.metrics.log_freq = 1
+    config.checkpoint = CheckpointManager.Config(enable=False)
+    config.validator.enable = False
+    config.debug.seed = 0
+    # The flight recorder's buffer costs memory in each of many processes on one machine.
+    config.comm.trace_buf_size = 0
+    return config
+
+
+def extend_config(config: Any, extend: Callable[[type, type], Any]) -> Any:
+    """Convert a trainer's configuration to the ``Config`` of the class ``extend(trainer class, config class)``."""
     from torchtitan.trainer import Trainer
 
-    from monarch_titan.training.trainer import monarch_trainer
-
-    if not isinstance(config, Trainer.Config):
-        kind = f"{type(config).__module__}.{type(config).__qualname__}"
-        raise ConfigError(f"torchtitan.config must give the Config of TorchTitan's Trainer or one derived, got {kind}.")
-    trainer = upstream.owner(type(config))
+    _require_trainer_config(config)
+    trainer = compat.owner(type(config))
     if trainer.__module__ == "torchtitan.experiments.torchft.trainer":
-        return _of_torchft(config)
-    cls = monarch_trainer(trainer, type(config)).Config
+        return _of_torchft(config, extend(Trainer, Trainer.Config).Config)
+    cls = extend(trainer, type(config)).Config
     if isinstance(config, cls):
         return config
     return cls(**{f.name: getattr(config, f.name) for f in dataclasses.fields(config)})
 
 
-def _of_torchft(config: Any) -> MonarchTrainer.Config:
+def _require_trainer_config(config: object) -> None:
+    from torchtitan.trainer import Trainer
+
+    if not isinstance(config, Trainer.Config):
+        kind = f"{type(config).__module__}.{type(config).__qualname__}"
+        raise ConfigError(f"torchtitan.config must give the Config of TorchTitan's Trainer or one derived, got {kind}.")
+
+
+def _of_torchft(config: Any, cls: type) -> Any:
     """The same training as TorchTitan's own TorchFT trainer's, whose place ours takes."""
     from torchtitan.components.checkpoint import CheckpointManager
     from torchtitan.components.optimizer import OptimizersContainer
     from torchtitan.config.override import derive
 
-    from monarch_titan.training.trainer import MonarchTrainer
-
     theirs = config.fault_tolerance
     shared = {each.name for each in dataclasses.fields(FaultTolerance)} & {f.name for f in dataclasses.fields(theirs)}
     return derive(
         config,
-        MonarchTrainer.Config,
+        cls,
         optimizer=derive(config.optimizer, OptimizersContainer.Config),
         checkpoint=derive(config.checkpoint, CheckpointManager.Config),
         fault_tolerance=FaultTolerance(**{name: getattr(theirs, name) for name in shared - {"process_group"}}),
@@ -123,14 +121,14 @@ def _registry(module: str) -> ModuleType:
     import torchtitan.models
 
     models = [found.name for found in pkgutil.iter_modules(torchtitan.models.__path__)]
-    hint = nearest(module, [*models, "monarch_titan"])
+    hint = _nearest(module, [*models, "monarch_titan"])
     raise ConfigError(f"torchtitan.module: there is no module {module!r} on the Python path{hint}")
 
 
 def _configuration(registry: ModuleType, name: str) -> Any:
     functions = {name: found for name, found in vars(registry).items() if _makes_config(found)}
     if name not in functions:
-        raise ConfigError(f"torchtitan.config: {registry.__name__} has no function {name!r}{nearest(name, functions)}")
+        raise ConfigError(f"torchtitan.config: {registry.__name__} has no function {name!r}{_nearest(name, functions)}")
     try:
         return functions[name]()
     except (ImportError, ValueError) as error:
@@ -143,13 +141,6 @@ def _makes_config(found: Any) -> bool:
         return False
     parameters = inspect.signature(found).parameters.values()
     return all(p.default is not p.empty or p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters)
-
-
-def nearest(name: str, names: Iterable[str]) -> str:
-    """The end of a message about a wrong name: the nearest right one, or all of them."""
-    names = list(names)
-    near = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
-    return f"; did you mean {near[0]}?" if near else f"; there are: {', '.join(sorted(names))}."
 
 
 # Models --------------------------------------------------------------------------------------------------------------
@@ -170,7 +161,7 @@ def _model(base: Base, **arguments: Any) -> Any:
     try:
         return registry(base.flavor, **arguments)
     except KeyError as error:
-        hint = nearest(base.flavor, _flavors(package))
+        hint = _nearest(base.flavor, _flavors(package))
         raise ConfigError(f"torchtitan.flavor: {base.module} has no {base.flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError(f"torchtitan.flavor: {base.module} {base.flavor} cannot be made: {error}") from error
@@ -214,74 +205,5 @@ def _loss_for(loss: Any, model: Any) -> Any:
     return loss
 
 
-# Classes that stand behind a name ------------------------------------------------------------------------------------
-
-
-def checkpointing_modes() -> dict[str, Any]:
-    """``activation_checkpoint.mode`` and the policy that it stands for."""
-    from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
-
-    return {
-        "selective": SelectiveAC.Config,
-        "full": FullAC.Config,
-        "memory_budget": MemoryBudgetAC.Config,
-        "none": type(None),
-    }
-
-
-def torchtitan_classes() -> Classes:
-    """The classes that stand behind names, TorchTitan's and our own."""
-    from torchtitan.components.tokenizer import HuggingFaceTokenizer
-    from torchtitan.config.override import derive
-    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
-
-    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-    from monarch_titan.titan.text_loader import LocalTextDataLoader
-
-    return Classes(
-        local_text=LocalTextDataLoader.Config,
-        streamed_text=HuggingFaceTextDataLoader.Config,
-        byte_tokenizer=ByteTokenizer.Config,
-        tokenizer=HuggingFaceTokenizer.Config,
-        checkpointing=checkpointing_modes(),
-        derive=derive,
-    )
-
-
-def select_components(config: Any, content: Mapping[str, Any], classes: Classes | None = None) -> None:
-    """Exchange in place what ``content``, plain tables to be laid over, names: data, tokenizer, checkpointing.
-
-    Args:
-        classes: those to take, TorchTitan's unless they are given.
-    """
-    classes = classes or torchtitan_classes()
-
-    def reading(loader: Any, dataset: str | None) -> Any:
-        local = isinstance(loader, classes.local_text)
-        if dataset is None or local == (dataset == LOCAL_TEXT):
-            return loader
-        return classes.derive(loader, classes.streamed_text if local else classes.local_text)
-
-    config.dataloader = reading(config.dataloader, _at(content, "dataloader.dataset"))
-    if (dataset := _at(content, "validator.dataloader.dataset")) is not None:
-        loader = reading(getattr(config.validator, "dataloader", None), dataset)
-        config.validator = dataclasses.replace(config.validator, dataloader=loader)
-    assets = content.get("hf_assets_path")
-    if assets == BYTE_TOKENIZER:
-        config.tokenizer = classes.byte_tokenizer()
-    elif assets is not None and type(config.tokenizer) is classes.byte_tokenizer:
-        config.tokenizer = classes.tokenizer()
-    if (mode := _at(content, "activation_checkpoint.mode")) is not None:
-        modes = classes.checkpointing
-        if mode not in modes:
-            choices = ", ".join(f'"{name}"' for name in modes)
-            raise ConfigError(f"activation_checkpoint.mode must be one of {choices}, got {mode!r}.")
-        if type(config.activation_checkpoint) is not modes[mode]:
-            config.activation_checkpoint = modes[mode]()
-
-
-def _at(content: Mapping[str, Any], path: str) -> Any:
-    found: Any = content
-    for name in path.split("."):
-        found = found.get(name) if isinstance(found, Mapping) else None
-    return found
+def _nearest(name: str, names: Iterable[str]) -> str:
+    return f"; {did_you_mean(name, sorted(names), cutoff=0.5)}"

@@ -19,6 +19,7 @@ from torchtitan.models.common.attention import FlexAttention, VarlenAttention, V
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from monarch_titan import upstream
+from monarch_titan.titan.v3 import compat
 
 if TYPE_CHECKING:
     from torchtitan.trainer import Trainer
@@ -200,9 +201,9 @@ def gpt_oss_experts(config: GptOssGroupedExperts.Config) -> GptOssExperts.Config
     return derive(config, GptOssExperts.Config)
 
 
-def adapt(config: Trainer.Config) -> None:
+def adapt_to_device(config: Trainer.Config) -> None:
     """Rewrite a configuration in place for the device and the torch at hand; a second call changes nothing."""
-    if upstream.spmd_backend_needs_dtensor():
+    if compat.spmd_backend_needs_dtensor():
         config.parallelism.spmd_backend = "partial_dtensor"
     device = upstream.accelerator()
     if device == "cuda":  # as torch calls ROCm, too
@@ -210,7 +211,7 @@ def adapt(config: Trainer.Config) -> None:
     config.training.disable_cuda_graphs = True
     if device is None:
         config.training.mixed_precision_param = "float32"
-    upstream.build_block_masks_with(block_mask)
+    compat.build_block_masks_with(block_mask)
     imports = config.override.imports
     config.override.imports = [*imports, *(name for name in OVERRIDES if name not in imports)]
 

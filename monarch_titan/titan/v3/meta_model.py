@@ -28,8 +28,8 @@ from torchtitan.config.override import apply_overrides
 from torchtitan.distributed import ParallelDims
 from torchtitan.tools.utils import set_default_dtype
 
-from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan.v3 import compat
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -47,6 +47,18 @@ class Part:
     schedule: Any
     """TorchTitan's pipeline schedule; None without pipeline parallelism."""
 
+    def shards(self) -> list[torch.Tensor]:
+        """Return this rank's shard of each parameter."""
+        return [local(parameter) for module in self.modules for parameter in module.parameters()]
+
+    def gathered_units(self) -> list[tuple[str, int]]:
+        """Return the name of each FSDP unit and its number of elements while it is gathered."""
+        return [(name, sum(map(gathered_numel, unit))) for module in self.modules for name, unit in fsdp_units(module)]
+
+    def short_parameters(self) -> list[str]:
+        """Return the names of parameters that have fewer rows than shards."""
+        return [name for module in self.modules for name, parameter in module.named_parameters() if is_short(parameter)]
+
 
 class MetaModel:
     """The whole model of a configuration, and what becomes of it on each rank of a replica.
@@ -57,7 +69,7 @@ class MetaModel:
     def __init__(self, config: MonarchTrainer.Config) -> None:
         self.config = config = copy.deepcopy(config)
         self.world_size = config.monarch.ranks_per_replica
-        if upstream.spmd_backend_needs_dtensor():
+        if compat.spmd_backend_needs_dtensor():
             config.parallelism.spmd_backend = "partial_dtensor"
         config.parallelism.enable_fsdp_symm_mem = False
         self.dims = ParallelDims.from_config(config.parallelism, self.world_size)
@@ -79,7 +91,7 @@ class MetaModel:
     def on_rank(self, rank: int) -> Generator[Part]:
         """Split and shard the model as on ``rank`` of a replica, which this process is until the block ends."""
         backend = self.config.parallelism.spmd_backend
-        with upstream.fake_world(rank, self.world_size, backend):
+        with compat.fake_world(rank, self.world_size, backend):
             dims = ParallelDims.from_config(self.config.parallelism, self.world_size)
             with _refusals():
                 dims.build_mesh()

@@ -26,19 +26,26 @@ What a token costs in a model of TorchTitan's, counted in its modules.
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import nn
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 from torchtitan.models.common.feed_forward import FeedForward
 from torchtitan.models.common.moe import MoE
 
-from monarch_titan.estimate.throughput import Costs
-from monarch_titan.titan.v3.meta_model import Part, axis_size, sharded_dim
+from monarch_titan.titan.port import Costs
+from monarch_titan.titan.v3.facts import facts
+from monarch_titan.titan.v3.meta_model import Part, axis_size, local, sharded_dim
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
+
+
+STATES = {"Adam": 2, "AdamW": 2, "DistMuon": 1}
+"""Tensors of a parameter's size that each of TorchTitan's optimizers keeps."""
 
 LOGIT_BYTES = 2 + 4 + 4 + 4
 """A logit in bf16, its fp32 copy, its log-probability and its gradient: TorchTitan computes the loss in fp32."""
@@ -130,11 +137,9 @@ def activation_bytes(config: MonarchTrainer.Config, part: Part) -> int:
 
 
 def tokens_per_microbatch(config: MonarchTrainer.Config) -> int:
-    """Tokens that go through a rank's blocks at once."""
-    parallelism, training = config.parallelism, config.training
-    pipelined = parallelism.pipeline_parallel_degree > 1
-    batch = parallelism.pipeline_parallel_microbatch_size if pipelined else training.local_batch_size
-    return batch * training.seq_len // parallelism.context_parallel_degree
+    """Return the number of tokens that pass through a rank's blocks at once."""
+    options = facts(config)
+    return options.microbatch * options.seq_len // options.cp
 
 
 def _kept(one: Block, checkpointing: Any) -> float:
@@ -225,3 +230,31 @@ def _with_experts(total: Costs, moe: Any) -> Costs:
         dispatched=total.dispatched + top_k * total.hidden,
         top_k=top_k,
     )
+
+
+def parameter_counts(model: Any) -> tuple[int, int]:
+    """All parameters, and those that one token goes through."""
+    total = active = sum(parameter.numel() for parameter in model.parameters())
+    for module in model.modules():
+        if hasattr(module, "routed_experts"):
+            experts = module.routed_experts.inner_experts
+            numel = sum(parameter.numel() for parameter in experts.parameters())
+            active -= numel - numel * module.router.top_k // experts.num_experts
+    return total, active
+
+
+def optimizer_bytes(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> int:
+    """The first group whose pattern fits takes a parameter, as in TorchTitan's OptimizersContainer."""
+    optimizer = config.optimizer
+    bf16 = optimizer.implementation == "fused_opt_states_bf16"
+    groups = [(re.compile(group.pattern), group) for group in optimizer.param_groups]
+    total = 0
+    for name, parameter in parameters:
+        group = next((group for pattern, group in groups if pattern.search(name)), None)
+        if group is None or not parameter.requires_grad:
+            continue
+        adam = group.optimizer_name in ("Adam", "AdamW")
+        size = 2 if bf16 and adam else parameter.element_size()
+        states = STATES.get(group.optimizer_name, 2) + bool(adam and group.optimizer_kwargs.get("amsgrad"))
+        total += local(parameter).numel() * states * size
+    return total

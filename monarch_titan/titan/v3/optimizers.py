@@ -81,3 +81,12 @@ def set_rates(optimizer: Optimizer, rates: Iterable[float | torch.Tensor]) -> No
             group["lr"].fill_(rate)
         else:
             group["lr"] = rate
+
+
+def scale_learning_rate(container: Any, factor: float) -> None:
+    """Multiply the schedules of a trainer's ``lr_schedulers`` by ``factor``, which replaces any earlier factor."""
+    for scheduler in container.schedulers:
+        groups = scheduler.optimizer.param_groups
+        scheduler.base_lrs = [factor * group["initial_lr"] for group in groups]
+        schedules = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
+        set_rates(scheduler.optimizer, [base * schedule(scheduler.last_epoch) for base, schedule in schedules])

@@ -1,11 +1,15 @@
-"""Find wrong keys and types in a second: TorchTitan, whose import takes ten, is not loaded for it.
+"""Apply a user's options to a configuration of TorchTitan 0.3.
 
-``torchtitan_0_3.py`` has the options of TorchTitan's own configurations. It counts only where the installed TorchTitan
-is the one that it was made from, and nothing is refused here that could be right: all else is left to ``loader.build``.
+TOML holds values, but TorchTitan's configurations hold classes. Values such as ``dataset = "local_text"`` and
+``mode = "full"`` are therefore replaced by the classes that they select.
+
+Wrong keys and types are found without importing TorchTitan, on an outline made from ``schema.py``. The outline is used
+only if the schema was generated from the installed TorchTitan, and it never rejects an option that could be right.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import hashlib
 import importlib.util
@@ -14,8 +18,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.options.sections import Base
-from monarch_titan.titan.v3 import schema as known
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import SourcedValue
+from monarch_titan.options.overlay import apply, paths
+from monarch_titan.options.sections import SECTIONS, Base
+from monarch_titan.titan.v3 import schema
+from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER, LOCAL_TEXT, base_config
+from monarch_titan.titan.v3.quantization import check_converters
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -33,19 +42,73 @@ class Classes:
 
 
 CLASSES = Classes(
-    local_text=known.LocalTextDataLoader,
-    streamed_text=known.HuggingFaceTextDataLoader,
-    byte_tokenizer=known.ByteTokenizer,
-    tokenizer=known.HuggingFaceTokenizer,
+    local_text=schema.LocalTextDataLoader,
+    streamed_text=schema.HuggingFaceTextDataLoader,
+    byte_tokenizer=schema.ByteTokenizer,
+    tokenizer=schema.HuggingFaceTokenizer,
     checkpointing={
-        "selective": known.SelectiveAC,
-        "full": known.FullAC,
-        "memory_budget": known.MemoryBudgetAC,
+        "selective": schema.SelectiveAC,
+        "full": schema.FullAC,
+        "memory_budget": schema.MemoryBudgetAC,
         "none": type(None),
     },
     derive=lambda config, cls: cls(),
 )
 """The classes that a file chooses by name, with their options only."""
+
+
+def check_keys(base: Base, given: SourcedValue) -> bool:
+    """Raise ConfigError for a wrong key or type, without loading TorchTitan. Return whether the options are known."""
+    if (config := outline(base)) is not None:
+        _apply(config, given, CLASSES, vars(schema))
+    return config is not None
+
+
+def apply_options(config: Any, given: SourcedValue) -> Any:
+    """Return the configuration with the user's options. Raises ConfigError for a wrong key, type or value."""
+    return _apply(config, given, torchtitan_classes(), None)
+
+
+def _apply(config: Any, given: SourcedValue, classes: Classes, converters: Mapping[str, Any] | None) -> Any:
+    content = given.plain()
+    if (mode := _at(content, "activation_checkpoint.mode")) not in (None, *classes.checkpointing):
+        where = given.value["activation_checkpoint"].value["mode"].where
+        choices = ", ".join(f'"{name}"' for name in classes.checkpointing)
+        raise ConfigError(f"{where}: activation_checkpoint.mode must be one of {choices}, got {mode!r}.")
+    select_components(config, content, classes)
+    if (tables := given.value["torchtitan"].value.get("converters")) is not None:
+        check_converters(tables, converters)
+    return apply(config, _with_model_alone(_without_mode(given)))
+
+
+@functools.cache
+def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozenset[str]:
+    """Return the dotted paths of all options of a model's configuration."""
+    base = Base(module=module, flavor=flavor)
+    if (config := outline(base)) is not None:
+        modes = CLASSES.checkpointing
+    else:
+        config, modes = base_config(base), checkpointing_modes()
+    kinds = [mode for mode in modes.values() if dataclasses.is_dataclass(mode)]
+    of_modes = [f"activation_checkpoint.{path}" for mode in kinds for path in ["mode", *paths(mode())]]
+    return frozenset([*paths(config), *of_modes, *paths({name: section() for name, section in SECTIONS.items()})])
+
+
+def extra_keys(config: Any) -> dict[str, dict[str, str]]:
+    """Return the keys, by section, that a file needs to select the configuration's classes and that are no fields."""
+    mode = {kind: name for name, kind in checkpointing_modes().items()}.get(type(config.activation_checkpoint))
+    return {"activation_checkpoint": {"mode": mode}} if mode is not None else {}
+
+
+def match_components(base: Any, config: Any) -> None:
+    """Give ``base`` the classes that a file written from ``config`` would select."""
+    validation = getattr(config.validator, "dataloader", None)
+    content = {
+        "hf_assets_path": config.hf_assets_path,
+        "dataloader": {"dataset": config.dataloader.dataset},
+        "validator": {"dataloader": {"dataset": getattr(validation, "dataset", None)}},
+    }
+    select_components(base, content | extra_keys(config))
 
 
 @functools.cache
@@ -61,5 +124,100 @@ def sources() -> str:
 def outline(base: Base) -> Any:
     """A configuration with the options of the one that ``base`` names, or None if they are not known for certain."""
     name = f"{base.module}:{base.config}"
-    made = next((make for names, make in known.CONFIGURATIONS if name in names.split()), None)
-    return made() if made is not None and sources() == known.SOURCES else None
+    made = next((make for names, make in schema.CONFIGURATIONS if name in names.split()), None)
+    return made() if made is not None and sources() == schema.SOURCES else None
+
+
+def checkpointing_modes() -> dict[str, Any]:
+    """``activation_checkpoint.mode`` and the policy that it stands for."""
+    from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
+
+    return {
+        "selective": SelectiveAC.Config,
+        "full": FullAC.Config,
+        "memory_budget": MemoryBudgetAC.Config,
+        "none": type(None),
+    }
+
+
+def torchtitan_classes() -> Classes:
+    """The classes that stand behind names, TorchTitan's and our own."""
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+    from torchtitan.config.override import derive
+    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+    from monarch_titan.titan.text_loader import LocalTextDataLoader
+
+    return Classes(
+        local_text=LocalTextDataLoader.Config,
+        streamed_text=HuggingFaceTextDataLoader.Config,
+        byte_tokenizer=ByteTokenizer.Config,
+        tokenizer=HuggingFaceTokenizer.Config,
+        checkpointing=checkpointing_modes(),
+        derive=derive,
+    )
+
+
+def select_components(config: Any, content: Mapping[str, Any], classes: Classes | None = None) -> None:
+    """Exchange in place what ``content``, plain tables to be laid over, names: data, tokenizer, checkpointing.
+
+    Args:
+        classes: those to take, TorchTitan's unless they are given.
+    """
+    classes = classes or torchtitan_classes()
+
+    def reading(loader: Any, dataset: str | None) -> Any:
+        local = isinstance(loader, classes.local_text)
+        if dataset is None or local == (dataset == LOCAL_TEXT):
+            return loader
+        return classes.derive(loader, classes.streamed_text if local else classes.local_text)
+
+    config.dataloader = reading(config.dataloader, _at(content, "dataloader.dataset"))
+    if (dataset := _at(content, "validator.dataloader.dataset")) is not None:
+        loader = reading(getattr(config.validator, "dataloader", None), dataset)
+        config.validator = dataclasses.replace(config.validator, dataloader=loader)
+    assets = content.get("hf_assets_path")
+    if assets == BYTE_TOKENIZER:
+        config.tokenizer = classes.byte_tokenizer()
+    elif assets is not None and type(config.tokenizer) is classes.byte_tokenizer:
+        config.tokenizer = classes.tokenizer()
+    if (mode := _at(content, "activation_checkpoint.mode")) is not None:
+        modes = classes.checkpointing
+        if type(config.activation_checkpoint) is not modes[mode]:
+            config.activation_checkpoint = modes[mode]()
+
+
+def _at(content: Mapping[str, Any], path: str) -> Any:
+    found: Any = content
+    for name in path.split("."):
+        found = found.get(name) if isinstance(found, Mapping) else None
+    return found
+
+
+def _without_mode(given: SourcedValue) -> SourcedValue:
+    """``given`` without ``activation_checkpoint.mode``, which chose a class and is no field of it."""
+    section = given.value.get("activation_checkpoint")
+    if section is None or not isinstance(section.value, dict) or "mode" not in section.value:
+        return given
+    rest = {name: item for name, item in section.value.items() if name != "mode"}
+    value = dict(given.value) | {"activation_checkpoint": dataclasses.replace(section, value=rest)}
+    if section.value["mode"].plain() == "none":
+        if rest:
+            option, item = next(iter(rest.items()))
+            raise ConfigError(f'{item.where}: activation_checkpoint.{option} has no meaning with mode "none".')
+        del value["activation_checkpoint"]
+    return dataclasses.replace(given, value=value)
+
+
+def _with_model_alone(given: SourcedValue) -> SourcedValue:
+    """``given`` with ``checkpoint.last_save_model_only`` where a model is to be exported: TorchTitan asks for both.
+
+    Nothing is lost by it, because a run saves a state to continue from as well.
+    """
+    section = given.value.get("checkpoint")
+    exported = section.value.get("last_save_in_hf") if section and isinstance(section.value, dict) else None
+    if exported is None or exported.value is not True:
+        return given
+    section = dataclasses.replace(section, value=section.value | {"last_save_model_only": exported})
+    return dataclasses.replace(given, value=given.value | {"checkpoint": section})

@@ -43,12 +43,15 @@ def check_converters(given: SourcedValue, classes: Mapping[str, Any] | None = No
         _configured(name, table, model_compile_enabled=False, classes=classes)
 
 
+def compiles_model(config: MonarchTrainer.Config) -> bool:
+    return config.compile.enable and "model" in config.compile.components
+
+
 def enabled_converters(config: MonarchTrainer.Config) -> list[Any]:
     """TorchTitan's configurations of the converters that are switched on."""
-    compiled = config.compile.enable and "model" in config.compile.components
     tables = config.torchtitan.converters
     return [
-        _configured(name, give(tables[name], "configuration"), model_compile_enabled=compiled)
+        _configured(name, give(tables[name], "configuration"), model_compile_enabled=compiles_model(config))
         for name in CONVERTERS
         if name in tables and tables[name].get(ENABLE, True)
     ]

@@ -1,214 +1,202 @@
-"""Whether a replica's degrees of parallelism fit its ranks, its model and its batch, before any process starts.
-
-TorchTitan's rules, which it applies inside the trainers, after minutes; and the few that it does not know it has.
-"""
+"""Checks of TorchTitan 0.3's options other than parallelism, before any process starts."""
 
 from __future__ import annotations
 
-import copy
+import inspect
+import json
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import upstream
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import at_least, require
+import torch
+
+from monarch_titan.control.checkpoints import MODELS
+from monarch_titan.errors import ConfigError, did_you_mean
+from monarch_titan.options.given import at_least, positive, require
+from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER
+from monarch_titan.titan.v3.quantization import enabled_converters, skipped_in_vain
 
 if TYPE_CHECKING:
-    from torchtitan.distributed import ParallelDims
-
     from monarch_titan.training.trainer import MonarchTrainer
 
 
-def check_parallelism(config: MonarchTrainer.Config) -> None:
-    """TorchTitan's rules for one replica, whose ranks are a world of their own."""
-    from torchtitan.distributed import ParallelDims
+OPTIMIZERS = ("Adam", "AdamW", "DistMuon")
+"""What TorchTitan 0.3 knows by name."""
 
-    degrees, monarch = config.parallelism, config.monarch
-    path, world = "parallelism", config.monarch.ranks_per_replica
-    names = ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel", "expert_parallel")
-    at_least(1, degrees, path, *(f"{name}_degree" for name in names))
-    shard = degrees.data_parallel_shard_degree
-    rule = "be at least 1, or -1 for the ranks that are left"
-    require(shard == -1 or shard >= 1, f"{path}.data_parallel_shard_degree", rule, shard)
+
+PATH = "float8_comm"
+
+
+BLOCK = 128
+"""Numbers that share a scale."""
+
+
+def check_training(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
+    at_least(1, config.training, "training", "steps", "seq_len", "local_batch_size", "gc_freq")
+    positive(config.training, "training", "max_norm")
+    at_least(1, config.metrics, "metrics", "log_freq")
+    schedule, path = config.lr_scheduler, "lr_scheduler"
+    at_least(0, schedule, path, "warmup_steps")
+    rule = f"be at least training.steps ({config.training.steps}), or the learning rate falls below zero"
+    enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps
+    require(enough, f"{path}.total_steps", rule, schedule.total_steps)
+    for name in ("decay_ratio", "min_lr_factor"):
+        value = getattr(schedule, name)
+        require(value is None or 0 <= value <= 1, f"{path}.{name}", "be between 0 and 1", value)
+    positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
+    real = config.comm.mode in ("default", "torchcomms")
+    require(real, "comm.mode", "be a real backend, which replicas can be joined with", config.comm.mode)
+    seed = config.checkpoint.create_seed_checkpoint
+    rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
+    require(not seed, "checkpoint.create_seed_checkpoint", rule, seed)
+    kind = type(config.checkpoint).__qualname__
+    ours = not config.checkpoint.enable or kind == "CheckpointManager.Config"
+    require(ours, "checkpoint", "be TorchTitan's CheckpointManager, which replicas can be resumed from", kind)
+    folder = config.checkpoint.folder
+    below = not (os.path.isabs(folder) or "://" in folder or ".." in Path(folder).parts)
+    require(below, "checkpoint.folder", "be a path below the folder of each replica", folder)
+    other = os.path.normpath(folder) != MODELS
+    require(other, "checkpoint.folder", "be another folder than that of the last model", folder)
+    _check_optimizer(config)
+
+
+def _check_optimizer(config: MonarchTrainer.Config) -> None:
+    """Each group's arguments, by giving them to the optimizer that they are for."""
+    for index, group in enumerate(config.optimizer.param_groups):
+        path = f"optimizer.param_groups.{index}"
+        name, arguments = group.optimizer_name, group.optimizer_kwargs
+        require(name in OPTIMIZERS, f"{path}.optimizer_name", f"be one of {', '.join(OPTIMIZERS)}", name)
+        try:
+            re.compile(group.pattern)
+        except re.error as error:
+            raise ConfigError(
+                f"{path}.pattern must be a regular expression ({error}), got {group.pattern!r}."
+            ) from error
+        require("lr" in arguments, f"{path}.optimizer_kwargs", "hold lr", arguments)
+        optimizer = getattr(torch.optim, name, None)
+        if optimizer is None:
+            continue  # TorchTitan's own, with arguments that only a model on its meshes can check
+        known = inspect.signature(optimizer).parameters
+        for option in arguments:
+            if option not in known or option == "params":
+                hint = did_you_mean(option, sorted(known), cutoff=0.5)
+                raise ConfigError(f"unknown option {path}.optimizer_kwargs.{option}; {hint}")
+        for option, value in arguments.items():
+            try:
+                optimizer([torch.zeros(1, requires_grad=True)], **{option: value})
+            except (TypeError, ValueError, RuntimeError) as error:
+                place = f"{path}.optimizer_kwargs.{option}"
+                raise ConfigError(f"{place} must be what {name} takes ({error}), got {value!r}.") from error
+
+
+def check_converters_here(config: MonarchTrainer.Config) -> None:
+    """TorchTitan checks this too, inside the trainers."""
     try:
-        dims = ParallelDims.from_config(degrees, world)
-    except AssertionError as error:
-        hosts, procs = monarch.hosts_per_replica, monarch.procs_per_host
-        factors = {name: getattr(degrees, f"{name}_degree") for name in names[:-1]}
-        factors = {name: degree for name, degree in factors.items() if degree > 1}
-        if shard != -1:
-            factors["data_parallel_shard"] = shard
-        product = " * ".join(f"{path}.{name}_degree ({degree})" for name, degree in factors.items())
-        raise ConfigError(
-            f"{product} must {'divide' if shard == -1 else 'be'} the ranks of one replica, which are "
-            f"monarch.hosts_per_replica ({hosts}) * monarch.procs_per_host ({procs}) = {world}."
-        ) from error
-    inner = dims.dp_shard * dims.cp * dims.tp
-    rule = f"divide the ranks that share a pipeline stage's weights, dp_shard * cp * tp = {inner}"
-    require(inner % dims.ep == 0, f"{path}.expert_parallel_degree", rule, dims.ep)
-
-    _check_shapes(config, dims)
-    _check_heads(config)
-    _check_model(config)
-    _check_experts(config)
-    if dims.cp > 1:
-        _check_context_parallel(config)
-    if dims.pp > 1:
-        _check_pipeline_parallel(config, dims)
+        for converter in enabled_converters(config):
+            converter.build()
+    except (ImportError, ValueError, NotImplementedError) as error:
+        raise ConfigError(f"torchtitan.converters: this machine cannot convert the model: {error}") from error
 
 
-def _check_shapes(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
-    training, sequence_parallel = config.training, config.parallelism.enable_sequence_parallel
-    divisor = (dims.tp if sequence_parallel else 1) * (2 * dims.cp if dims.cp > 1 else 1)
-    rule = f"be divisible by {divisor} for tensor_parallel_degree ({dims.tp}) and context_parallel_degree ({dims.cp})"
-    require(training.seq_len % divisor == 0, "training.seq_len", rule, training.seq_len)
-    if chunks := getattr(config.loss, "num_chunks", None):  # ChunkedLossWrapper
-        rule = f"be divisible by loss.num_chunks ({chunks}) * context_parallel_degree ({dims.cp})"
-        require(training.seq_len % (chunks * dims.cp) == 0, "training.seq_len", rule, training.seq_len)
-    batch, ranks = training.local_batch_size, dims.dp_replicate * dims.dp_shard
-    rule = f"be -1 or a multiple of training.local_batch_size ({batch}) * data-parallel ranks in a replica ({ranks})"
-    size = training.global_batch_size
-    # TorchTitan takes any negative number for "no accumulation".
-    require(size < 0 or (size > 0 and size % (batch * ranks) == 0), "training.global_batch_size", rule, size)
+def check_float8_comm(config: MonarchTrainer.Config, paths: Iterable[str]) -> None:
+    """Raise ConfigError if TorchTitan's options or the model rule out one of these options of ``[float8_comm]``."""
+    for path in paths:
+        if path in ("all_gather", "reduce_scatter"):
+            _check_fsdp(config, path)
+        elif path == "expert_dispatch":
+            _check_dispatch(config)
 
 
-def _parts(config: MonarchTrainer.Config, *kinds: Any) -> list[Any]:
-    """Configurations of these kinds of module, and of kinds derived from them, anywhere in the model."""
-    return [part for kind in kinds for _, part, *_ in config.model_spec.model.traverse(kind.Config)]
+def _check_fsdp(config: MonarchTrainer.Config, path: str) -> None:
+    symmetric = config.parallelism.enable_fsdp_symm_mem
+    rule = f"be false with {PATH}.{path}, whose messages lie in memory of their own"
+    require(not symmetric, "parallelism.enable_fsdp_symm_mem", rule, symmetric)
 
 
-def _check_heads(config: MonarchTrainer.Config) -> None:
-    layers, degree = getattr(config.model_spec.model, "layers", []), config.parallelism.tensor_parallel_degree
-    attentions = [layer.attention for layer in layers if getattr(layer, "attention", None) is not None]
-    heads = {attention.n_heads for attention in attentions}
-    kv_heads = {getattr(attention, "n_kv_heads", None) or attention.n_heads for attention in attentions}
-    for name, numbers in (("attention heads", heads), ("key and value heads", kv_heads - heads)):
-        for number in sorted(numbers):
-            rule = f"divide the {number} {name} of the model"
-            require(number % degree == 0, "parallelism.tensor_parallel_degree", rule, degree)
-
-
-def _check_model(config: MonarchTrainer.Config) -> None:
-    """The model's own rules: longest sequence, tied weights in a pipeline and whatever else."""
-    spec, backend = config.model_spec, config.parallelism.spmd_backend
-    only = spec.name == "muse_glimmer"
-    rule = f'be "spmd_types" for {spec.name}, which knows no other, and torch be 2.14 or newer'
-    require(not only or backend == "spmd_types", "parallelism.spmd_backend", rule, backend)
-    try:
-        copy.deepcopy(spec.model).update_from_config(config=config)
-    except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {_one_line(error)}") from error
-
-
-def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
-
-
-def _check_experts(config: MonarchTrainer.Config) -> None:
-    from torchtitan.models.common.token_dispatcher import LocalTokenDispatcher
-
-    degrees, path, spec = config.parallelism, "parallelism", config.model_spec
-    if degrees.expert_parallel_degree == 1:
-        return
-    experts = {dispatcher.num_experts for dispatcher in _parts(config, LocalTokenDispatcher)}
-    rule = f"be 1 for {spec.name} {spec.flavor}, which has no experts"
-    require(bool(experts), f"{path}.expert_parallel_degree", rule, degrees.expert_parallel_degree)
-    for number in experts:
-        rule = f"divide the {number} experts of the model"
-        divides = number % degrees.expert_parallel_degree == 0
-        require(divides, f"{path}.expert_parallel_degree", rule, degrees.expert_parallel_degree)
-    works = degrees.enable_sequence_parallel or degrees.spmd_backend != "partial_dtensor"
-    rule = (
-        f"be true with both tensor_parallel_degree ({degrees.tensor_parallel_degree}) and expert_parallel_degree "
-        f'({degrees.expert_parallel_degree}) above 1 and spmd_backend "partial_dtensor", which cannot hand experts '
-        "tokens that are not sharded"
+def _check_dispatch(config: MonarchTrainer.Config) -> None:
+    from torchtitan.models.common.token_dispatcher import (
+        AllToAllTokenDispatcher,
+        LocalTokenDispatcher,
+        TorchAOTokenDispatcher,
     )
-    require(works or degrees.tensor_parallel_degree == 1, f"{path}.enable_sequence_parallel", rule, False)
+
+    spec, path = config.model_spec, f"{PATH}.expert_dispatch"
+    dispatchers = [part for _, part, *_ in spec.model.traverse(LocalTokenDispatcher.Config)]
+    require(bool(dispatchers), path, f"be false for {spec.name} {spec.flavor}, which has no experts", True)
+    for dispatcher in dispatchers:
+        ours = type(dispatcher) in (AllToAllTokenDispatcher.Config, TorchAOTokenDispatcher.Config)
+        name = type(dispatcher).__qualname__.removesuffix(".Config")
+        require(ours, path, f'be false with {name}: it needs torchtitan.moe_comm_backend "standard"', True)
+    columns = getattr(spec.model, "dim", BLOCK)
+    rule = f"be false for {spec.name} {spec.flavor}, whose width {columns} is not a multiple of {BLOCK}"
+    require(columns % BLOCK == 0, path, rule, True)
+    checked = config.debug.spmd_typechecking
+    require(not checked, "debug.spmd_typechecking", f"be false with {path}, which it knows no types of", checked)
 
 
-def _check_context_parallel(config: MonarchTrainer.Config) -> None:
-    from torchtitan.models.common.attention import FlexAttention, VarlenAttention
-
-    degrees, path, spec = config.parallelism, "parallelism", config.model_spec
-    degree, balancer = degrees.context_parallel_degree, degrees.context_parallel_load_balancer
-    whole = spec.name in ("kimi_k2_5", "qwen3_5") or bool(_parts(config, VarlenAttention))
-    rule = f"be 1 for {spec.name} {spec.flavor}, whose attention TorchTitan cannot divide along the sequence"
-    require(not whole, f"{path}.context_parallel_degree", rule, degree)
-    rule = 'be "headtail", "ptrr" or null'
-    require(balancer in (None, "headtail", "ptrr"), f"{path}.context_parallel_load_balancer", rule, balancer)
-    masks, key = ("basic_mask", "sliding_window_mask"), degrees.context_parallel_ptrr_mask_key
-    rule = f'be one of {", ".join(masks)} for {spec.name} with context_parallel_load_balancer "ptrr"'
-    known = spec.name != "gpt_oss" or balancer != "ptrr" or key in masks
-    require(known, f"{path}.context_parallel_ptrr_mask_key", rule, key)
-    block = degree * upstream.CONTEXT_PARALLEL_BLOCK
-    rule = f"be divisible by {block} for context_parallel_degree ({degree}) with flex attention, which masks by blocks"
-    fits = config.training.seq_len % block == 0 or not _parts(config, FlexAttention)
-    require(fits, "training.seq_len", rule, config.training.seq_len)
+def check_tokenizer(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError where the tokenizer is not there, or gives ids that the model has no embedding for."""
+    if (tokenizer := _tokenizer(config)) is None:
+        return
+    ids, room = max(tokenizer.get_vocab().values()) + 1, getattr(config.model_spec.model, "vocab_size", None)
+    rule = f"be of a tokenizer with at most the {room} tokens of the model's vocabulary"
+    if room is not None and ids > room:
+        raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
 
 
-def _check_pipeline_parallel(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
-    from torchtitan.components.loss import ChunkedLossWrapper
-    from torchtitan.distributed.activation_checkpoint import SelectiveAC
+def _tokenizer(config: MonarchTrainer.Config) -> Any:
+    """TorchTitan's, or None for others, such as the byte tokenizer: they are given the path and read nothing."""
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    path, spec, schedule = "parallelism", config.model_spec, config.parallelism.pipeline_parallel_schedule
-    rule = f"be 1 for {spec.name} {spec.flavor}, which TorchTitan cannot cut into stages"
-    require(spec.pipelining_fn is not None, f"{path}.pipeline_parallel_degree", rule, dims.pp)
-    _check_stages(config, dims.pp)
+    if not isinstance(config.tokenizer, HuggingFaceTokenizer.Config):
+        return None
+    path = config.hf_assets_path
+    rule = f'be a folder that exists, for the tokenizer, or "{BYTE_TOKENIZER}", which needs none'
+    require(os.path.exists(path), "hf_assets_path", rule, path)
     try:
-        upstream.check_pipeline(config, dims)
-    except (AssertionError, OSError, ValueError) as error:
-        raise ConfigError(
-            f'{path}.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({dims.pp}), '
-            f"{spec.name} {spec.flavor} and training.local_batch_size ({config.training.local_batch_size}): "
-            f"{_one_line(error)}"
-        ) from error
-    whole = schedule.lower() not in ("dualpipev", "interleavedzerobubble", "zbvzerobubble")
-    rule = 'be one of "1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split the backward pass, with '
-    reason = "selective activation checkpointing, which forbids a second pass"
-    selective = isinstance(config.activation_checkpoint, SelectiveAC.Config)
-    require(whole or not selective, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
-    reason = "a ChunkedLossWrapper, through which the last norm would get no gradient"
-    chunked = isinstance(config.loss, ChunkedLossWrapper.Config)
-    require(whole or not chunked, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
+        return config.tokenizer.build(tokenizer_path=path)
+    except Exception as error:
+        why = str(error).strip().splitlines()[0]
+        raise ConfigError(f"hf_assets_path must hold a tokenizer, got {path!r}: {why}") from error
 
 
-def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
-    """The rules of pipelines that can be told better than torch tells them."""
-    from torch.distributed.pipelining.schedules import PipelineScheduleSingle, Schedule1F1B, get_schedule_class
+def notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
+    return [*skipped_in_vain(config), *warmed_up(config), *never_ends(config)]
 
-    degrees, path, batch = config.parallelism, "parallelism", config.training.local_batch_size
-    micro, schedule = degrees.pipeline_parallel_microbatch_size, degrees.pipeline_parallel_schedule
-    rule = f"be a positive divisor of training.local_batch_size ({batch})"
-    require(micro >= 1 and batch % micro == 0, f"{path}.pipeline_parallel_microbatch_size", rule, micro)
-    if degrees.pipeline_parallel_schedule_csv:
-        return  # the file says how many stages there are
+
+def warmed_up(config: MonarchTrainer.Config) -> list[str]:
+    """A schedule of the learning rate that does not fit the run, which TorchTitan shortens or the run cuts off."""
+    schedule, steps = config.lr_scheduler, config.training.steps
+    total, warmup = schedule.total_steps or steps, schedule.warmup_steps
+    if warmup >= steps:
+        return [
+            f"lr_scheduler.warmup_steps = {warmup}: the learning rate only rises in this run of {steps} steps "
+            "(training.steps)"
+        ]
+    ratio = schedule.decay_ratio
+    if ratio is None or not 0 <= ratio <= 1 or warmup + (falling := round(total * ratio)) <= total:
+        return []
+    return [
+        f"lr_scheduler.decay_ratio = {ratio}: the learning rate falls in {total - warmup} steps, not in "
+        f"{falling}, because {warmup} of {total} steps are for lr_scheduler.warmup_steps"
+    ]
+
+
+def never_ends(config: MonarchTrainer.Config) -> list[str]:
+    """A line where no token ends a document, from which the model would learn to end a text."""
+    from monarch_titan.titan.hugging_face import around_documents
+
+    about = Path(config.hf_assets_path or "") / "tokenizer_config.json"
     try:
-        kind = get_schedule_class(schedule)
-    except ValueError as error:
-        option = f"{path}.pipeline_parallel_schedule"
-        raise ConfigError(f'{option} must be a schedule that torch knows, got "{schedule}".') from error
-    size = f"micro-batches of {path}.pipeline_parallel_microbatch_size ({micro})"
-    rule = f'make at least {pp} {size} for {pp} stages with "{schedule}"'
-    require(kind is not Schedule1F1B or batch // micro >= pp, "training.local_batch_size", rule, batch)
-    if (parts := degrees.module_fqns_per_model_part) is not None:
-        rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
-        require(len(parts) % pp == 0, f"{path}.module_fqns_per_model_part", rule, len(parts))
-    elif degrees.pipeline_parallel_layers_per_stage is None:
-        layers = len(config.model_spec.model.layers)
-        stages = pp if issubclass(kind, PipelineScheduleSingle) else 2 * pp
-        rule = f'make at most as many stages as the model has layers ({layers}); with "{schedule}" it makes {stages}'
-        require(stages <= layers, f"{path}.pipeline_parallel_degree", rule, pp)
-
-
-def check_without_accelerator(config: MonarchTrainer.Config) -> None:
-    from torchtitan.models.common import dist_gemm, token_dispatcher
-
-    offload = config.training.enable_cpu_offload
-    require(not offload, "training.enable_cpu_offload", "be false without an accelerator to offload from", offload)
-    mode, pinned = getattr(config.checkpoint, "async_mode", None), "async_with_pinned_mem"
-    require(mode != pinned, "checkpoint.async_mode", 'be "async" or "disabled" without an accelerator', mode)
-    dispatchers = [getattr(token_dispatcher, f"{name}EPTokenDispatcher") for name in ("Deep", "Hybrid", "MinimalAsync")]
-    gemms = [dist_gemm.AllGatherFusedFeedForward, dist_gemm.AllGatherFusedQKVLinear, dist_gemm.RowParallelLinear]
-    for part in _parts(config, *dispatchers, *gemms):
-        kind = type(part).__qualname__.removesuffix(".Config")
-        rule = f"give a model without {kind}, which needs an accelerator"
-        require(False, "torchtitan.config", rule, config.torchtitan.config)
+        if about.is_file() and json.loads(about.read_text(encoding="utf-8")).get("eos_token"):
+            return []
+        tokenizer = _tokenizer(config)
+    except ValueError:  # also a ConfigError; check_tokenizer tells the user
+        return []
+    if tokenizer is None or around_documents(tokenizer)[1] is not None:
+        return []
+    return [f"hf_assets_path: no token ends a document, so the model never learns to stop: give {about} an eos_token"]

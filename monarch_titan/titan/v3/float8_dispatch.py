@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from torchtitan.config.override import derive, override
 from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher, TorchAOTokenDispatcher
 
-from monarch_titan import upstream
 from monarch_titan.float8.token_exchange import exchange
+from monarch_titan.titan.v3 import compat
 
 OVERRIDE = f"{__name__}.float8_dispatch"
 """For ``override.imports``, with ``element``."""
@@ -29,7 +29,7 @@ class Float8TokenDispatcher(AllToAllTokenDispatcher):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        upstream.dispatch_with(self, functools.partial(exchange, element=config.element))
+        compat.dispatch_with(self, functools.partial(exchange, element=config.element))
 
 
 class Float8PaddedTokenDispatcher(TorchAOTokenDispatcher):
@@ -41,7 +41,7 @@ class Float8PaddedTokenDispatcher(TorchAOTokenDispatcher):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        upstream.dispatch_with(self, functools.partial(exchange, element=config.element))
+        compat.dispatch_with(self, functools.partial(exchange, element=config.element))
 
 
 KINDS: dict[type, type] = {

@@ -1,0 +1,148 @@
+"""The contract between this package and any version of TorchTitan: its trainer, its options and its models' costs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+BuildShard: TypeAlias = Callable[[int], Any]
+"""Builds this rank's dataloader for one of the ``monarch.shards`` shards of the data."""
+
+
+class Hooks:
+    """The calls that ``titan.Trainer`` makes at the same moments in every version, in this order.
+
+    ``titan.Trainer`` stands between TorchTitan's trainer and ours. Its attributes have the names of TorchTitan 0.3,
+    which users' trainers and callbacks rely on: ``step``, ``model_parts``, ``optimizers``, ``checkpointer`` and so on.
+    """
+
+    def on_meet(self) -> None:
+        """The ranks of the replica have formed their process group. No model and no dataloader exist yet."""
+
+    def on_loaded(self) -> None:
+        """``train()`` has loaded the checkpoint, if there is one, and is about to enter its loop."""
+
+    def on_gradients(self) -> None:
+        """The gradients of a step are complete, and neither clipped nor applied."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Dataset:
+    """The options of one dataloader."""
+
+    section: str
+    """Its table in a TOML file, for messages."""
+    name: str
+    path: str | None
+    encoding: str
+    infinite: bool
+
+
+class Facts:
+    """TorchTitan's options that other rooms need: ``titan.facts(config)``.
+
+    This is a view of the configuration, not a copy. ``config.dump_folder`` and this package's sections are read
+    directly.
+    """
+
+    # These four can also be set.
+    steps: int
+    schedule_steps: int | None  # length of the learning-rate schedule, if it is not ``steps``
+    seed: int | None
+    validation_interval: int
+
+    model_name: str
+    is_language_model: bool
+    tokenizer_folder: str | None
+    data: Dataset
+    validation_data: Dataset | None
+    validates: bool
+    validation_steps: int  # -1: until the data ends
+
+    seq_len: int
+    microbatch: int  # sequences that pass through the model at once
+    local_batch: int  # sequences per data-parallel rank and forward-backward call
+    global_batch: int  # sequences per step of a replica; negative without gradient accumulation
+    dp_replicate: int
+    dp_shard: int  # -1: all remaining ranks
+    cp: int
+    tp: int
+    pp: int
+    ep: int
+
+    param_bytes: int  # per element that FSDP gathers
+    reduce_bytes: int  # per element that FSDP reduces
+    reshard_policy: str  # "default", "always" or "never"
+    reshards: bool
+    offloads: bool
+    bf16_optimizer_states: bool
+    recomputed: float  # share of the forward pass that the backward pass repeats
+    quantized: bool
+    compiled: bool
+    async_tp: bool
+    dispatches_per_host: bool  # a token is sent once to each host, not once to each expert
+
+    checkpoints: bool
+    load_only: bool
+    checkpoint_interval: int
+    checkpoint_folder: str
+    load_step: int  # -1: the newest
+    loads_data_position: bool
+    exports: bool
+
+    log_interval: int
+    tensorboard: bool
+    tensorboard_folder: str
+    wandb: bool
+
+    def __init__(self, config: Any) -> None:
+        self.config = config
+
+    @property
+    def dp_ranks(self) -> int:
+        """Ranks of a replica that read different data."""
+        return max(1, self.config.monarch.ranks_per_replica // max(1, self.tp * self.cp * self.pp))
+
+    @property
+    def step_batch(self) -> int:
+        """Sequences per step of a replica."""
+        return self.global_batch if self.global_batch > 0 else self.local_batch * self.dp_ranks
+
+    @property
+    def unused_float8_paths(self) -> dict[str, str]:
+        """Enabled options of ``[float8_comm]`` that have nothing to send with these degrees, each with the reason."""
+        shards = self.dp_ranks // max(1, self.dp_replicate) if self.dp_shard == -1 else self.dp_shard
+        unused = {}
+        if shards * self.cp == 1 and not self.tp > self.ep > 1:
+            unused["all_gather"] = unused["reduce_scatter"] = "each rank has all parameters, dp_shard * cp = 1"
+        if self.ep == 1:
+            unused["expert_dispatch"] = "parallelism.expert_parallel_degree is 1"
+        if not self.config.fault_tolerance.enable:
+            unused["between_replicas"] = "fault_tolerance.enable is false"
+        return {path: reason for path, reason in unused.items() if getattr(self.config.float8_comm, path)}
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Costs:
+    """What a token costs in a whole model: sums over its blocks."""
+
+    layers: int
+    hidden: int
+    matrices: float
+    """Elements of the matrices that it is multiplied with, those of the output layer left out."""
+    vocabulary: int
+    attention: float
+    """Sizes of its queries and values, of all heads together."""
+    between: float
+    """Elements that a forward pass reads and writes between matrix products."""
+    parameters: float
+    experts: float = 0.0
+    """Of the parameters, those of routed experts."""
+    dispatched: float = 0.0
+    """Elements of the hidden states that it sends to experts, one way."""
+    top_k: int = 0
+
+    def operations(self, seq_len: int) -> float:
+        """Floating-point operations of a forward and a backward pass, with attention to what came before only."""
+        return 6 * (self.matrices + self.vocabulary * self.hidden) + 3 * seq_len * self.attention

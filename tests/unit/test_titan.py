@@ -1,0 +1,30 @@
+"""Every name and every fact that the port declares exists."""
+
+import ast
+import typing
+from pathlib import Path
+
+from monarch_titan import titan
+from monarch_titan.config.loader import load
+from monarch_titan.titan.port import Facts
+
+
+def test_type_checker_sees_the_names_that_exist():
+    imports = [node for node in ast.walk(ast.parse(Path(titan.__file__).read_text())) if type(node) is ast.ImportFrom]
+    typed = {alias.name for node in imports if node.module.startswith(titan.__name__) for alias in node.names}
+    assert typed == {name for names in titan.MODULES.values() for name in names.split()}
+    assert all(callable(getattr(titan, name)) for name in typed)
+
+
+def test_every_fact_has_its_declared_type():
+    facts = titan.facts(load("deepseek_v3_debug"))
+    for name, kind in typing.get_type_hints(Facts).items():
+        assert isinstance(getattr(facts, name), kind), name
+
+
+def test_facts_are_a_view():
+    config = load("llama3_debug", "training.steps=7")
+    facts = titan.facts(config)
+    config.training.steps += 1
+    facts.seed = 5
+    assert (facts.steps, config.debug.seed) == (8, 5)
