@@ -36,6 +36,7 @@ from monarch_titan.arguments import (
     write_new,
 )
 from monarch_titan.errors import ConfigError
+from monarch_titan.released import RENAMED_COMMANDS
 from monarch_titan.run_commands import attach, dashboard, export, export_options, join, logs, report, scale, stop
 
 if TYPE_CHECKING:
@@ -59,6 +60,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code; a user's mistake and a failed run are one line on stderr."""
     if arguments is None:
         leave_ascii()
+        arguments = sys.argv[1:]
+    if arguments and arguments[0] in RENAMED_COMMANDS:
+        arguments = [RENAMED_COMMANDS[arguments[0]], *arguments[1:]]
     parser = _parser()
     if "_ARGCOMPLETE" in os.environ:
         import argcomplete
@@ -338,7 +342,10 @@ def _parser() -> argparse.ArgumentParser:
             network = "from a GPU to other replicas; default: a network card for each"
             verb.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
             days = "between two failures of one host (default 150)"
-            verb.add_argument("--days", type=positive, default=150.0, metavar="DAYS", help=days)
+            verb.add_argument("--host-mtbf-days", dest="days", type=positive, default=150.0, metavar="DAYS", help=days)
+            # The flag's old name, and the abbreviations of --hosts that its new name would make ambiguous.
+            verb.add_argument("--days", type=positive, help=argparse.SUPPRESS)
+            verb.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
             speed = "a second of a GPU in one replica alone, where you have measured it"
             verb.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
             recovery = "until a replica that failed trains again (default 120)"

@@ -459,3 +459,24 @@ def stay_on_this_machine() -> None:
     os.environ["MASTER_ADDR"] = LOOPBACK
     for backend in ("GLOO", "NCCL"):
         os.environ.setdefault(f"{backend}_SOCKET_IFNAME", LOOPBACK_INTERFACE)
+
+
+def edit_hydra_files(edit: Callable[[Any, str], dict[str, Any]]) -> None:
+    """Pass the content and name of each file through ``edit`` before the current Hydra instance merges it.
+
+    Hydra 1.3 has no public hook between placing a file in its package and merging it.
+    """
+    from hydra.core.global_hydra import GlobalHydra
+    from omegaconf import OmegaConf
+
+    loader = GlobalHydra.instance().config_loader()
+    load = loader._load_single_config
+
+    def load_edited(default: Any, repo: Any) -> Any:
+        file = copy.copy(load(default, repo))
+        content = OmegaConf.to_container(file.config)
+        if isinstance(content, dict) and (edited := edit(content, default.config_path)) != content:
+            file.config = OmegaConf.create(edited)
+        return file
+
+    loader._load_single_config = load_edited

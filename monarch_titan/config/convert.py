@@ -21,6 +21,7 @@ from monarch_titan.config.loader import load_given
 from monarch_titan.config.sources import gather, parse, with_overrides
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue
+from monarch_titan.released import new_path
 
 BASE = "torchtitan"
 
@@ -98,7 +99,7 @@ class _Converter:
                 self._comments(home, above)
                 self._walk(item, f"{prefix}{key.key}.")
             else:
-                home = self._key(f"{prefix}{key.key}", item, above, home)
+                home = self._key(new_path(f"{prefix}{key.key}"), item, above, home)
         self._comments(home, above)
 
     def _key(self, old: str, item: Item, above: list[str], home: str) -> str:

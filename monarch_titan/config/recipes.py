@@ -16,7 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from monarch_titan import upstream
+from monarch_titan.config.sources import with_new_names
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import give
+from monarch_titan.released import RENAMED
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
 """Environment variable with folders of a user's own recipes and groups."""
@@ -147,10 +151,10 @@ def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any
         _check(name, choices)
     with _composition(name, choices) as overrides:
         import hydra
-        from omegaconf import OmegaConf
 
-        tree = OmegaConf.to_container(hydra.compose(name, overrides), resolve=True, throw_on_missing=True)
-    return _plain(tree, name)
+        upstream.edit_hydra_files(_translated)
+        tree = _resolved(hydra.compose(name, overrides))
+    return _translated(_plain(tree, name), name)  # an interpolation may give an old value
 
 
 def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
@@ -168,6 +172,38 @@ def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
     for key in sorted(content, key=lambda key: (isinstance(content[key], dict), key != "torchtitan")):
         document.add(key, tomlkit.item(content[key]))
     return tomlkit.dumps(document)
+
+
+def _translated(tree: dict[str, Any], name: str) -> dict[str, Any]:
+    """Translate the old option names and values of one YAML file."""
+    sections = {old.partition(".")[0] for old in RENAMED} & tree.keys()
+    return tree | with_new_names(give({key: tree[key] for key in sections}, f"recipe {name}")).plain()
+
+
+def _resolved(config: Any) -> Any:
+    """Resolve the interpolations of a composed recipe, which may refer to options by their old names."""
+    from omegaconf import OmegaConf
+
+    tree = OmegaConf.to_container(config)
+    aliases = []
+    for old, new in RENAMED.items():
+        table, key = _parent(tree, old)
+        if new.rpartition(".")[2] in table:
+            table[key] = f"${{{new}}}"
+            aliases.append(old)
+    tree = OmegaConf.to_container(OmegaConf.create(tree), resolve=True, throw_on_missing=True)
+    for old in aliases:
+        table, key = _parent(tree, old)
+        del table[key]
+    return tree
+
+
+def _parent(tree: Any, path: str) -> tuple[dict[str, Any], str]:
+    """Return the table of an option, empty if there is none, and the option's key in it."""
+    *sections, key = path.split(".")
+    for section in sections:
+        tree = tree[section] if isinstance(tree.get(section), dict) else {}
+    return tree, key
 
 
 def _check(name: str, choices: Mapping[str, str]) -> None:

@@ -18,6 +18,7 @@ import tomli
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, give, merge
+from monarch_titan.released import new_value, renamed_keys
 
 COMMAND_LINE = "command line"
 EXTENDS = "extends"
@@ -34,8 +35,24 @@ def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Sourc
 def with_overrides(given: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
     """``given`` with ``key=value`` arguments laid over it in turn and the environment read."""
     for override in overrides:
-        given = merge(given, parse_override(override))
-    return _with_environment(given)
+        given = merge(given, with_new_names(parse_override(override)))
+    return with_new_names(_with_environment(given))  # a variable may hold an old name, too
+
+
+def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
+    """Translate the old option names and values of one source; merging sources afterwards keeps their precedence.
+
+    Raises ConfigError if the source sets an option under both names.
+    """
+    if not isinstance(given.value, dict):
+        return dataclasses.replace(given, value=new_value(path, given.value))
+    keys, prefix, table = renamed_keys(path), f"{path}." if path else "", {}
+    for key, item in given.value.items():
+        new = keys.get(key, key)
+        if new != key and new in given.value:
+            raise ConfigError(f"{item.where}: {prefix}{key} is the old name of {prefix}{new}; set only one of them.")
+        table[new] = with_new_names(item, prefix + new)
+    return dataclasses.replace(given, value=table)
 
 
 def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
@@ -86,7 +103,7 @@ def parse(text: str, source: str) -> SourcedValue:
         content = tomli.loads(text)
     except tomli.TOMLDecodeError as error:
         raise ConfigError(f"{source}:{error.lineno}:{error.colno}: not TOML: {error.msg}.") from error
-    return give(content, source, _lines(text))
+    return with_new_names(give(content, source, _lines(text)))
 
 
 def _lines(text: str) -> dict[str, int]:

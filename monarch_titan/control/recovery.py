@@ -6,6 +6,7 @@ from dataclasses import dataclass, fields
 from enum import Enum
 
 from monarch_titan.control.import_path import imported
+from monarch_titan.released import OldNames
 
 
 class Action(Enum):
@@ -16,12 +17,14 @@ class Action(Enum):
 
 
 @dataclass(kw_only=True, slots=True)
-class RecoveryPolicy:
+class RecoveryPolicy(metaclass=OldNames):
     """Respawn in place first, ask for new hosts every ``respawns`` failures, then give up.
 
     Failures are counted in a row: an outer step that the replica commits, or a new step where none are taken, sets the
     count back to 0, so that a month-long run is not ended by the sum of its small accidents.
     """
+
+    SECTION = "monarch.recovery"
 
     respawns: int = 4
     """Failures in a row that a replica may have on one allocation; by default at most ``max_failures``."""
@@ -66,6 +69,13 @@ class RecoveryPolicy:
         if not (isinstance(kind, type) and issubclass(kind, RecoveryPolicy)):
             raise TypeError("it is not derived from monarch_titan.RecoveryPolicy")
         return kind(**{each.name: getattr(self, each.name) for each in fields(RecoveryPolicy)})
+
+    own = load_policy  # the released name
+
+    def __init_subclass__(cls, **keywords: object) -> None:
+        super(RecoveryPolicy, cls).__init_subclass__(**keywords)  # a dataclass with slots needs the arguments
+        if "own" in vars(cls):
+            cls.load_policy = cls.own
 
     def next(self, failures: int, cause: str = "") -> Action:
         """The action after a failure, which was one of this many in a row (1 or more)."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from monarch_titan.released import OldNames
+
 
 @dataclass(kw_only=True, slots=True)
 class Slurm:
@@ -40,9 +42,14 @@ class Ssh:
     """What runs a command on the host whose name follows."""
 
 
+Hosts = Ssh  # the released name
+
+
 @dataclass(kw_only=True, slots=True)
-class Kubernetes:
+class Kubernetes(metaclass=OldNames):
     """The pods of each replica and spare."""
+
+    SECTION = "monarch.kubernetes"
 
     namespace: str = "default"
 

@@ -17,6 +17,7 @@ from typing import Any, Literal
 from monarch_titan.control.faults import Faults
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.schedulers import Kubernetes, SkyPilot, Slurm, Ssh, Tls
+from monarch_titan.released import OldNames
 
 
 @dataclass(kw_only=True, slots=True)
@@ -137,8 +138,10 @@ class FaultTolerance:
 
 
 @dataclass(kw_only=True, slots=True)
-class Float8Comm:
+class Float8Comm(metaclass=OldNames):
     """One byte an element where tensors cross a wire, with a scale for every 128. Every path is off by default."""
+
+    SECTION = "float8_comm"
 
     all_gather: bool = False
     """Parameters that FSDP gathers inside a replica."""
@@ -184,8 +187,10 @@ class Lighthouse:
 
 
 @dataclass(kw_only=True, slots=True)
-class Monarch:
+class Monarch(metaclass=OldNames):
     """How replicas are launched, watched and relaunched."""
+
+    SECTION = "monarch"
 
     description: str = ""
     """What the run is for, in a sentence; kept in ``config.toml``."""

@@ -54,7 +54,7 @@ SAVING = (
 DEATHS = ["SIGKILL", "SIGSEGV", "SIGABRT", "SIGTERM", "exit0", "exit1", "raise", "memory", "hang", "SIGSTOP"]
 KINDS = [*DEATHS, "disconnect", "replica", "actor", "host", "lighthouse"]
 COLLECTIVE = ["SIGKILL", "raise", "SIGSTOP"]
-FLOAT8 = tuple(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "replicas"))
+FLOAT8 = tuple(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "between_replicas"))
 EXPERTS = (
     *FLOAT8,
     "float8_comm.expert_dispatch=true",

@@ -60,8 +60,8 @@ EXPERIMENTS = [
             "nothing": [],
             "all_gather": on("all_gather"),
             "reduce_scatter": on("reduce_scatter"),
-            "replicas": on("replicas"),
-            "all three": on("all_gather", "reduce_scatter", "replicas"),
+            "between_replicas": on("between_replicas"),
+            "all three": on("all_gather", "reduce_scatter", "between_replicas"),
         },
     ),
     Experiment(
@@ -70,7 +70,7 @@ EXPERIMENTS = [
         options=["parallelism.expert_parallel_degree=2"],
         arms={
             "nothing": [],
-            "all four": on("all_gather", "reduce_scatter", "dispatch", "replicas"),
+            "all four": on("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas"),
         },
     ),
 ]

@@ -38,7 +38,7 @@ EXPERTS = [
     "parallelism.expert_parallel_degree=2",
     "training.disable_cuda_graphs=true",
 ]
-PATHS = {"all_gather": LLAMA, "reduce_scatter": LLAMA, "dispatch": EXPERTS}
+PATHS = {"all_gather": LLAMA, "reduce_scatter": LLAMA, "expert_dispatch": EXPERTS}
 
 
 class CountedTrainer(MonarchTrainer):

@@ -123,7 +123,7 @@ def test_all_that_replicas_do_beside_training_works_there(tmp_path: Path, device
     options = (
         *("monarch.num_replicas=2", "monarch.procs_per_host=2", "training.steps=24", "fault_tolerance.sync_steps=8"),
         *("fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=1", "float8_comm.min_numel=1"),
-        *(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "replicas")),
+        *(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "between_replicas")),
         *("validator.enable=true", "validator.freq=10", "validator.steps=2", "validator.dataloader.dataset=local_text"),
         *("checkpoint.interval=10", "checkpoint.last_save_model_only=true"),
         "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']",

@@ -98,7 +98,7 @@ class OwnTrainer(Trainer):
         super().train_step(data_iterator)
 
 
-def load_policy():
+def own():
     base = llama3_debugmodel()
     return OwnTrainer.Config(**{f.name: getattr(base, f.name) for f in fields(base)})
 """

@@ -1,4 +1,4 @@
-"""A run of the first release, with its checkpoints, configuration and events, is reported and goes on."""
+"""Run folders of earlier releases, with their checkpoints, configuration and events, are reported and continue."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from tests.integration.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
-RELEASED = Path(__file__).with_name("released_run.tar.xz")
+RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz"]
+"""Written by commits 3c8985f and f89a996. The second exchanges FP8 between replicas, with error feedback."""
 
 
-def test_run_of_the_first_release_is_reported_and_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("name", RELEASED)
+def test_released_run_is_reported_and_continues(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Two replicas, of which each has taken eight steps and two outer steps."""
-    with tarfile.open(RELEASED) as archive:
+    with tarfile.open(Path(__file__).with_name(name)) as archive:
         archive.extractall(tmp_path, filter="data")
     (tmp_path / "released").rename(tmp_path / "run")
     assert main(["report", str(tmp_path / "run")]) == 0
@@ -30,3 +32,6 @@ def test_run_of_the_first_release_is_reported_and_goes_on(tmp_path: Path, capsys
         assert run.committed() == {0: [1, 2, 3, 4], 1: [1, 2, 3, 4]}
         assert len([event for event in run.events(OuterStep) if event.participants == 2]) == 8
         assert [event.status for event in run.events(RunFinished)] == ["succeeded", "succeeded"]
+        written = (run.folder / "config.toml").read_text()
+        assert "compare_replicas" in written and "check_replicas" not in written
+        assert ("between_replicas = true" in written) == (name == RELEASED[1])

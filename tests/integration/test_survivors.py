@@ -46,7 +46,10 @@ def test_rank_lost_at_any_moment_costs_the_other_replica_nothing(tmp_path: Path)
         "monarch.min_replicas=1",
         "monarch.procs_per_host=2",
         "parallelism.expert_parallel_degree=2",
-        *(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "dispatch", "replicas")),
+        *(
+            f"float8_comm.{path}=true"
+            for path in ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
+        ),
         "float8_comm.min_numel=0",
         "dataloader.shard=3",
         f"dataloader.faults={list(LOST)}",

@@ -572,10 +572,10 @@ def test_float8_communication_that_cannot_be(resolve, base, overrides, message):
     [
         (
             f"{ON} float8_comm.expert_dispatch=true {TP}=4 monarch.procs_per_host=4",
-            ["all_gather", "reduce_scatter", "dispatch"],
+            ["all_gather", "reduce_scatter", "expert_dispatch"],
         ),
-        (f"{ON} float8_comm.expert_dispatch=true monarch.procs_per_host=4", ["dispatch"]),
-        ("float8_comm.between_replicas=true fault_tolerance.enable=false monarch.num_replicas=1", ["replicas"]),
+        (f"{ON} float8_comm.expert_dispatch=true monarch.procs_per_host=4", ["expert_dispatch"]),
+        ("float8_comm.between_replicas=true fault_tolerance.enable=false monarch.num_replicas=1", ["between_replicas"]),
     ],
 )
 def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve, overrides, paths):

@@ -129,6 +129,6 @@ def test_a_dispatcher_with_a_way_of_its_own_is_not_swapped():
         class Config(AllToAllTokenDispatcher.Config):
             pass
 
-    with pytest.raises(ValueError, match=r"float8_comm\.dispatch must be false with .*Own\.Config"):
+    with pytest.raises(ValueError, match=r"float8_comm\.expert_dispatch must be false with .*Own\.Config"):
         float8_dispatch(Own.Config(num_experts=2, top_k=1), element="e4m3")
     assert not issubclass(DeepEPTokenDispatcher, AllToAllTokenDispatcher)  # so config checks refuse it

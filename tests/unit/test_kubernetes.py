@@ -23,7 +23,7 @@ def options(tmp_path):
     toleration = {"key": "amd.com/gpu", "operator": "Exists"}
     container = {"env": [{"name": "A", "value": "b"}], "image": "theirs"}
     template.write_text(yaml.safe_dump({"spec": {"tolerations": [toleration], "containers": [container]}}))
-    more = {"image": "ours:1", "resources": {"amd.com/gpu": "8"}, "queue": "research", "claim": "runs"}
+    more = {"image": "ours:1", "resources": {"amd.com/gpu": "8"}, "kueue_queue": "research", "pvc": "runs"}
     return Options(namespace="train", template=str(template), **more)
 
 
@@ -40,7 +40,7 @@ def test_a_replica_is_an_indexed_job(options):
 
 
 def test_render_prints_all_that_a_run_needs(tmp_path, capsys, options):
-    section = "\n".join(f"{key} = {json.dumps(getattr(options, key))}" for key in ("namespace", "image", "claim"))
+    section = "\n".join(f"{key} = {json.dumps(getattr(options, key))}" for key in ("namespace", "image", "pvc"))
     file = tmp_path / "run.toml"
     file.write_text(
         '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'

@@ -64,8 +64,10 @@ def test_published_recipe_composes(name):
     assert steps == 20
     assert tree.get("training", {}).get("steps", steps) >= steps
     assert monarch["hosts_per_replica"] == 1 or monarch["scheduler"] != "local"
-    assert ("gpu" in monarch) == (tree.get("hf_assets_path") != "byte_tokenizer")
-    assert ("gpu" in monarch) == tree.get("checkpoint", {}).get("enable", False), "what trains for weeks is saved"
+    assert ("target_gpu" in monarch) == (tree.get("hf_assets_path") != "byte_tokenizer")
+    assert ("target_gpu" in monarch) == tree.get("checkpoint", {}).get("enable", False), (
+        "what trains for weeks is saved"
+    )
 
 
 @pytest.mark.parametrize("group", ["cluster", "data", "float8", "float8_comm", "replicas"])
@@ -83,7 +85,7 @@ def test_every_model_is_used_by_a_recipe():
 
 @pytest.mark.parametrize("name", [name for name in PUBLISHED if name.endswith("_float8")])
 def test_float8_recipes_communicate_in_float8(name):
-    paths = ("all_gather", "reduce_scatter", "dispatch", "replicas")
+    paths = ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
     assert compose(name)["float8_comm"] == dict.fromkeys(paths, True)
     assert "float8_comm" not in compose(name, {"float8_comm": "off"})
     assert compose(name)["fault_tolerance"]["semi_sync_method"] == "diloco"

@@ -1,25 +1,36 @@
-"""Programs, files and commands written for version 0.1 go on working: what it showed its users is still there."""
+"""Programs, files and commands written for commits 3c8985f and f89a996 keep working."""
 
 from __future__ import annotations
 
 import dataclasses
 import importlib
+import json
+import pickle
+import tomllib
+from operator import attrgetter
 
 import pytest
 
+import monarch_titan as mt
 from monarch_titan import cli
-from monarch_titan.config.recipes import available
+from monarch_titan.config.convert import convert
+from monarch_titan.config.loader import SECTIONS, find
+from monarch_titan.config.recipes import available, options, show
+from monarch_titan.config.sources import parse
 from monarch_titan.control import events
 from monarch_titan.options import sections
-from monarch_titan.options.overlay import paths
+from monarch_titan.options.overlay import apply
+from monarch_titan.released import RENAMED
 
 NAMES = {
-    "monarch_titan": "load train ConfigError RunFailed __version__",
+    "monarch_titan": "load train ConfigError RunFailed __version__ Action Callback MonarchTrainer RecoveryPolicy",
     "monarch_titan.config.loader": "load",
     "monarch_titan.config.sections": "Base OuterOptimizer FaultTolerance Float8Comm Lighthouse Monarch",
     "monarch_titan.config_registry": "llama3_debug_diloco deepseek_v3_debug_diloco",
     "monarch_titan.control.controller": "RunFailed",
     "monarch_titan.control.events": "from_json",
+    "monarch_titan.options.schedulers": "Slurm Hosts Kubernetes SkyPilot Tls",
+    "monarch_titan.train": "__name__",
     "monarch_titan.run": "train",
     "monarch_titan.training.data": "LocalTextDataLoader",
     "monarch_titan.training.tokenizer": "ByteTokenizer",
@@ -28,15 +39,28 @@ NAMES = {
 OPTIONS = {
     sections.Base: "module config flavor attn_backend moe_comm_backend converters",
     sections.FaultTolerance: """enable semi_sync_method sync_steps num_fragments fragment_update_alpha
-        fragment_sync_delay outer_optimizer.lr outer_optimizer.momentum outer_optimizer.nesterov process_group
-        process_group_timeout_ms""",
+        fragment_sync_delay outer_optimizer.lr outer_optimizer.momentum outer_optimizer.nesterov
+        outer_optimizer.optimizer outer_optimizer.options process_group replicas_per_region process_group_timeout_ms""",
     sections.Float8Comm: "all_gather reduce_scatter replicas dispatch format error_feedback min_numel skip",
-    sections.Monarch: """description scheduler gpu num_replicas min_replicas global_batch spares max_replicas
-        hosts_per_replica procs_per_host fork_server check_replicas quorum_timeout_seconds
-        lighthouse.heartbeat_timeout_ms lighthouse.join_timeout_ms lighthouse.quorum_tick_ms recovery.respawns
-        recovery.max_failures recovery.backoff_seconds recovery.max_backoff_seconds recovery.commit_retries
-        recovery.hang_seconds recovery.hang_steps recovery.straggler_factor recovery.pause_seconds faults.mtbf_seconds
-        faults.kinds faults.schedule faults.seed""",
+    sections.Monarch: """description scheduler address gpu num_replicas min_replicas global_batch share_validation
+        spares max_replicas hosts_per_replica procs_per_host host_check fork_server check_replicas log_megabytes
+        quorum_timeout_seconds callbacks callback_options slurm.partition slurm.account slurm.qos slurm.time
+        slurm.constraint slurm.gres slurm.exclusive slurm.arguments slurm.setup kubernetes.namespace kubernetes.image
+        kubernetes.resources kubernetes.queue kubernetes.claim kubernetes.mount kubernetes.storage kubernetes.template
+        skypilot.infra skypilot.accelerators skypilot.spot skypilot.image skypilot.task hosts.names hosts.ssh tls.cert
+        tls.key tls.ca lighthouse.heartbeat_timeout_ms lighthouse.join_timeout_ms lighthouse.quorum_tick_ms
+        recovery.respawns recovery.max_failures recovery.backoff_seconds recovery.max_backoff_seconds
+        recovery.commit_retries recovery.hang_seconds recovery.hang_steps recovery.straggler_factor
+        recovery.pause_seconds recovery.policy faults.mtbf_seconds faults.kinds faults.schedule faults.seed
+        telemetry.prometheus telemetry.opentelemetry tracker.replicas""",
+}
+METHODS = {
+    "Action": "START RESPAWN REALLOCATE GIVE_UP",
+    "Callback": """on_begin on_step on_log on_validation on_outer_step on_heal on_end on_failure on_replicas state_dict
+        load_state_dict log end_all save_all set_lr_factor lr_factor""",
+    "MonarchTrainer": """Config.based_on train train_step forward_backward_step post_dataloading_process
+        should_continue_training state_dict load_state_dict log""",
+    "RecoveryPolicy": "next delay own",
 }
 EVENTS = {
     "RunStarted": """dump_folder num_replicas min_replicas ranks_per_replica steps method sync_steps device versions
@@ -44,26 +68,44 @@ EVENTS = {
     "LighthouseStarted": "address attempt pid",
     "LighthouseFailed": "cause",
     "Resumed": "step outer_step replicas ignored",
-    "ReplicaStarted": "replica attempt pids actor_pid spare",
+    "ReplicaStarted": "replica attempt pids actor_pid spare hosts",
+    "ReplicaBehind": "replica",
     "SpareStarted": "spare pids actor_pid",
     "SpareReady": "spare",
     "SpareFailed": "spare rank cause log action",
-    "Step": "replica step loss tokens seconds float8",
+    "Step": "replica step loss tokens seconds memory float8",
     "Validation": "replica step loss",
+    "Metrics": "replica step values",
+    "RowsLeftOut": "replica rows more why",
+    "HostsAwaited": "job number reason",
+    "HostsLent": "job number hosts devices",
+    "HostsLeftOut": "hosts reason",
     "Quorum": "replica quorum_id participants healing seconds",
     "OuterStep": """replica outer_step step participants committed contributed seconds bytes error first_batch
         training_seconds seen_batches shard""",
     "ReplicaState": "replica rank outer_step step healed global_parameters outer_optimizer optimizer lr",
     "ReplicasDiffer": "outer_step rank right wrong",
     "ReplicaSlow": "replica outer_step seconds others",
-    "WriteFailed": "replica step error",
+    "WriteFailed": "replica step error again",
     "ReplicaFailed": "replica attempt rank step cause log action last_lines",
     "ReplicaLost": "replica failures cause",
-    "ReplicaLeft": "replica attempt",
+    "ReplicaLeft": "replica attempt moves",
     "Scaled": "from_replicas to_replicas reason",
     "ReplicaFinished": "replica step outer_step",
     "FaultInjected": "replica rank step pid signal",
+    "ObserverFailed": "observer error",
+    "RunEnding": "reason",
     "RunFinished": "status seconds reason",
+}
+GROUPS = {
+    "cluster": "kubernetes local skypilot slurm",
+    "common": "debug full",
+    "data": "c4 local_text",
+    "float8": "dense emulated linear off on",
+    "float8_comm": "off on sharded",
+    "model": """deepseek_v3_16b deepseek_v3_671b deepseek_v3_debug gpt_oss_120b gpt_oss_20b gpt_oss_debug llama3_405b
+        llama3_70b llama3_8b llama3_debug qwen3_30b_a3b qwen3_32b qwen3_debug qwen3_moe_debug""",
+    "replicas": "2x1 2x16x8 2x2 3x2 4x2x8 4x32x8 4x4x8 4x8",
 }
 COMMANDS = [
     "train FILE a=b",
@@ -77,6 +119,17 @@ COMMANDS = [
     "scale outputs 2",
     "report outputs",
     "completion bash",
+    "train FILE --dry-run",
+    "plan FILE --gpu H100 --hosts 4 --network 100 --days 30 --speed 900 --recovery 60 a=b",
+    "render FILE a=b",
+    "check --accelerators 8 -o check.json",
+    "demo --gpu a=b",
+    "stop outputs",
+    "attach outputs",
+    "dashboard outputs --host 127.0.0.1 --port 8000",
+    "logs outputs --replica 0 --rank 1 -f",
+    "report outputs -o run.html",
+    "host outputs",
 ]
 RECIPES = """deepseek_v3_16b_float8 deepseek_v3_671b_float8 deepseek_v3_debug deepseek_v3_debug_float8 diloco_case_study
     gpt_oss_120b_diloco gpt_oss_20b_diloco gpt_oss_debug llama3_405b llama3_70b_diloco llama3_8b_diloco
@@ -90,7 +143,17 @@ def test_names(module):
 
 @pytest.mark.parametrize("section", OPTIONS, ids=lambda section: section.__name__)
 def test_options(section):
-    assert set(OPTIONS[section].split()) <= set(paths(section()))
+    """Each option can be read in Python and set in a file."""
+    (name,) = [name for name, kind in SECTIONS.items() if kind is section]
+    for path in OPTIONS[section].split():
+        value = attrgetter(path)(section())
+        given = parse(f"{name}.{path} = {json.dumps('null' if value is None else value)}", "old.toml")
+        assert apply(section(), given.value[name]) == section()
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_methods(name):
+    assert all(attrgetter(*METHODS[name].split())(getattr(mt, name)))
 
 
 @pytest.mark.parametrize("event", EVENTS)
@@ -107,3 +170,137 @@ def test_commands(command, monkeypatch):
 
 def test_recipes():
     assert set(RECIPES.split()) <= {recipe.name for recipe in available()}
+    assert all(set(names.split()) <= set(options()[group]) for group, names in GROUPS.items())
+
+
+@pytest.fixture
+def write(tmp_path, monkeypatch):
+    """Write a file into the working directory, which is also searched for recipes."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("MONARCH_TITAN_RECIPES", str(tmp_path))
+
+    def write(name, text):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+        return tmp_path / name
+
+    return write
+
+
+@pytest.mark.parametrize(("first", "second"), [*RENAMED.items(), *((new, old) for old, new in RENAMED.items())])
+def test_later_source_wins_under_either_name(write, first, second):
+    new = RENAMED.get(first, first)
+    write("base.toml", f"{first} = 1")
+    file = write("run.toml", f'extends = "base.toml"\n{second} = 2')
+    assert find(file).plain() == tomllib.loads(f"{new} = 2")
+    assert find(file, [f"{first}=3"]).plain() == tomllib.loads(f"{new} = 3")
+
+
+def test_both_names_in_one_file_are_refused(write):
+    write("both.toml", '[monarch]\ntarget_gpu = "H100"\ngpu = "H200"')
+    write("both.yaml", "monarch: {gpu: H100, target_gpu: H200}")
+    for name, where in (("both.toml", "both.toml:3"), ("both", "recipe both")):
+        with pytest.raises(mt.ConfigError) as error:
+            find(name)
+        assert str(error.value) == f"{where}: monarch.gpu is the old name of monarch.target_gpu; set only one of them."
+
+
+def test_message_has_the_new_name_and_the_line_of_the_old_one(write):
+    with pytest.raises(mt.ConfigError, match=r"old.toml:2: monarch.ssh.names must be a list"):
+        mt.load(write("old.toml", "[monarch.hosts]\nnames = 3"))
+
+
+def test_old_scheduler_from_the_environment(write, monkeypatch):
+    monkeypatch.setenv("SCHEDULER", "hosts")
+    write("old.yaml", "monarch:\n  scheduler: ${oc.env:SCHEDULER}")
+    file = write("old.toml", 'monarch.scheduler = "${oc.env:SCHEDULER}"')
+    assert find(file).plain() == tomllib.loads(show("old")) == {"monarch": {"scheduler": "ssh"}}
+
+
+def test_recipes_keep_their_precedence_and_interpolations(write):
+    write("cluster/site.yaml", "# @package monarch\ngpu: H100\nhosts: {names: [a]}")
+    write("mine.yaml", "defaults: [llama3_8b_diloco, _self_]\nmonarch: {gpu: H200, ssh: {ssh: [rsh]}}")
+    assert find("llama3_8b_diloco", ["cluster=site"]).plain()["monarch"]["target_gpu"] == "MI325X"
+    write("top.yaml", "defaults: [mine, _self_]\nmonarch:\n  description: on ${monarch.gpu}")
+    monarch = tomllib.loads(show("top", {"cluster": "site"}))["monarch"]
+    assert (monarch["target_gpu"], monarch["description"]) == ("H200", "on H200")
+    assert monarch["ssh"] == {"names": ["a"], "ssh": ["rsh"]}
+    assert not {"gpu", "hosts"} & monarch.keys()
+
+
+def test_legacy_file_is_converted_to_new_names(write):
+    model = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
+    monarch = '[monarch]\nscheduler = "hosts"\ngpu = "H100"  # rented\n[monarch.hosts]\n# rack 1\nnames = ["a"]\n'
+    text = convert(write("old.toml", model + monarch))
+    assert 'scheduler = "ssh"\ntarget_gpu = "H100"  # rented\n' in text
+    assert '[monarch.ssh]\n# rack 1\nnames = ["a"]\n' in text
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED.items())
+def test_old_names_in_python(old, new):
+    top, *inner, old = old.split(".")
+    kind = type(getattr(SECTIONS[top](), *inner)) if inner else SECTIONS[top]
+    expected, assigned = kind(**{new.rpartition(".")[2]: 7}), kind()
+    setattr(assigned, old, 7)
+    assert expected == assigned == kind(**{old: 7}) == dataclasses.replace(kind(), **{old: 7}) != kind()
+    assert getattr(pickle.loads(pickle.dumps(expected)), old) == 7
+    assert old not in dataclasses.asdict(expected)
+    with pytest.raises(AttributeError):
+        assigned.misspelled = 7
+
+
+def test_old_scheduler_in_python():
+    monarch = sections.Monarch()
+    monarch.scheduler = monarch.description = "hosts"
+    assert (monarch.scheduler, monarch.description) == ("ssh", "hosts")
+    assert sections.Monarch(scheduler="hosts").scheduler == "ssh"
+
+
+@pytest.mark.parametrize("slots", [False, True])
+def test_policy_that_redefines_an_old_field(slots):
+    @dataclasses.dataclass(kw_only=True, slots=slots)
+    class Patient(mt.RecoveryPolicy):
+        hang_seconds: float = 99.0
+
+    assert Patient().hang_timeout_seconds == 99
+    assert Patient(hang_timeout_seconds=5).hang_seconds == 5
+    assert dataclasses.replace(Patient(hang_steps=2), hang_seconds=5).hang_timeout_factor == 2
+    assert dataclasses.asdict(Patient()).keys() == dataclasses.asdict(mt.RecoveryPolicy()).keys()
+
+
+def test_policy_with_old_constructor_and_method():
+    class Patient(mt.RecoveryPolicy):
+        def __init__(self, hang_seconds):
+            super().__init__(pause_seconds=2 * hang_seconds)
+
+        def own(self):
+            return mt.RecoveryPolicy(hang_seconds=super().own().pause_seconds)
+
+    assert Patient(hang_seconds=4).load_policy().hang_timeout_seconds == 8
+
+
+def test_old_flags_of_torchtitan():
+    from torchtitan.config import ConfigManager
+
+    flags = """--module monarch_titan --config llama3_debug_diloco --monarch.check_replicas outer_step
+        --float8_comm.no-replicas --float8-comm.dispatch --monarch.recovery.hang-seconds=3 --monarch.scheduler hosts
+        --monarch.hosts.names a,b --monarch.description hosts"""
+    config = ConfigManager().parse_args(flags.split())
+    monarch = config.monarch
+    assert config.float8_comm == sections.Float8Comm(expert_dispatch=True)
+    assert (monarch.compare_replicas, monarch.recovery.hang_timeout_seconds) == ("outer_step", 3)
+    assert (monarch.scheduler, monarch.ssh.names, monarch.description) == ("ssh", ["a", "b"], "hosts")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("host host", "join host"),
+        ("render FILE", "manifests FILE"),
+        ("plan FILE --day 3 --host=2", "plan FILE --host-mtbf-days 3 --hosts 2"),
+        ("plan FILE --ho 2", "plan FILE --host-mtbf-days 150 --hosts 2"),
+    ],
+)
+def test_old_command_is_the_new_one(old, new, monkeypatch):
+    monkeypatch.setattr(cli, "guarded", lambda verb, options: options)
+    assert cli.main(old.split()) == cli.main(new.split())

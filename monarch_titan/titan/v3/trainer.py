@@ -29,6 +29,7 @@ from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.checkpoint_checks import DOCUMENTS, recorded
 from monarch_titan.titan.v3.facts import facts
+from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.v3.quantization import convert_model
 
@@ -198,3 +199,6 @@ def adapt_float8_comm(config: Any) -> None:
         entry = (OVERRIDE, {"element": config.float8_comm.format})
         if entry not in config.override.imports:
             config.override.imports = [*config.override.imports, entry]
+
+
+accept_old_flags()  # at import: TorchTitan parses its command line right after it has imported --module
