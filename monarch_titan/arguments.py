@@ -1,7 +1,4 @@
-"""How the arguments of ``monarch-titan`` are read, and how its mistakes are told: in one line.
-
-What a shell completes after ``monarch-titan``: recipes, their choices, and our own options.
-"""
+"""Argument parsing, one-line errors and shell completion for ``monarch-titan``."""
 
 from __future__ import annotations
 
@@ -24,14 +21,14 @@ PROGRAM = "monarch-titan"
 
 
 def fail(error: object, code: int) -> int:
-    """Tell the user, and give the exit code back."""
+    """Print an error in one line and return ``code``."""
     # TorchTitan's own messages may be several lines long.
     print(f"{PROGRAM}: error: {' '.join(str(error).split())}", file=sys.stderr)
     return code
 
 
 def guarded(function: Callable[[Any], int], argument: Any) -> int:
-    """The exit code of a function, with what it raises for the user told in one line."""
+    """Call a command and return its exit code, reporting expected errors in one line."""
     spell_out()
     try:
         return function(argument)
@@ -39,10 +36,10 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
         return fail(error, 2)
     except RunFailed as failure:
         return fail(failure, 1)
-    except (ImportError, AttributeError) as error:  # both are raised by imports of a version that has changed
-        if (told := versions.explain(error)) is None:
+    except (ImportError, AttributeError) as error:  # importing an incompatible version raises either
+        if (message := versions.explain(error)) is None:
             raise
-        return fail(told, 2)
+        return fail(message, 2)
     except KeyboardInterrupt as stop:
         number = getattr(stop, "signal", signal.SIGINT)
         print(f"{PROGRAM}: stopped by {number.name}", file=sys.stderr)
@@ -50,9 +47,9 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
 
 
 def leave_ascii() -> None:
-    """Start this program again in Python's UTF-8 mode if the locale is ASCII and the mode is off.
+    """Restart this program in Python's UTF-8 mode if the locale is ASCII and the mode is off.
 
-    torch reads files of its own in the locale's encoding, and they are UTF-8.
+    torch reads its own UTF-8 files in the locale's encoding.
     """
     if codecs.lookup(locale.getencoding()).name == "ascii" and os.environ.get("PYTHONUTF8") != "1":
         os.environ["PYTHONUTF8"] = "1"
@@ -60,7 +57,7 @@ def leave_ascii() -> None:
 
 
 class Parser(argparse.ArgumentParser):
-    """argparse, with mistakes on one line."""
+    """An argument parser with one-line errors."""
 
     def error(self, message: str) -> NoReturn:
         if message.startswith("unrecognized arguments: --") and "." in message:
@@ -69,7 +66,7 @@ class Parser(argparse.ArgumentParser):
 
 
 class Version(argparse.Action):
-    """Looks the version up only when it is asked for."""
+    """The ``--version`` action, which looks up the version only on demand."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
         print(f"{PROGRAM} {importlib.metadata.version('monarch-titan')}")
@@ -77,29 +74,29 @@ class Version(argparse.Action):
 
 
 def positive(text: str) -> float:
-    """A number of minutes or seconds."""
+    """Parse a finite number greater than 0."""
     number = float(text)
     if not 0 < number < float("inf"):
         raise argparse.ArgumentTypeError(f"must be greater than 0, got {text}")
     return number
 
 
-def add(verbs: Any, function: Callable[[argparse.Namespace], int], name: str = "") -> argparse.ArgumentParser:
-    """A verb of its own, named and described by its function."""
+def add(commands: Any, function: Callable[[argparse.Namespace], int], name: str = "") -> argparse.ArgumentParser:
+    """Add a command that takes its name and help from its function."""
     summary = (function.__doc__ or "").splitlines()[0]
-    parser = verbs.add_parser(name or function.__name__, help=summary.rstrip("."), description=summary)
-    parser.set_defaults(verb=function)
+    parser = commands.add_parser(name or function.__name__, help=summary.rstrip("."), description=function.__doc__)
+    parser.set_defaults(command=function)
     return parser
 
 
-def overrides(verb: argparse.ArgumentParser, help_: str) -> None:
-    """Have a verb take options of a configuration."""
-    argument = verb.add_argument("overrides", nargs="*", default=[], metavar="KEY=VALUE", help=help_)
-    completed(argument, lambda **asked: [*choices(), *own_options()])
+def overrides(command: argparse.ArgumentParser, help_: str) -> None:
+    """Add ``KEY=VALUE`` arguments to a command."""
+    argument = command.add_argument("overrides", nargs="*", default=[], metavar="KEY=VALUE", help=help_)
+    completed(argument, lambda **_: [*choices(), *option_names()])
 
 
 def write_new(path: Path | None, text: str) -> None:
-    """Write a new file, or to the terminal without one; a file that is there is somebody's."""
+    """Write a new file, or to stdout if ``path`` is None. Never overwrites a file."""
     if path is None:
         print(text, end="")
         return
@@ -129,18 +126,18 @@ def recipe_names(**_: Any) -> list[str]:
 def choices(**_: Any) -> list[str]:
     from monarch_titan.config.recipes import options
 
-    return [f"{group}={option}" for group, found in options().items() for option in found]
+    return [f"{group}={option}" for group, names in options().items() for option in names]
 
 
 def saved_steps(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
-    """Steps of which a run has checkpoints."""
+    """List the steps of a run's checkpoints."""
     from monarch_titan.control.checkpoints import sealed_steps
 
     return [str(step) for step in sealed_steps(parsed_args.run_dir.glob("replica_*/checkpoint"))]
 
 
-def own_options(**_: Any) -> list[str]:
-    """The options that are known without loading TorchTitan."""
+def option_names(**_: Any) -> list[str]:
+    """List the options that are known without loading TorchTitan."""
     from monarch_titan.options.overlay import paths
     from monarch_titan.options.sections import FaultTolerance, Float8Comm, Monarch
 

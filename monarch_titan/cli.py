@@ -1,7 +1,7 @@
-"""The command ``monarch-titan``: one function a verb.
+"""The ``monarch-titan`` command line, with one function per command.
 
-Exit codes: 0 the run finished, 1 it failed, 2 what was asked for cannot be run, 128 and the signal's number when one
-ended it (130 for Ctrl-C).
+Exit codes: 0 success, 1 the run failed, 2 invalid arguments or configuration, 128 + N stopped by signal N (130 for
+Ctrl-C).
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ if TYPE_CHECKING:
 
 CONFIG = "a TOML file, such as configs/local.toml, or the name of a recipe"
 OVERRIDES = (
-    "laid over it: training.steps=100 compile.components=[model,loss] lr_scheduler.decay_ratio=null; "
+    "option overrides, such as training.steps=100 compile.components=[model,loss] lr_scheduler.decay_ratio=null; "
     "for a recipe also group=option"
 )
 
-# A soak ends by its time: more steps than it will ever take.
+# A chaos run ends on a timer, long before this step.
 CHAOS_STEPS = 10_000_000
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit code; a user's mistake and a failed run are one line on stderr."""
+    """Run one command and return its exit code. Usage errors and failed runs print one line on stderr."""
     if arguments is None:
         leave_ascii()
         arguments = sys.argv[1:]
@@ -70,36 +70,41 @@ def main(arguments: Sequence[str] | None = None) -> int:
         argcomplete.autocomplete(parser)
     options, rest = parser.parse_known_args(arguments)
     if rest:
-        # argparse wants all of a verb's positional arguments in one place.
+        # argparse stops collecting positional arguments at the first flag.
         if not hasattr(options, "overrides") or any(text.startswith("-") for text in rest):
             parser.error(f"unrecognized arguments: {' '.join(rest)}")
         options.overrides += rest
     if hasattr(options, "config") and (untried := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)
-    sys.path.insert(0, os.getcwd())  # as python -m does: a user's own configuration functions are found
-    # Until a run has its log files, its libraries' remarks have nowhere to go but the screen.
+    sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
+    # Keep library logs off the terminal until the run has opened its log files.
     logging.getLogger().addHandler(logging.NullHandler())
-    logging.getLogger("torch.utils._pytree").setLevel(logging.ERROR)  # torchao on torch 2.13 is warned about at import
-    return guarded(options.verb, options)
+    logging.getLogger("torch.utils._pytree").setLevel(
+        logging.ERROR
+    )  # torchao on torch 2.13 triggers a warning at import
+    return guarded(options.command, options)
 
 
 def run_and_report(config: MonarchTrainer.Config) -> int:
-    """Train with a view on the terminal, print what happened and return the exit code of ``monarch-titan train``."""
+    """Train with the terminal view, print the report and return the exit code of ``monarch-titan train``."""
     return guarded(_run_and_report, config)
 
 
-# The verbs: the first line of each is its help ---------------------------------------------------------------------
+# Commands: each docstring is the help text -------------------------------------------------------------------------
 
 
 def train(options: argparse.Namespace) -> int:
-    """Train what a TOML file or a recipe describes; under torchrun, one replica of it, plainly."""
+    """Train a TOML file or a recipe.
+
+    Under torchrun, train a single replica without Monarch and TorchFT.
+    """
     if "TORCHELASTIC_RUN_ID" in os.environ:
         return _train_as_rank(options)
     with _described(options, notes=options.dry_run) as config:
         if options.dry_run:
             from monarch_titan.run import planned
 
-            print("\n\n".join(planned(config)) or "Everything would run on this machine.")
+            print("\n\n".join(planned(config)) or "Everything would run on this host.")
             return 0
         if config.monarch.faults.any:
             print(f"{PROGRAM}: [monarch.faults] kills processes of this run on purpose", file=sys.stderr)
@@ -107,7 +112,10 @@ def train(options: argparse.Namespace) -> int:
 
 
 def manifests(options: argparse.Namespace) -> int:
-    """Print what runs a file or a recipe in Kubernetes, for kubectl apply -f -."""
+    """Print Kubernetes manifests for a run.
+
+    Pipe them to: kubectl apply -f -
+    """
     from monarch_titan.run import kubernetes_manifests
 
     with _described(options) as config:
@@ -116,24 +124,27 @@ def manifests(options: argparse.Namespace) -> int:
 
 
 def validate(options: argparse.Namespace) -> int:
-    """Check a TOML file or a recipe key by key and at full scale, without its hardware."""
+    """Check a configuration at full scale, without GPUs."""
     from rich.console import Console
 
     from monarch_titan.config.loader import find
     from monarch_titan.validate import examine, print_examination
 
     given = find(options.config, options.overrides)
-    found = examine(given)
-    print_examination(found, given.source, Console(highlight=False))
-    for error in found.errors:
+    examination = examine(given)
+    print_examination(examination, given.source, Console(highlight=False))
+    for error in examination.errors:
         fail(error, 2)
-    if found.lacks:
-        print(f"It cannot be trained here: {found.lacks}")
-    return 2 if found.errors else 0
+    if examination.lacks:
+        print(f"It cannot be trained here: {examination.lacks}")
+    return 2 if examination.errors else 0
 
 
 def plan(options: argparse.Namespace) -> int:
-    """Say how fast a file or a recipe would train on GPUs that are not there, and what failures would cost."""
+    """Estimate throughput, memory and the cost of failures.
+
+    No GPU is needed.
+    """
     from rich.console import Console
 
     from monarch_titan.estimate.plan import Assumed, divided, plan, render
@@ -141,21 +152,24 @@ def plan(options: argparse.Namespace) -> int:
     network = None if options.network is None else options.network * 1e9 / 8
     assumed = Assumed(days=options.days, recovery=options.recovery, network=network, speed=options.speed)
     with _described(options) as config:
-        found = plan(config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
-    others = [] if assumed.speed else divided(config, found)  # whose speed was not measured
-    Console(highlight=False, soft_wrap=True).print(render(found, others))
+        estimate = plan(config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
+    others = [] if assumed.speed else divided(config, estimate)  # a measured speed holds for one layout only
+    Console(highlight=False, soft_wrap=True).print(render(estimate, others))
     return 0
 
 
 def check(options: argparse.Namespace) -> int:
-    """Look at this machine's accelerators and their links, and train on them for some minutes."""
+    """Test this host's GPUs and their links.
+
+    The test includes a few minutes of training.
+    """
     from monarch_titan.gpu_check.check import check
 
     return check(options.accelerators, options.output)
 
 
 def convert(options: argparse.Namespace) -> int:
-    """Write a TOML file of TorchTitan 0.1 to 0.2 in TorchTitan 0.3's names."""
+    """Convert a TOML file from TorchTitan 0.1 or 0.2 to 0.3."""
     from monarch_titan.config.convert import convert
 
     write_new(options.output, convert(options.old))
@@ -163,30 +177,33 @@ def convert(options: argparse.Namespace) -> int:
 
 
 def recipes(options: argparse.Namespace) -> int:
-    """List the published recipes and those on MONARCH_TITAN_RECIPES."""
+    """List, show or copy recipes.
+
+    Recipes are found in MONARCH_TITAN_RECIPES, in ./recipes and in this package.
+    """
     from monarch_titan.config.recipes import available
 
-    found = available()
-    width = max(len(recipe.name) for recipe in found)
-    for recipe in found:
+    listed = available()
+    width = max(len(recipe.name) for recipe in listed)
+    for recipe in listed:
         print(f"{recipe.name:<{width}}  {recipe.summary}")
     return 0
 
 
 def recipes_show(options: argparse.Namespace) -> int:
-    """Print a recipe as the TOML file that it is composed to."""
+    """Print a recipe as TOML."""
     print(_composed(options), end="")
     return 0
 
 
 def recipes_copy(options: argparse.Namespace) -> int:
-    """Write a recipe as a TOML file of your own."""
+    """Write a recipe to a TOML file that you can edit."""
     write_new(options.file, _composed(options))
     return 0
 
 
 def demo(options: argparse.Namespace) -> int:
-    """Train three small replicas on this machine, kill a process of one and watch it heal."""
+    """Train three small replicas, kill one and watch it heal."""
     if not options.gpu:
         upstream.hide_accelerators()
     from monarch_titan.config.loader import load
@@ -200,7 +217,7 @@ def demo(options: argparse.Namespace) -> int:
 
 
 def chaos(options: argparse.Namespace) -> int:
-    """Train with failures at random for some minutes, and judge what became of the training."""
+    """Train with random faults and check the recovery."""
     from monarch_titan.control.checkpoints import saved_step
     from monarch_titan.control.events import Step
     from monarch_titan.monitor.chaos_verdict import Soak, print_verdict
@@ -215,7 +232,7 @@ def chaos(options: argparse.Namespace) -> int:
 
     def watch(event: Event) -> None:
         nonlocal judged
-        judged = False  # unless it is by the next line
+        judged = False  # stays false if the next line raises
         soak(event)
         judged = True
         if isinstance(event, Step) and timer.ident is None:
@@ -225,11 +242,11 @@ def chaos(options: argparse.Namespace) -> int:
         facts = titan.facts(config)
         if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
-            raise ConfigError(f"dump_folder must have no checkpoints, from which chaos would go on, got {value}.")
+            raise ConfigError(f"dump_folder must have no checkpoints, from which chaos would continue, got {value}.")
         if not config.monarch.faults.seed:
             config.monarch.faults.seed = random.randrange(1, 10**6)
             print(
-                f"{PROGRAM}: the same failures again: monarch.faults.seed={config.monarch.faults.seed}", file=sys.stderr
+                f"{PROGRAM}: to repeat these faults: monarch.faults.seed={config.monarch.faults.seed}", file=sys.stderr
             )
         facts.steps, facts.schedule_steps = CHAOS_STEPS, None
         config.monarch.compare_replicas = "outer_step"
@@ -245,7 +262,10 @@ def chaos(options: argparse.Namespace) -> int:
 
 
 def completion(options: argparse.Namespace) -> int:
-    """Print what makes a shell complete this command, as in: eval "$(monarch-titan completion bash)"."""
+    """Print a shell completion script.
+
+    Use it as: eval "$(monarch-titan completion bash)"
+    """
     import argcomplete
 
     print(argcomplete.shellcode([PROGRAM], shell=options.shell))
@@ -265,7 +285,7 @@ def _train_as_rank(options: argparse.Namespace) -> int:
     return 0
 
 
-# What they share ---------------------------------------------------------------------------------------------------
+# Shared code -------------------------------------------------------------------------------------------------------
 
 
 def _composed(options: argparse.Namespace) -> str:
@@ -279,10 +299,10 @@ def _composed(options: argparse.Namespace) -> str:
 
 @contextlib.contextmanager
 def _described(options: argparse.Namespace, *, notes: bool = True) -> Generator[MonarchTrainer.Config]:
-    """The configuration of a file or a recipe. It says what is not applied, and where in it a later mistake is.
+    """Load a file or recipe, report options that are not applied, and add file and line to later errors.
 
     Args:
-        notes: whether to print the notes on it. A run shows them itself, once it has started.
+        notes: whether to print the configuration's notes. A run shows them itself, once it has started.
     """
     from monarch_titan.config.loader import find, load_given
     from monarch_titan.options.given import ASKS_NOTHING, located
@@ -310,13 +330,13 @@ def _run_in_view(
     print_end: Callable[[Console, RunSummary], None],
     *observers: Callable[[Event], None],
 ) -> None:
-    """Train with a view on the terminal; once that has begun, ``print_end`` follows however it ends."""
+    """Train with the terminal view. Once the run has started, ``print_end`` is called however it ends."""
     from rich.console import Console
 
     from monarch_titan import run
     from monarch_titan.monitor.terminal import shown, terminal
 
-    # The run sends this process's own output to a file; the view keeps a way to the terminal.
+    # The run redirects this process's output to a file, so the view keeps its own handle on the terminal.
     with terminal() as output, shown(Console(file=output), print_end) as view:
         run.train(config, observers=[view, *observers])
 
@@ -325,72 +345,82 @@ def _parser() -> argparse.ArgumentParser:
     parser = Parser(
         prog=PROGRAM,
         description="Fault-tolerant training: TorchTitan replicas run by PyTorch Monarch.",
-        epilog=f"{PROGRAM} VERB --help says more. Exit codes: 0 finished, 1 the run failed, 2 cannot be run as asked, "
-        "128 + the signal's number when stopped.",
+        epilog=f"See {PROGRAM} COMMAND --help for details. Exit codes: 0 success, 1 the run failed, "
+        "2 invalid arguments or configuration, 128 + N stopped by signal N.",
     )
     parser.add_argument("--version", action=Version, nargs=0, help="show the version and exit")
-    verbs = parser.add_subparsers(required=True, metavar="VERB")
+    commands = parser.add_subparsers(required=True, title="commands", metavar="COMMAND")
     for function in (train, validate, plan, manifests):
-        verb = add(verbs, function)
-        completed(verb.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
-        overrides(verb, OVERRIDES)
+        command = add(commands, function)
+        completed(command.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
+        overrides(command, OVERRIDES)
         if function is train:
-            verb.add_argument("--dry-run", action="store_true", help="print what would be submitted, and end")
+            command.add_argument("--dry-run", action="store_true", help="print the jobs without submitting them")
         if function is plan:
-            verb.add_argument("--gpu", metavar="NAME", help="such as MI325X; default: monarch.target_gpu")
-            verb.add_argument("--hosts", type=int, metavar="N", help="in all; default: those of the file's replicas")
-            network = "from a GPU to other replicas; default: a network card for each"
-            verb.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
-            days = "between two failures of one host (default 150)"
-            verb.add_argument("--host-mtbf-days", dest="days", type=positive, default=150.0, metavar="DAYS", help=days)
+            command.add_argument(
+                "--gpu", metavar="NAME", help="GPU model, such as MI325X (default: monarch.target_gpu)"
+            )
+            command.add_argument("--hosts", type=int, metavar="N", help="total number of hosts (default: from CONFIG)")
+            network = "bandwidth per GPU to other replicas (default: one network card per GPU)"
+            command.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
+            days = "mean time between failures of one host (default: 150)"
+            command.add_argument(
+                "--host-mtbf-days", dest="days", type=positive, default=150.0, metavar="DAYS", help=days
+            )
             # The flag's old name, and the abbreviations of --hosts that its new name would make ambiguous.
-            verb.add_argument("--days", type=positive, help=argparse.SUPPRESS)
-            verb.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
-            speed = "a second of a GPU in one replica alone, where you have measured it"
-            verb.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
-            recovery = "until a replica that failed trains again (default 120)"
-            verb.add_argument("--recovery", type=positive, default=120.0, metavar="SECONDS", help=recovery)
-    verb = add(verbs, check)
-    verb.add_argument("--accelerators", type=int, metavar="N", help="how many there are to be; default: those found")
-    verb.add_argument("-o", "--output", type=Path, metavar="FILE.json", help="default: monarch-titan-check-DATE.json")
-    verb = add(verbs, convert)
-    verb.add_argument("old", type=Path, metavar="OLD.toml", help="a file with [model], [job] or other old sections")
-    output = {"type": Path, "metavar": "NEW.toml", "help": "a file that does not exist yet; default: the terminal"}
-    verb.add_argument("-o", "--output", **output)
-    verb = add(verbs, recipes)
-    more = verb.add_subparsers(metavar="show | copy")
-    for function, help_ in ((recipes_show, "to print"), (recipes_copy, "to start a file of your own from")):
-        verb = add(more, function, function.__name__.removeprefix("recipes_"))
-        completed(verb.add_argument("name", metavar="NAME", help=f"the recipe {help_}"), recipe_names)
+            command.add_argument("--days", type=positive, help=argparse.SUPPRESS)
+            command.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
+            speed = "measured tokens/s per GPU of a single replica (default: an estimate)"
+            command.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
+            recovery = "time until a failed replica trains again (default: 120)"
+            command.add_argument("--recovery", type=positive, default=120.0, metavar="SECONDS", help=recovery)
+    command = add(commands, check)
+    command.add_argument("--accelerators", type=int, metavar="N", help="expected number of GPUs (default: as detected)")
+    command.add_argument(
+        "-o", "--output", type=Path, metavar="FILE.json", help="result file (default: monarch-titan-check-DATE.json)"
+    )
+    command = add(commands, convert)
+    command.add_argument("old", type=Path, metavar="OLD.toml", help="a file with [model], [job] or other old sections")
+    output = {"type": Path, "metavar": "NEW.toml", "help": "file to create (default: stdout)"}
+    command.add_argument("-o", "--output", **output)
+    command = add(commands, recipes)
+    more = command.add_subparsers(metavar="show | copy")
+    for function, help_ in ((recipes_show, "to print"), (recipes_copy, "to copy")):
+        command = add(more, function, function.__name__.removeprefix("recipes_"))
+        completed(command.add_argument("name", metavar="NAME", help=f"the recipe {help_}"), recipe_names)
         if function is recipes_copy:
-            verb.add_argument("file", type=Path, metavar="FILE", help="a TOML file that does not exist yet")
-        choice = "which option of a group to take, as cluster=slurm"
-        completed(verb.add_argument("choices", nargs="*", default=[], metavar="GROUP=OPTION", help=choice), choices)
-    verb = add(verbs, demo)
-    verb.add_argument("--gpu", action="store_true", help="on GPUs, of which it takes six; else on the CPU")
-    overrides(verb, "as for train")
-    verb = add(verbs, chaos)
-    completed(verb.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
-    mtbf = "mean time between failures of the whole run, in seconds (default 60)"
-    verb.add_argument("--mtbf", type=positive, default=60.0, metavar="SECONDS", help=mtbf)
-    verb.add_argument("--minutes", type=positive, default=30.0, metavar="MINUTES", help="of training (default 30)")
-    overrides(verb, OVERRIDES)
+            command.add_argument("file", type=Path, metavar="FILE", help="TOML file to create")
+        choice = "group choices, such as cluster=slurm"
+        completed(command.add_argument("choices", nargs="*", default=[], metavar="GROUP=OPTION", help=choice), choices)
+    command = add(commands, demo)
+    command.add_argument("--gpu", action="store_true", help="train on six GPUs instead of the CPU")
+    overrides(command, "option overrides, such as training.steps=100")
+    command = add(commands, chaos)
+    completed(command.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
+    mtbf = "mean time between failures of the whole run (default: 60)"
+    command.add_argument("--mtbf", type=positive, default=60.0, metavar="SECONDS", help=mtbf)
+    command.add_argument(
+        "--minutes", type=positive, default=30.0, metavar="MINUTES", help="training time (default: 30)"
+    )
+    overrides(command, OVERRIDES)
     for function in (scale, stop, attach, dashboard, logs, report, export, join):
-        verb = add(verbs, function)
-        verb.add_argument("run_dir", type=Path, metavar="RUN_DIR", help="the dump_folder of a run")
+        command = add(commands, function)
+        command.add_argument("run_dir", type=Path, metavar="RUN_DIR", help="the dump_folder of a run")
         if function is scale:
-            verb.add_argument("replicas", type=int, metavar="N", help="how many there are to be, at most max_replicas")
+            command.add_argument("replicas", type=int, metavar="N", help="number of replicas, at most max_replicas")
         if function is dashboard:
-            verb.add_argument("--host", default="127.0.0.1", help="address to listen at (default 127.0.0.1: only here)")
-            verb.add_argument("--port", type=int, metavar="N", help="default: 8650, or any that is free")
+            command.add_argument("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1)")
+            command.add_argument("--port", type=int, metavar="N", help="port (default: 8650, or any free one)")
         if function is report:
-            verb.add_argument("-o", "--output", type=Path, metavar="FILE.html", help="write it as a page, with curves")
+            command.add_argument(
+                "-o", "--output", type=Path, metavar="FILE.html", help="write an HTML page with charts"
+            )
         if function is export:
-            export_options(verb)
+            export_options(command)
         if function is logs:
-            verb.add_argument("--replica", type=int, metavar="N", help="only this one's")
-            verb.add_argument("--rank", type=int, metavar="N", help="only this one's in each replica")
-            verb.add_argument("-f", "--follow", action="store_true", help="go on as long as the run does")
-    verb = add(verbs, completion)
-    verb.add_argument("shell", choices=["bash", "zsh", "fish"], help="your shell")
+            command.add_argument("--replica", type=int, metavar="N", help="show only this replica")
+            command.add_argument("--rank", type=int, metavar="N", help="show only this rank of each replica")
+            command.add_argument("-f", "--follow", action="store_true", help="print new lines until the run ends")
+    command = add(commands, completion)
+    command.add_argument("shell", choices=["bash", "zsh", "fish"], help="your shell")
     return parser

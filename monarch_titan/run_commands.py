@@ -1,4 +1,4 @@
-"""Commands for a run that goes on or is over, from any machine that sees its folder."""
+"""Commands for a running or finished run. They work on any host that can access its folder."""
 
 from __future__ import annotations
 
@@ -27,17 +27,23 @@ PORT = 8650
 
 
 def scale(options: argparse.Namespace) -> int:
-    """Give a run that goes on another number of replicas."""
+    """Change the number of replicas of a live run."""
     return _ask(options.run_dir, replicas=options.replicas)
 
 
 def stop(options: argparse.Namespace) -> int:
-    """End a run as Ctrl-C does, with all its jobs; a second time, at once."""
+    """Stop a run and all its jobs, like Ctrl-C.
+
+    Repeat the command to stop immediately.
+    """
     return _ask(options.run_dir, stop=True)
 
 
 def attach(options: argparse.Namespace) -> int:
-    """Show a run that goes on as its own terminal does. Ctrl-C leaves it alone."""
+    """Show the terminal view of a live run.
+
+    Ctrl-C detaches; the run continues.
+    """
     from rich.console import Console
 
     from monarch_titan.monitor.logs import follow
@@ -46,12 +52,15 @@ def attach(options: argparse.Namespace) -> int:
     try:
         follow(folder, Console(), lambda: requests.lives(folder))
     except KeyboardInterrupt:
-        print(f"monarch-titan: the run in {folder} goes on")
+        print(f"monarch-titan: the run in {folder} continues")
     return 0
 
 
 def dashboard(options: argparse.Namespace) -> int:
-    """Serve a page that shows a run, live while it goes on. Ctrl-C ends the page and leaves the run alone."""
+    """Serve a live web page for a run.
+
+    Ctrl-C stops the server; the run continues.
+    """
     from monarch_titan.monitor.dashboard import Dashboard
 
     folder = _run_folder(options)
@@ -62,7 +71,7 @@ def dashboard(options: argparse.Namespace) -> int:
     except (OSError, OverflowError) as error:
         why = str(getattr(error, "strerror", None) or error).rstrip(".")
         given = f"{options.host!r} and {options.port or PORT}"
-        raise ConfigError(f"--host and --port must be free on this machine, got {given}: {why}.") from error
+        raise ConfigError(f"--host and --port must be free on this host, got {given}: {why}.") from error
     print(f"{folder.absolute().name} is at {server.url}", flush=True)
     with contextlib.suppress(KeyboardInterrupt):
         server.serve_forever()
@@ -70,7 +79,7 @@ def dashboard(options: argparse.Namespace) -> int:
 
 
 def _served(serve: Callable[..., Dashboard], port: int | None) -> Dashboard:
-    """At the port that was asked for; else at the usual one, or any where that is taken."""
+    """Listen on ``port``. If it is None, try the default port, then any free one."""
     if port is None:
         with contextlib.suppress(OSError):
             return serve(port=PORT)
@@ -78,7 +87,10 @@ def _served(serve: Callable[..., Dashboard], port: int | None) -> Dashboard:
 
 
 def join(options: argparse.Namespace) -> int:
-    """Lend this machine to a run whose controller is on another one, until it ends."""
+    """Add this host to a run whose controller is on another host.
+
+    The command returns when the run ends.
+    """
     import asyncio
 
     from monarch_titan.actors.host_agent import serve
@@ -89,7 +101,10 @@ def join(options: argparse.Namespace) -> int:
 
 
 def logs(options: argparse.Namespace) -> int:
-    """Print what all ranks have printed, in the order of time, each line with its replica, rank and step."""
+    """Print the logs of all ranks in time order.
+
+    Each line shows its replica, rank and step.
+    """
     from monarch_titan.monitor.logs import lines
 
     folder = _run_folder(options)
@@ -102,13 +117,13 @@ def logs(options: argparse.Namespace) -> int:
             print(line, flush=options.follow)
     except KeyboardInterrupt:
         return 0
-    except BrokenPipeError:  # as by head, which has enough
+    except BrokenPipeError:  # the reader, such as head, has exited
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return 0
 
 
 def report(options: argparse.Namespace) -> int:
-    """Show what happened in a run."""
+    """Summarize a run's progress and failures."""
     from rich.console import Console
 
     from monarch_titan.monitor.report import report
@@ -123,7 +138,7 @@ def report(options: argparse.Namespace) -> int:
 
 
 def export(options: argparse.Namespace) -> int:
-    """Write the model of a run's checkpoint to a folder that transformers loads."""
+    """Export a checkpoint for Hugging Face transformers."""
     from rich.console import Console
 
     from monarch_titan.config.loader import load
@@ -143,11 +158,11 @@ def export(options: argparse.Namespace) -> int:
     for line in ignored:
         print(f"{PROGRAM}: not exported: {line}", file=sys.stderr)
     if part is None:
-        there = ", ".join(map(str, sealed_steps(folders))) or "none"
+        steps = ", ".join(map(str, sealed_steps(folders))) or "none"
         if options.step is None:
-            raise ConfigError(f"{run} must have a whole checkpoint, got {there}.")
-        raise ConfigError(f"--step must be one with a whole checkpoint, got {options.step}; {run} has {there}.")
-    # At its end, the run may have saved the model there for plain PyTorch.
+            raise ConfigError(f"{run} must have a whole checkpoint, got {steps}.")
+        raise ConfigError(f"--step must be one with a whole checkpoint, got {options.step}; {run} has {steps}.")
+    # The default folder may already hold the final model in PyTorch's format.
     folder = options.output or run / part.relative_to(run).parts[0] / MODELS / part.name
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
@@ -158,18 +173,18 @@ def export(options: argparse.Namespace) -> int:
     return 0
 
 
-def export_options(verb: argparse.ArgumentParser) -> None:
-    """What ``export`` takes besides the run's folder."""
-    verb.epilog = (
-        "It takes one process and no GPU, 10 GB of memory for a model of 70 billion parameters, and 2 or 4 bytes a "
-        "parameter on the disk. The run may still be training."
+def export_options(command: argparse.ArgumentParser) -> None:
+    """Add the flags of ``export``."""
+    command.epilog = (
+        "Needs one process, no GPU, 10 GB of memory for a model of 70 billion parameters, and 2 or 4 bytes per "
+        "parameter on disk. The run may still be training."
     )
-    step = "which checkpoint; default: the newest that is whole"
-    completed(verb.add_argument("--step", type=int, metavar="N", help=step), saved_steps)
-    folder = "a new or an empty one; default: replica_0/model/step-N in RUN_DIR"
-    verb.add_argument("-o", "--output", type=Path, metavar="FOLDER", help=folder)
-    dtype = "of the weights; default: checkpoint.export_dtype of the run"
-    verb.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
+    step = "step of the checkpoint (default: the newest complete one)"
+    completed(command.add_argument("--step", type=int, metavar="N", help=step), saved_steps)
+    folder = "new or empty folder (default: replica_0/model/step-N in RUN_DIR)"
+    command.add_argument("-o", "--output", type=Path, metavar="FOLDER", help=folder)
+    dtype = "data type of the weights (default: the run's checkpoint.export_dtype)"
+    command.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
 
 
 def _write_model(model: Export, console: Console) -> bool:
@@ -206,9 +221,9 @@ def _run_folder(options: argparse.Namespace) -> Path:
     return folder
 
 
-def _ask(run_dir: Path, **question: object) -> int:
+def _ask(run_dir: Path, **request: object) -> int:
     try:
-        print(f"monarch-titan: {requests.ask(run_dir, question)}")
+        print(f"monarch-titan: {requests.ask(run_dir, request)}")
     except requests.Refused as refused:
         raise ConfigError(str(refused)) from refused
     return 0

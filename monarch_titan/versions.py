@@ -1,4 +1,4 @@
-"""The installed packages, and the versions that this release was tried with: the ranges of its own metadata."""
+"""Compare installed packages with the tested version ranges in this package's metadata."""
 
 from __future__ import annotations
 
@@ -20,19 +20,18 @@ class Package:
     """A direct dependency."""
 
     tried: Requirement
-    """Its name and the range of versions that was tried."""
+    """The package's name and tested version range."""
 
     version: str | None
     """The installed version; None if the package is not installed."""
 
     @property
     def name(self) -> str:
-        """As on PyPI."""
         return self.tried.name
 
     @property
     def range(self) -> str:
-        """``>=0.20,<1``."""
+        """The tested range as text, such as ``>=0.20,<1``."""
         return ",".join(sorted(map(str, self.tried.specifier), reverse=True))
 
     @property
@@ -42,16 +41,16 @@ class Package:
 
 
 def packages() -> list[Package]:
-    """All direct dependencies in the order of the metadata; those of extras only where they are installed.
+    """List the direct dependencies in metadata order, including those of extras only if they are installed.
 
-    The list is empty where monarch_titan itself is not installed, as in a clone on the path.
+    The list is empty if monarch_titan itself is not installed, as with a clone on the path.
     """
     try:
         metadata = importlib.metadata.metadata(NAME)
     except importlib.metadata.PackageNotFoundError:
         return []
     extras = set(metadata.get_all("Provides-Extra") or []) - DEVELOPMENT
-    found: dict[str, Package] = {}
+    by_name: dict[str, Package] = {}
     for text in metadata.get_all("Requires-Dist") or []:
         requirement = Requirement(text)
         package = Package(tried=requirement, version=_installed(requirement.name))
@@ -59,8 +58,8 @@ def packages() -> list[Package]:
         needed = marker is None or marker.evaluate({"extra": ""})
         optional = marker is not None and any(marker.evaluate({"extra": extra}) for extra in extras)
         if requirement.name != NAME and (needed or (optional and package.version is not None)):
-            found.setdefault(requirement.name, package)
-    return list(found.values())
+            by_name.setdefault(requirement.name, package)
+    return list(by_name.values())
 
 
 def _installed(name: str) -> str | None:
@@ -71,26 +70,26 @@ def _installed(name: str) -> str | None:
 
 
 def untried() -> list[Package]:
-    """Dependencies that are missing or of a version outside the range."""
+    """List the dependencies that are missing or outside their tested range."""
     return [package for package in packages() if not package.fits]
 
 
 def repair(wrong: Iterable[Package]) -> str:
-    """One line that names the packages and the command that installs tried versions."""
+    """Return one line with the packages and the command that installs tested versions."""
     wrong = list(wrong)
     states = [
-        f"{package.name} {package.version} was not tried (tried: {package.range})"
+        f"{package.name} {package.version} is untested (tested: {package.range})"
         if package.version
         else f"{package.name} is not installed"
         for package in wrong
     ]
     ranges = [shlex.quote(f"{package.name}{package.range}") for package in wrong]
-    return f"{', '.join(states)}. To install a tried version: pip install {' '.join(ranges)}"
+    return f"{', '.join(states)}. To install a tested version: pip install {' '.join(ranges)}"
 
 
 def explain(error: Exception) -> str | None:
-    """One line for an import that failed, with the command that repairs it; None if all versions were tried."""
-    if getattr(error, "name", None) == "triton":  # torch's builds for GPUs bring it, so it is in an extra
-        return "TorchTitan needs triton, which torch's build for CPUs does not bring: pip install triton"
+    """Explain a failed import in one line, with the command that fixes it; None if all versions are tested ones."""
+    if getattr(error, "name", None) == "triton":  # only an extra, because torch's GPU builds include it
+        return "TorchTitan needs triton, which torch's CPU build does not include: pip install triton"
     wrong = untried()
     return f"{type(error).__name__}: {error}. {repair(wrong)}" if wrong else None

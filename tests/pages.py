@@ -28,9 +28,9 @@ SECTIONS = {
 }
 INTRODUCTION = """# Options
 
-All options of our own sections, with their defaults. Each is a key of a TOML file, `section.option=value` on the
+All options of this package's sections, with their defaults. Each is a key of a TOML file, `section.option=value` on the
 command line of `monarch-titan`, and `--section.option value` on TorchTitan's. TorchTitan's sections keep their options,
-and `monarch-titan validate` says what becomes of each key of a file.
+and `monarch-titan validate` reports how each key of a file is applied.
 """
 
 
@@ -68,7 +68,7 @@ def _rows(path: str, section: Any) -> Iterator[str]:
 
 
 def _head(section: Any) -> list[str]:
-    return [_sentences(inspect.getdoc(section) or ""), "", "| option | default | |", "|---|---|---|"]
+    return [_sentences(inspect.getdoc(section) or ""), "", "| option | default | description |", "|---|---|---|"]
 
 
 def options() -> str:

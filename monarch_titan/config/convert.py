@@ -1,7 +1,6 @@
-"""Write a file of the TOML era again in TorchTitan 0.3.0's names, with its comments and its order.
+"""Convert a legacy TOML file to TorchTitan 0.3.0's names, keeping its comments and order.
 
-The new file says everything that the old one says or meant by silence, so that both give the same configuration; that
-is tried before anything is written.
+The new file also spells out the legacy defaults. Both files are loaded and compared before anything is written.
 """
 
 from __future__ import annotations
@@ -31,19 +30,19 @@ class _Section:
     """One table of the new file, as lines."""
 
     lines: list[str] = field(default_factory=list)
-    said: set[str] = field(default_factory=set)
-    """Keys that are there already."""
+    keys: set[str] = field(default_factory=set)
+    """Keys already written."""
 
     def add(self, key: str, value: str, remark: str = "") -> None:
-        if key not in self.said:
-            self.said.add(key)
+        if key not in self.keys:
+            self.keys.add(key)
             self.lines.append(f"{key} = {value}" + (f"  # {remark}" if remark else ""))
 
 
 def convert(path: Path) -> str:
-    """The text of the new file for an old one.
+    """Return the converted text of a legacy file.
 
-    Raises ConfigError if the file is wrong, is in 0.3.0's names already, or means something that they cannot say.
+    Raises ConfigError if the file is invalid, already uses 0.3.0's names, or cannot be expressed in them.
     """
     given = gather(path)
     if not legacy.is_legacy(given):
@@ -54,12 +53,12 @@ def convert(path: Path) -> str:
     before = load_given(given).config
     after = load_given(with_overrides(parse(text, f"{path} converted"), ())).config
     if _comparable(before) != _comparable(after):
-        raise ConfigError(f"{path}: what it means cannot be said in TorchTitan 0.3.0's names.")
+        raise ConfigError(f"{path}: this file cannot be expressed in TorchTitan 0.3.0's names.")
     return text
 
 
 def _comparable(config: Any) -> str:
-    """All of a configuration, but for the addresses of functions, which each call makes anew."""
+    """Serialize a configuration without function addresses, which differ between loads."""
     return re.sub(r" at 0x[0-9a-f]+", "", json.dumps(config.to_dict(), sort_keys=True, default=repr))
 
 
@@ -70,13 +69,13 @@ class _Converter:
         self._rows = defaultdict(list)
         for row in translation.rows:
             self._rows[row.old].append(row)
-        # Dictionaries keep the order in which sections come first.
+        # Sections are written in order of first use, so create these two now.
         self._sections: dict[str, _Section] = defaultdict(_Section)
         self._sections[""], self._sections[BASE]
 
     def text(self) -> str:
         self._walk(self._document, "")
-        for rows in self._rows.values():  # what the files that it extends say, and the era's defaults
+        for rows in self._rows.values():  # values from base files, and legacy defaults
             for row in rows:
                 if row.new:
                     self._write(row, None, "")
@@ -87,41 +86,41 @@ class _Converter:
         return "\n\n".join(blocks).rstrip() + "\n"
 
     def _walk(self, table: Any, prefix: str) -> None:
-        """One table of the old file, in its order, comments with the key that follows them."""
+        """Convert one table in order, keeping each comment with the key that follows it."""
         above: list[str] = []
-        home = ""
+        section = ""
         for key, item in _body(table):
             if isinstance(item, Comment):
                 above.append(item.as_string().strip())
             elif isinstance(item, Whitespace) or key is None:
                 continue
             elif isinstance(item, Table):
-                self._comments(home, above)
+                self._comments(section, above)
                 self._walk(item, f"{prefix}{key.key}.")
             else:
-                home = self._key(new_path(f"{prefix}{key.key}"), item, above, home)
-        self._comments(home, above)
+                section = self._key(new_path(f"{prefix}{key.key}"), item, above, section)
+        self._comments(section, above)
 
-    def _key(self, old: str, item: Item, above: list[str], home: str) -> str:
-        """Write one key of the old file; returns the section that it went to."""
+    def _key(self, old: str, item: Item, above: list[str], section: str) -> str:
+        """Convert one key and return its new section."""
         rows = self._rows.get(old, [])
         for row in rows:
             if not row.new:
-                self._comments(home, above)
-                self._sections[home].lines.append(f"# {old} = {item.as_string()}: {row.reason}")
+                self._comments(section, above)
+                self._sections[section].lines.append(f"# {old} = {item.as_string()}: {row.reason}")
                 continue
-            home = _split(row.new)[0]
-            self._comments(home, above)
+            section = _split(row.new)[0]
+            self._comments(section, above)
             self._write(row, item, item.trivia.comment.lstrip("# ").strip())
-        return home
+        return section
 
-    def _comments(self, home: str, above: list[str]) -> None:
-        self._sections[home].lines.extend(above)
+    def _comments(self, section: str, above: list[str]) -> None:
+        self._sections[section].lines.extend(above)
         above.clear()
 
     def _write(self, row: OptionStatus, item: Item | None, remark: str) -> None:
         path, value = row.new, row.value
-        if listed := re.fullmatch(r"(.+)\.\d+", path):  # one item of a list, such as betas: the whole list is said
+        if listed := re.fullmatch(r"(.+)\.\d+", path):  # one item of a list, such as betas: write the whole list
             path = listed[1]
             value, item = _at(self._native, path), None
         section, key = _split(path)
@@ -142,14 +141,14 @@ def _split(path: str) -> tuple[str, str]:
 
 
 def _unchanged(item: Item, value: Any) -> bool:
-    """Whether the old text says the new value; one with a variable of the environment is kept as it is."""
+    """Whether the old text can be kept: it has the new value or refers to an environment variable."""
     if isinstance(item, AoT):
-        return False  # its text is tables of its own
+        return False  # an array of tables has no inline text
     return item.unwrap() == value or "${" in item.as_string()
 
 
 def _inline(value: Any) -> str:
-    """A value in one line of TOML."""
+    """Format a value as one line of TOML."""
     match value:
         case list():
             return f"[{', '.join(map(_inline, value))}]"

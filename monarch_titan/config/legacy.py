@@ -158,7 +158,7 @@ class _Translator:
         return self._apply(key, rule.to, item)
 
     def _apply(self, key: str, path: str, item: SourcedValue, reason: str = "") -> None:
-        self._put(path, dataclasses.replace(item, said=key if key != path else ""))
+        self._put(path, dataclasses.replace(item, legacy_name=key if key != path else ""))
         self._rows.append(OptionStatus.applied(key, path, item, reason))
         if self._flux and (tokenizer := legacy_options.ENCODERS.get(key)):
             self._put(tokenizer, item)

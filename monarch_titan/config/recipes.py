@@ -1,8 +1,8 @@
-"""Recipes: complete configurations by name, composed from small YAML files by Hydra.
+"""Recipes: named, complete configurations that Hydra composes from small YAML files.
 
-A recipe is ``NAME.yaml`` with a page ``NAME.md`` beside it. Its defaults list takes one option of each of its groups;
-a group is a folder beside the recipes and an option a YAML file in it. ``group=option`` takes another one. What comes
-out is the tree that a TOML file holds, so it goes the same way from there.
+A recipe is ``NAME.yaml``, documented in ``NAME.md``. A group is a folder beside the recipes, and each YAML file in it
+is an option. The recipe's defaults list selects one option per group; ``group=option`` selects another. The result is
+loaded like the content of a TOML file.
 """
 
 from __future__ import annotations
@@ -33,24 +33,23 @@ NO_CHOICES: Mapping[str, str] = {}
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Recipe:
-    """A recipe as it is found on the search path."""
+    """A recipe on the search path."""
 
     name: str
     path: Path
     page: Path | None
-    """The page that says what it needs and what to expect."""
+    """The page with its requirements and expected results."""
     summary: str
     """The heading of the page, or else the first comment of the YAML file."""
 
 
-# Where they are ------------------------------------------------------------------------------------------------------
+# Search path ---------------------------------------------------------------------------------------------------------
 
 
 def search_path() -> list[Path]:
-    """The folders with recipes and groups: those of ``MONARCH_TITAN_RECIPES``, ``./recipes``, the package's own.
+    """List the folders with recipes and groups: ``MONARCH_TITAN_RECIPES``, ``./recipes``, then the package's.
 
-    Where several hold a file of the same name, the first counts. Raises ConfigError if the variable names a folder
-    that does not exist.
+    The first folder that has a file wins. Raises ConfigError if the variable names a missing folder.
     """
     folders = [Path(part) for part in os.environ.get(VARIABLE, "").split(os.pathsep) if part]
     for folder in folders:
@@ -63,17 +62,12 @@ def search_path() -> list[Path]:
 
 
 def available() -> list[Recipe]:
-    """All recipes on the search path, by name."""
+    """List all recipes on the search path, sorted by name."""
     paths: dict[str, Path] = {}
     for folder in search_path():
         for path in folder.glob("*.yaml"):
             paths.setdefault(path.stem, path)
     return [_recipe(path) for _, path in sorted(paths.items())]
-
-
-def is_recipe(name: str) -> bool:
-    """Whether a recipe of this name is on the search path."""
-    return _find(name) is not None
 
 
 def _find(name: str) -> Path | None:
@@ -96,20 +90,20 @@ def _recipe(path: Path) -> Recipe:
 
 def options() -> dict[str, list[str]]:
     """All groups on the search path with their options."""
-    found: dict[str, set[str]] = {}
+    by_name: dict[str, set[str]] = {}
     for folder in search_path():
         for path in folder.glob("[!.]*/*.yaml"):
-            found.setdefault(path.parent.name, set()).add(path.stem)
-    return {group: sorted(options) for group, options in sorted(found.items())}
+            by_name.setdefault(path.parent.name, set()).add(path.stem)
+    return {group: sorted(options) for group, options in sorted(by_name.items())}
 
 
-# What they say -------------------------------------------------------------------------------------------------------
+# Composition ---------------------------------------------------------------------------------------------------------
 
 
 def split(overrides: Iterable[str]) -> tuple[dict[str, str], list[str]]:
-    """Arguments as choices of a group's option, ``cluster=slurm``, and the others, left as they are for the loader.
+    """Split arguments into group choices, such as ``cluster=slurm``, and overrides for the loader.
 
-    Raises ConfigError for a key that is nearly a group's name; no option of a configuration is.
+    Raises ConfigError for a key that resembles a group's name, which no configuration option does.
     """
     known, choices, rest = options(), {}, []
     for override in overrides:
@@ -139,11 +133,11 @@ def groups(name: str) -> dict[str, list[str]]:
 
 
 def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any]:
-    """The tree that a recipe describes: dictionaries with text for keys, lists, scalars and None.
+    """Compose a recipe into a tree of dictionaries with string keys, lists, scalars and None.
 
     Args:
         name: the recipe.
-        choices: options to take in place of the recipe's own, by group.
+        choices: options that replace the recipe's defaults, by group.
 
     Raises ConfigError if there is no such recipe, group or option, or if Hydra cannot read or compose the files.
     """
@@ -158,7 +152,7 @@ def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any
 
 
 def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
-    """The composed recipe as a TOML file, which trains the same; None is the text ``"null"``. Raises as compose()."""
+    """Return the composed recipe as equivalent TOML, with ``"null"`` for None. Raises like compose()."""
     import tomlkit
 
     content = _toml(compose(name, choices))
@@ -168,7 +162,7 @@ def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
     document.add(tomlkit.comment(""))
     document.add(tomlkit.comment(f"    monarch-titan train {name}{arguments}"))
     document.add(tomlkit.nl())
-    # [torchtitan] first, as what everything else is laid over; but plain options of the top level go before all tables.
+    # [torchtitan] first, as the base of the rest; but TOML requires top-level values before all tables.
     for key in sorted(content, key=lambda key: (isinstance(content[key], dict), key != "torchtitan")):
         document.add(key, tomlkit.item(content[key]))
     return tomlkit.dumps(document)
@@ -219,12 +213,12 @@ def _check(name: str, choices: Mapping[str, str]) -> None:
 
 @contextlib.contextmanager
 def _composition(name: str, choices: Mapping[str, str] = NO_CHOICES) -> Generator[list[str]]:
-    """Hydra over the search path; gives the overrides to compose with and turns what Hydra raises into ConfigError."""
+    """Set up Hydra on the search path, yield the overrides to compose with, and turn its errors into ConfigError."""
     if _find(name) is None:
         names = [recipe.name for recipe in available()]
         hint = _nearest(name, names, f"there are: {', '.join(names)}")
         raise ConfigError(f"there is no recipe {json.dumps(name, ensure_ascii=False)}; {hint}")
-    # Costs 0.1 s, which only those pay who use recipes.
+    # Imported late: this takes 0.1 s, and only recipes need it.
     import yaml
     from hydra.errors import HydraException
     from omegaconf.errors import OmegaConfBaseException
@@ -233,14 +227,14 @@ def _composition(name: str, choices: Mapping[str, str] = NO_CHOICES) -> Generato
         with _hydra(search_path()):
             yield [f"{group}={_quoted(option)}" for group, option in choices.items()]
     except (HydraException, OmegaConfBaseException, yaml.YAMLError, UnicodeDecodeError) as error:
-        # Hydra hides an OmegaConf error behind one without a text.
+        # Hydra hides an OmegaConf error behind one without a message.
         message = " ".join((str(error) or str(error.__cause__)).split())
         raise ConfigError(f"the recipe {name} cannot be composed: {message.rstrip('.')}.") from error
 
 
 @contextlib.contextmanager
 def _hydra(folders: list[Path]) -> Generator[None]:
-    """Hydra for the length of a block, also in a process that uses it itself: what it keeps globally is put back."""
+    """Initialize Hydra for a block, then restore its global state: the calling program may use Hydra too."""
     first, *others = folders
     from hydra import initialize_config_dir
     from hydra.core.global_hydra import GlobalHydra
@@ -252,7 +246,7 @@ def _hydra(folders: list[Path]) -> Generator[None]:
     outer.clear()
     try:
         with initialize_config_dir(str(first), job_name="recipe", version_base="1.3"):
-            # hydra.searchpath would not do: it finds groups in more folders, but the recipe itself in the first only.
+            # hydra.searchpath is not enough: it applies to groups, but not to the recipe itself.
             loader = GlobalHydra.instance().config_loader()
             for folder in others:
                 loader.get_search_path().prepend("recipes", f"file://{folder}", anchor="schema")
@@ -264,12 +258,12 @@ def _hydra(folders: list[Path]) -> Generator[None]:
 
 
 def _quoted(text: str) -> str:
-    """A text in Hydra's override grammar."""
+    """Quote a string for Hydra's override grammar."""
     return "'" + text.replace("\\'", "\\\\'").replace("'", "\\'") + "'"
 
 
 def _plain(value: Any, option: str) -> Any:
-    """A composed tree with text for keys: ``0:`` in YAML is a number, and in TOML it is not."""
+    """Convert all keys to strings: ``0:`` is a number in YAML, but not in TOML."""
     if isinstance(value, dict):
         table = {str(key): _plain(item, f"{option}.{key}") for key, item in value.items()}
         if len(table) < len(value):
@@ -281,7 +275,7 @@ def _plain(value: Any, option: str) -> Any:
 
 
 def _toml(value: Any) -> Any:
-    """A tree in TOML's types, with tables behind plain values as TOML wants them."""
+    """Convert a tree to TOML's types, with tables after plain values as TOML requires."""
     if isinstance(value, dict):
         items = sorted(value.items(), key=lambda item: isinstance(item[1], dict))
         return {key: _toml(item) for key, item in items}

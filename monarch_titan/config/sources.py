@@ -1,4 +1,4 @@
-"""What a user gave, before anything knows what it means: TOML files, their bases and the command line.
+"""Read TOML files, their bases and ``key=value`` arguments into one tree of unchecked values.
 
 Precedence: the files that ``extends`` names, in their order < the file itself < the command line.
 """
@@ -25,15 +25,15 @@ EXTENDS = "extends"
 
 
 def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> SourcedValue:
-    """A file over the files that it extends, with ``key=value`` arguments laid on top and the environment read.
+    """Merge a file, its bases and ``key=value`` arguments, and expand environment variables.
 
-    Raises ConfigError, whose message names the file and the line or the command line.
+    Raises ConfigError, whose message names the file and line, or the command line.
     """
     return with_overrides(_extended(Path(path), ()), overrides)
 
 
 def with_overrides(given: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
-    """``given`` with ``key=value`` arguments laid over it in turn and the environment read."""
+    """Apply ``key=value`` arguments in order and expand environment variables."""
     for override in overrides:
         given = merge(given, with_new_names(parse_override(override)))
     return with_new_names(_with_environment(given))  # a variable may hold an old name, too
@@ -56,7 +56,7 @@ def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
 
 
 def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
-    """A file over its bases; ``above`` are the files that led here."""
+    """Merge a file with its bases; ``above`` is the chain of files that extend it."""
     given = read(path)
     bases = given.value.pop(EXTENDS, None)
     if bases is None:
@@ -70,7 +70,7 @@ def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
         base = path.parent / item.value
         if base.resolve() in above:
             chain = " -> ".join(f"{file.name}" for file in (*above[above.index(base.resolve()) :], base))
-            raise ConfigError(f"{item.where}: extends must not lead back to a file that it came from, got {chain}.")
+            raise ConfigError(f"{item.where}: extends must not form a cycle, got {chain}.")
         if not base.is_file():
             raise ConfigError(f"{item.where}: extends must name a file next to this one, got {item.value!r}.")
         layer = _extended(base, above)
@@ -84,21 +84,21 @@ def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
 
 
 def read(path: str | os.PathLike[str]) -> SourcedValue:
-    """The content of one TOML file, each value with the line it stands on."""
+    """Read one TOML file, keeping the line of each value."""
     source = os.fspath(path)
     try:
-        text = Path(path).read_bytes().decode("utf-8-sig")  # some editors begin a file with a mark
+        text = Path(path).read_bytes().decode("utf-8-sig")  # some editors begin a file with a byte order mark
     except OSError as error:
         raise ConfigError(f"{source}: cannot read this file: {error.strerror}.") from error
     except UnicodeDecodeError as error:
         raise ConfigError(f"{source}: this file is not UTF-8 text.") from error
     if "\n" not in text:
-        text = text.replace("\r", "\n")  # TOML knows no lines that end in a carriage return alone
+        text = text.replace("\r", "\n")  # TOML does not accept a bare carriage return as a line end
     return parse(text, source)
 
 
 def parse(text: str, source: str) -> SourcedValue:
-    """TOML text as a tree that remembers where each value stands."""
+    """Parse TOML text, keeping the line of each value and translating old option names."""
     try:
         content = tomli.loads(text)
     except tomli.TOMLDecodeError as error:
@@ -107,7 +107,7 @@ def parse(text: str, source: str) -> SourcedValue:
 
 
 def _lines(text: str) -> dict[str, int]:
-    """The line of every table and key, by a plain scan: enough for messages, and wrong only inside long strings."""
+    """Find the line of each table and key. A plain scan suffices for messages; only multi-line strings mislead it."""
     lines: dict[str, int] = {}
     table, counts = "", Counter[str]()
     for number, line in enumerate(text.split("\n"), start=1):
@@ -129,40 +129,40 @@ def _lines(text: str) -> dict[str, int]:
 
 
 def parse_override(override: str) -> SourcedValue:
-    """One ``key=value`` of a command line as the table that it stands for."""
+    """Parse one ``key=value`` argument into nested tables."""
     key, equals, text = override.partition("=")
-    wrong = f"{COMMAND_LINE}: {override!r}"
+    context = f"{COMMAND_LINE}: {override!r}"
     if not equals or not re.fullmatch(r"[\w-]+(\.[\w-]+)*", key):
-        raise ConfigError(f"{wrong} is not of the form key=value, as in training.steps=100.")
-    given = dataclasses.replace(give(_parse_value(key, text, wrong), COMMAND_LINE), text=text)
+        raise ConfigError(f"{context} is not of the form key=value, as in training.steps=100.")
+    given = dataclasses.replace(give(_parse_value(key, text, context), COMMAND_LINE), text=text)
     for name in reversed(key.split(".")):
         given = SourcedValue(value={name: given}, source=COMMAND_LINE)
     return given
 
 
-def _parse_value(key: str, text: str, wrong: str) -> Any:
-    """A value by Hydra's grammar for overrides, which knows few characters outside quotes; here all are themselves."""
+def _parse_value(key: str, text: str, context: str) -> Any:
+    """Parse a value with Hydra's override grammar, taking characters that it rejects outside quotes literally."""
     from hydra.core.override_parser.overrides_parser import OverridesParser
     from hydra.core.override_parser.types import OverrideType
     from hydra.errors import HydraException
 
-    parser, spelled = OverridesParser.create(), _Spelled(text)
+    parser, escaped = OverridesParser.create(), _Escaped(text)
     try:
         parsed = parser.parse_override(f"{key}={text}")
     except HydraException as error:
         try:
-            parsed = parser.parse_override(f"{key}={spelled.text}")
+            parsed = parser.parse_override(f"{key}={escaped.text}")
         except HydraException:
-            hint = f"""quote a text with special characters, as in '{key}="{text}"'"""
-            raise ConfigError(f"{wrong} cannot be read ({error}); {hint}.") from error
+            hint = f"""quote text with special characters, as in '{key}="{text}"'"""
+            raise ConfigError(f"{context} cannot be read ({error}); {hint}.") from error
     if parsed.type is not OverrideType.CHANGE or parsed.is_sweep_override():
-        hint = f"""for a list write {key}=[a,b], for a text with commas '{key}="a, b"'"""
-        raise ConfigError(f"{wrong} is a sweep, and this is one run; {hint}.")
-    return spelled.original(parsed.value())
+        hint = f"""for a list write {key}=[a,b], for text with commas '{key}="a, b"'"""
+        raise ConfigError(f"{context} is a sweep, which is not supported; {hint}.")
+    return escaped.original(parsed.value())
 
 
-class _Spelled:
-    """A text with its special characters spelled out in letters and digits, such as ``u228_`` for an umlaut."""
+class _Escaped:
+    """Text whose special characters are escaped as letters and digits, such as ``u228_`` for an umlaut."""
 
     OUTSIDE_QUOTES = r"a-zA-Z0-9_ \t/\\+.$%*@?|:,\-"
     STRUCTURE = r"()\[\]{}'\""
@@ -171,13 +171,13 @@ class _Spelled:
         is_text = not text.lstrip().startswith(("[", "{", "'", '"'))
         kept = self.OUTSIDE_QUOTES + ("" if is_text else self.STRUCTURE)
         self._mark = next(mark for length in itertools.count(1) if (mark := "u" * length) not in text)
-        self.text = re.sub(f"[^{kept}]", lambda found: f"{self._mark}{ord(found[0])}_", text)
+        self.text = re.sub(f"[^{kept}]", lambda match: f"{self._mark}{ord(match[0])}_", text)
 
     def original(self, value: Any) -> Any:
-        """What was read of ``text``, with the characters themselves."""
+        """Restore the special characters in a value that was parsed from ``text``."""
         match value:
             case str():
-                return re.sub(rf"{self._mark}(\d+)_", lambda found: chr(int(found[1])), value)
+                return re.sub(rf"{self._mark}(\d+)_", lambda match: chr(int(match[1])), value)
             case list():
                 return [self.original(item) for item in value]
             case dict():
@@ -186,14 +186,14 @@ class _Spelled:
 
 
 def _with_environment(given: SourcedValue) -> SourcedValue:
-    """``given`` with every ``${oc.env:NAME}`` read; a value that is nothing else takes the type of its text."""
+    """Expand each ``${oc.env:NAME}``. A value that is a single reference is parsed like a command-line value."""
     match given.value:
         case dict():
             return dataclasses.replace(given, value={key: _with_environment(item) for key, item in given.value.items()})
         case list():
             return dataclasses.replace(given, value=[_with_environment(item) for item in given.value])
         case str() if "${" in given.value:
-            text = re.sub(r"\$\{([^}]*)\}", lambda found: _variable(found[1], given), given.value)
+            text = re.sub(r"\$\{([^}]*)\}", lambda match: _variable(match[1], given), given.value)
             whole = re.fullmatch(r"\$\{[^}]*\}", given.value)
             value = _parse_value("value", text, f"{given.where}: {text!r}") if whole and text else text
             typed = give(value, given.source).value if isinstance(value, list | dict) else value
@@ -202,12 +202,12 @@ def _with_environment(given: SourcedValue) -> SourcedValue:
 
 
 def _variable(reference: str, given: SourcedValue) -> str:
-    """The text behind ``oc.env:NAME`` or ``oc.env:NAME,default``."""
+    """Look up ``oc.env:NAME`` or ``oc.env:NAME,default``."""
     kind, _, name = reference.partition(":")
     name, comma, default = name.partition(",")
     if kind.strip() != "oc.env" or not name.strip():
         raise ConfigError(
-            f"{given.where}: the one reference is ${{oc.env:NAME}}, an environment variable; got ${{{reference}}}."
+            f"{given.where}: a reference must be ${{oc.env:NAME}}, an environment variable; got ${{{reference}}}."
         )
     value = os.environ.get(name.strip(), default.strip() if comma else None)
     if value is None:

@@ -1,4 +1,4 @@
-"""Failures on purpose: at given steps, or at random moments."""
+"""Fault injection, at given steps or at random times."""
 
 from __future__ import annotations
 
@@ -29,35 +29,34 @@ SCHEDULED = re.compile(r"(?P<kind>\w+)(?: replica (?P<replica>\d+)(?: rank (?P<r
 
 @dataclass(kw_only=True, slots=True)
 class Faults:
-    """Failures on purpose, on any host of the run. The defaults are none.
+    """Fault injection on any host of the run; off by default.
 
-    A kind is a signal to one rank, or SIGKILL to the ``lighthouse``, to all ranks of a ``replica`` at once, to its
-    ``actor`` or, as when a ``host`` goes down, to ranks and actor.
+    A fault's kind is the name of a signal to send to one rank, or a target for SIGKILL: the ``lighthouse``, all ranks
+    of a ``replica``, its ``actor``, or ranks and actor together, as when a ``host`` fails.
     """
 
     mtbf_seconds: float = 0.0
-    """Mean time between failures of the run, counted from its first step; 0 for no random ones. The times between them
-    are distributed exponentially."""
+    """Mean time between random faults in the whole run, from its first step; 0 turns them off. The intervals are
+    exponentially distributed."""
 
     kinds: list[str] = field(default_factory=lambda: ["SIGKILL"])
-    """What may happen at random, each as likely as the others."""
+    """Kinds of random faults, all equally likely."""
 
     schedule: list[str] = field(default_factory=list)
-    """What happens at which step, as ``SIGKILL replica 1 rank 0 at step 30``. Without rank or replica it is a random
-    one."""
+    """Faults at given steps, such as ``SIGKILL replica 1 rank 0 at step 30``. An omitted rank or replica is chosen at
+    random."""
 
     seed: int = 0
-    """Of all that is random here."""
+    """Random seed of the faults."""
 
     @property
     def any(self) -> bool:
-        """Whether anything is to be injected."""
         return self.mtbf_seconds > 0 or bool(self.schedule)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Fault:
-    """What happens when a replica reports a step; to a random replica or rank where none is given."""
+    """A fault that is due when a replica reports a step. A replica or rank of None is chosen at random."""
 
     step: int
     kind: str = "SIGKILL"
@@ -66,25 +65,25 @@ class Fault:
 
     @classmethod
     def parse(cls, text: str) -> Fault:
-        """Read an entry of ``Faults.schedule``. Raises ValueError when it is none."""
-        found = SCHEDULED.fullmatch(text)
-        if found is None or found["kind"] not in KINDS:
+        """Parse an entry of ``Faults.schedule``. Raises ValueError if it is malformed."""
+        match = SCHEDULED.fullmatch(text)
+        if match is None or match["kind"] not in KINDS:
             raise ValueError(text)
-        numbers = {name: None if found[name] is None else int(found[name]) for name in ("replica", "rank")}
-        return cls(step=int(found["step"]), kind=found["kind"], **numbers)
+        numbers = {name: None if match[name] is None else int(match[name]) for name in ("replica", "rank")}
+        return cls(step=int(match["step"]), kind=match["kind"], **numbers)
 
 
 def send_here(host: str, pid: int, number: int) -> None:
-    """Send a signal to a process of this machine, whatever it is called. Raises ProcessLookupError."""
+    """Send a signal to a local process, ignoring ``host``. Raises ProcessLookupError."""
     os.kill(pid, number)
 
 
 class Injector:
-    """Watches events and injects faults into processes, each that has a step once.
+    """An event observer that injects faults into processes. Each scheduled fault is injected once.
 
     Args:
-        log: takes what was injected.
-        send: sends a signal to a process of a host, by its name, its id there and the signal's number.
+        log: receives an event for each injected fault.
+        send: sends a signal to a process, given the host name, process id and signal number.
     """
 
     def __init__(
@@ -99,30 +98,29 @@ class Injector:
         self._hosts: dict[int, list[str]] = {}
         self._lighthouse: int | None = None
         self._steps: dict[int, int] = {}
-        self._trains = asyncio.Event()
+        self._first_step = asyncio.Event()
         """Set once a replica has reported a step."""
 
     def __call__(self, event: Event) -> None:
-        """Take an event of the run."""
         match event:
             case ReplicaStarted():
                 self._pids[event.replica] = dict(event.pids)
                 self._actors[event.replica] = event.actor_pid
                 self._hosts[event.replica] = event.hosts
-            case ReplicaFailed() | ReplicaLeft():  # its process ids may be anybody's soon
+            case ReplicaFailed() | ReplicaLeft():  # its process ids may soon be reused
                 self._pids.pop(event.replica, None)
             case LighthouseStarted():
                 self._lighthouse = event.pid
             case OuterStep(committed=True):
-                self._steps[event.replica] = event.step  # of its peers, where it has healed
+                self._steps[event.replica] = event.step  # after healing, this is its peers' step
             case Step():
                 self._steps[event.replica] = event.step
-                self._trains.set()
+                self._first_step.set()
                 self._inject_due(event)
 
     async def inject_at_random(self) -> None:
-        """Inject random faults, if there are to be any, until this is cancelled."""
-        await self._trains.wait()
+        """Inject random faults, if they are enabled, until cancelled."""
+        await self._first_step.wait()
         while self._mtbf:
             await asyncio.sleep(self._random.expovariate(1 / self._mtbf))
             self._inject(Fault(step=0, kind=self._random.choice(self._kinds)))
@@ -133,7 +131,7 @@ class Injector:
                 self._pending.remove(fault)
 
     def _inject(self, fault: Fault) -> bool:
-        """Whether anything was hit. What has just died by itself leaves the fault to its successor."""
+        """Return whether a process was hit. If it has just exited, a scheduled fault waits for its successor."""
         if fault.kind == "lighthouse":
             return self._lighthouse is not None and self._kill(self._lighthouse, SIGKILL)
         running = sorted(self._pids)

@@ -1,4 +1,4 @@
-"""When to relaunch a failed replica, and where."""
+"""The policy that decides when and where a failed replica restarts."""
 
 from __future__ import annotations
 
@@ -18,51 +18,51 @@ class Action(Enum):
 
 @dataclass(kw_only=True, slots=True)
 class RecoveryPolicy(metaclass=OldNames):
-    """Respawn in place first, ask for new hosts every ``respawns`` failures, then give up.
+    """Restart a failed replica on its hosts, request new hosts every ``respawns`` failures, and finally give up.
 
-    Failures are counted in a row: an outer step that the replica commits, or a new step where none are taken, sets the
-    count back to 0, so that a month-long run is not ended by the sum of its small accidents.
+    Only consecutive failures count. The count resets when the replica commits an outer step or, in a run without outer
+    steps, reaches a new step.
     """
 
     SECTION = "monarch.recovery"
 
     respawns: int = 4
-    """Failures in a row that a replica may have on one allocation; by default at most ``max_failures``."""
+    """Consecutive failures after which a replica gets new hosts. The default is capped at ``max_failures``."""
 
     max_failures: int = 16
-    """Failures in a row after which a replica is given up."""
+    """Consecutive failures after which a replica is no longer restarted."""
 
     backoff_seconds: float = 1.0
-    """Wait before the second relaunch in a row; doubles with each further one. The first one is immediate."""
+    """Delay before the second consecutive restart; it doubles with each further one. The first restart is immediate."""
 
     max_backoff_seconds: float = 60.0
-    """The longest wait before a relaunch; by default at least ``backoff_seconds``."""
+    """Maximum delay before a restart. The default is at least ``backoff_seconds``."""
 
     commit_retries: int = 3
-    """Outer steps in a row that may fail to commit before the trainer stops with the cause."""
+    """Consecutive outer steps that may fail to commit before the trainer stops and reports the cause."""
 
     hang_timeout_seconds: float = 10.0
-    """A rank that gives no sign of life for this long has hung, unless its steps take long."""
+    """Minimum time without a heartbeat or a finished step after which a rank counts as hung."""
 
     hang_timeout_factor: float = 10.0
-    """A step that takes this many times as long as the longest of the last 100 has hung, and so has a rank that gives
-    no sign of life for that long; ``hang_timeout_seconds`` where that is more."""
+    """Hang timeout as a multiple of the longest of the last 100 steps. The result is at least
+    ``hang_timeout_seconds`` and at most ``stall_timeout_seconds``."""
 
     straggler_factor: float = 3.0
-    """A replica that trains this many times as long for an outer step as its peers, twice in a row, is reported: they
-    wait for it."""
+    """Report a replica as slow if it trains this many times as long as its peers for two consecutive outer steps."""
 
     stall_timeout_seconds: float = 600.0
-    """Longest time for what has no usual length: loading libraries, starting until the end of the second step, a batch
-    that is late, saving, validating. By default at least ``hang_timeout_seconds``."""
+    """Timeout of phases whose duration varies: imports, startup until the end of the second step, data loading,
+    checkpoints, validation. The default is at least ``hang_timeout_seconds``."""
 
     policy: str = ""
-    """Import path of a class of your own, derived from ``monarch_titan.RecoveryPolicy``, that decides what follows a
-    failure."""
+    """Import path of a ``monarch_titan.RecoveryPolicy`` subclass that chooses the action after a failure."""
 
     def load_policy(self) -> RecoveryPolicy:
-        """The one that ``policy`` names, with these options. Raises what importing it does, and TypeError where it is
-        none."""
+        """Instantiate the class that ``policy`` names with these options, or return self if it is empty.
+
+        Raises any error of the import, and TypeError if the class is not a RecoveryPolicy.
+        """
         if not self.policy:
             return self
         kind = imported(self.policy)
@@ -78,14 +78,14 @@ class RecoveryPolicy(metaclass=OldNames):
             cls.load_policy = cls.own
 
     def next(self, failures: int, cause: str = "") -> Action:
-        """The action after a failure, which was one of this many in a row (1 or more)."""
+        """Choose the action after this many consecutive failures (1 or more)."""
         if failures >= self.max_failures:
             return Action.GIVE_UP
         return Action.REALLOCATE if failures % self.respawns == 0 else Action.RESPAWN
 
     def delay(self, failures: int) -> float:
-        """Seconds to wait before the relaunch that follows this many failures in a row."""
+        """Return the seconds to wait before a restart after this many consecutive failures."""
         if failures <= 1:
             return 0.0
-        doublings = min(failures - 2, 100)  # a float has no more than 1023
+        doublings = min(failures - 2, 100)  # a float overflows after 1023
         return min(self.max_backoff_seconds, self.backoff_seconds * 2.0**doublings)

@@ -1,1 +1,1 @@
-"""Every option of ours with its docstring, and how a user's values are laid over them."""
+"""This package's options, and the overlay that applies a user's values to them."""

@@ -1,9 +1,4 @@
-"""Values as a user gave them, each with the place where it stands.
-
-How a rule that an option breaks is told: the option, the rule and the value.
-
-What became of every key of a file, and where a message about an option belongs.
-"""
+"""Option values with their file and line, and the error messages that point there."""
 
 from __future__ import annotations
 
@@ -17,10 +12,13 @@ from typing import Any, Literal
 
 from monarch_titan.errors import ConfigError
 
+ASKS_NOTHING = "it has no effect"
+"""Reason for not applying a value that would change nothing."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SourcedValue:
-    """A value as the user gave it, and where."""
+    """A value that the user set, with its source."""
 
     value: Any
     """A scalar, a ``list[SourcedValue]`` or, for a table, a ``dict[str, SourcedValue]``."""
@@ -29,20 +27,20 @@ class SourcedValue:
     """The file, or ``command line``."""
 
     line: int | None = None
-    """In the file, where known."""
+    """Line in the file, if known."""
 
     text: str | None = None
-    """What was typed on the command line, so that ``dump_folder=2024`` is a name and not a number."""
+    """Raw text from the command line, so that ``dump_folder=2024`` can be a name instead of a number."""
 
-    said: str = ""
-    """The option's name as the user wrote it, where it has another one now."""
+    legacy_name: str = ""
+    """The option's name in a legacy file, if it differs from the current one."""
 
     @property
     def where(self) -> str:
         return self.source if self.line is None else f"{self.source}:{self.line}"
 
     def plain(self) -> Any:
-        """The value without its origin; ``"null"`` is None."""
+        """Return the value without its source; ``"null"`` becomes None."""
         match self.value:
             case dict():
                 return {key: item.plain() for key, item in self.value.items()}
@@ -51,7 +49,7 @@ class SourcedValue:
         return None if self.value == "null" else self.value
 
     def sources(self) -> list[str]:
-        """Where this and everything in it came from, each once."""
+        """List the distinct sources of this value and its items."""
         items = self.value.values() if isinstance(self.value, dict) else self.value
         inner = [source for item in items for source in item.sources()] if isinstance(self.value, dict | list) else []
         return list(dict.fromkeys(inner)) or [self.source]
@@ -74,7 +72,7 @@ def give(content: Any, source: str, lines: dict[str, int] | None = None) -> Sour
 
 
 def merge(under: SourcedValue, over: SourcedValue) -> SourcedValue:
-    """``under`` with ``over`` laid on it."""
+    """Merge two trees; ``over`` takes precedence."""
     if not isinstance(over.value, dict) or not isinstance(under.value, dict | list):
         return over
     if isinstance(under.value, dict):
@@ -107,16 +105,12 @@ def positive(section: Any, path: str, *names: str) -> None:
         require(value > 0, f"{path}.{name}", "be greater than 0", value)
 
 
-ASKS_NOTHING = "it asks for nothing"
-"""The reason why a value is not applied that would change nothing if it were."""
-
-
 @dataclass(frozen=True, kw_only=True, slots=True)
 class OptionStatus:
-    """What became of one key."""
+    """The outcome of loading one key."""
 
     old: str
-    """As the user wrote it; empty for a default."""
+    """The key in the file's dialect; empty for a default."""
 
     new: str
     """The path in 0.3.0's configuration; empty if there is none."""
@@ -132,7 +126,7 @@ class OptionStatus:
 
 
 def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, SourcedValue]]:
-    """Every key that holds a value or an empty table, by its dotted path."""
+    """Yield each value or empty table with its dotted path."""
     for name, item in given.value.items():
         path = f"{prefix}{name}"
         if isinstance(item.value, dict) and item.value:
@@ -143,9 +137,9 @@ def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, Sourced
 
 @contextlib.contextmanager
 def located(rows: Sequence[OptionStatus], source: str) -> Generator[None]:
-    """Put the file and the line of the option that a ConfigError is about before its message.
+    """Prefix a ConfigError with the file and line of the option that it names.
 
-    Whether options fit together is found when all are applied, and by then nobody knows where they came from.
+    Checks across options run on the finished configuration, which no longer knows its sources.
     """
     try:
         yield
@@ -154,7 +148,7 @@ def located(rows: Sequence[OptionStatus], source: str) -> Generator[None]:
 
 
 def with_location(message: str, rows: Sequence[OptionStatus], source: str) -> str:
-    """A message with the file and the line of the option that it is about before it."""
+    """Prefix a message with the file and line of the option that it names."""
     for option in re.findall(r"[\w-]+(?:\.[\w-]+)+|\w+(?= must)", message):
         for row in reversed(rows):
             if row.where and row.new and (option == row.new or option.startswith(f"{row.new}.")):

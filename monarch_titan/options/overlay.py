@@ -1,7 +1,7 @@
-"""Lay what a user gave over a tree of dataclasses, checking every name and every type on the way.
+"""Apply a user's values to a tree of dataclasses, checking every name and type.
 
-TOML has no null, so the string ``"null"`` means None wherever None is allowed. Tables are laid over key by key, lists
-replace what was there; a table over a list, with indices for keys, changes single items of it.
+TOML has no null, so the string ``"null"`` means None wherever None is allowed. Tables are merged key by key and lists
+are replaced. A table with indices as keys changes single items of a list.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ SCALARS = {bool: "true or false", int: "an integer", float: "a number", str: "a 
 
 
 def apply(config: T, given: SourcedValue, option: str = "") -> T:
-    """A copy of a dataclass with a table laid over it.
+    """Return a copy of a dataclass with a table's values applied.
 
     Args:
-        config: the dataclass; neither it nor what it holds is changed.
+        config: the dataclass; it and its contents stay unchanged.
         given: the table.
         option: the path of ``config`` itself, for messages.
 
-    Raises ConfigError for a key that is no field, a value that is not of the field's type, and a ValueError or
-    AssertionError of a dataclass's own ``__post_init__``, which runs again for every dataclass that is laid over.
+    Raises ConfigError for an unknown key, a value of the wrong type, and a ValueError or
+    AssertionError of ``__post_init__``, which runs again for every changed dataclass.
     """
     hints = _hints(type(config))
     changes = {}
@@ -48,12 +48,12 @@ def apply(config: T, given: SourcedValue, option: str = "") -> T:
         if name not in _names(config):
             raise ConfigError(f"{item.where}: {_unknown(config, name, option)}")
         old = getattr(config, name)
-        changes[name] = _alike(_convert(item, hints[name], old, path), old)
+        changes[name] = _with_tuples(_convert(item, hints[name], old, path), old)
     return _rebuild(functools.partial(dataclasses.replace, config), changes, given, option)
 
 
 def derive(config: Any, cls: type[T]) -> T:
-    """What a configuration says, as one of another class that has its options."""
+    """Copy a configuration into another class that has all of its fields."""
     return cls(**{each.name: getattr(config, each.name) for each in dataclasses.fields(config) if each.init})
 
 
@@ -62,7 +62,7 @@ def expressible(hint: Any) -> bool:
     for kind in _kinds(hint)[0]:
         if kind is Any or kind in SCALARS or typing.get_origin(kind) in (Literal, list, tuple, dict):
             return True
-        if dataclasses.is_dataclass(kind) and all(expressible(_hints(kind)[name]) for name in _needed(kind)):
+        if dataclasses.is_dataclass(kind) and all(expressible(_hints(kind)[name]) for name in _required(kind)):
             return True
     return False
 
@@ -76,7 +76,7 @@ def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: Sourc
 
 
 def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
-    """The value for a field of type ``hint`` that holds ``current``."""
+    """Convert a value for a field of type ``hint`` that currently holds ``current``."""
     if _kinds(hint)[1] and given.value in (None, "null"):
         return None
     if not expressible(hint):
@@ -91,7 +91,7 @@ def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
 
 def _table(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
     kinds, _ = _kinds(hint)
-    # The value that is there says which of several dataclasses is meant: fields are typed with a base class.
+    # The current value determines the class, because fields are typed with a base class.
     if dataclasses.is_dataclass(current):
         return apply(current, given, option)
     classes = [kind for kind in kinds if dataclasses.is_dataclass(kind)]
@@ -108,11 +108,11 @@ def _table(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
             return result
         if origin is list and isinstance(current, list):
             return _items_of(given, arguments[0], current, option)
-    raise _wrong(given, hint, option)
+    raise _type_error(given, hint, option)
 
 
 def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -> list[Any]:
-    """``current`` with the items that a table names by index laid over."""
+    """Return a copy of ``current`` with the changes of a table whose keys are indices."""
     result = list(current)
     for key, item in given.value.items():
         if not key.isdecimal() or int(key) >= len(current):
@@ -122,8 +122,8 @@ def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -
 
 
 def _create(cls: type[T], given: SourcedValue, option: str) -> T:
-    """A new dataclass from a table that must hold every field without a default."""
-    if missing := [name for name in _needed(cls) if name not in given.value]:
+    """Create a dataclass from a table, which must set every required field."""
+    if missing := [name for name in _required(cls) if name not in given.value]:
         raise ConfigError(f"{given.where}: {option} needs {' and '.join(missing)}.")
     for name, item in given.value.items():
         if name not in _names(cls):
@@ -138,14 +138,14 @@ def _list(given: SourcedValue, hint: Any, option: str) -> Any:
         if kind is Any:
             return given.plain()
         origin, arguments = typing.get_origin(kind), typing.get_args(kind)
-        alike = origin is list or arguments[-1:] == (Ellipsis,)  # any number of items of one type
-        if origin is tuple and not alike and len(arguments) != len(given.value):
+        variadic = origin is list or arguments[-1:] == (Ellipsis,)  # any number of items of one type
+        if origin is tuple and not variadic and len(arguments) != len(given.value):
             continue
         if origin in (list, tuple):
-            each = arguments[:1] * len(given.value) if alike else arguments
+            each = arguments[:1] * len(given.value) if variadic else arguments
             pairs = enumerate(zip(given.value, each, strict=True))
             return origin(_convert(item, item_hint, None, f"{option}.{index}") for index, (item, item_hint) in pairs)
-    raise _wrong(given, hint, option)
+    raise _type_error(given, hint, option)
 
 
 def _scalar(given: SourcedValue, hint: Any, option: str) -> Any:
@@ -161,32 +161,34 @@ def _scalar(given: SourcedValue, hint: Any, option: str) -> Any:
         return float(value)
     if given.text is not None and str in kinds:
         return given.text
-    raise _wrong(given, hint, option)
+    raise _type_error(given, hint, option)
 
 
-def _alike(new: Any, old: Any) -> Any:
-    """``new`` with tuples where ``old`` has some: TOML has lists only, and ``betas`` shall stay what it was."""
+def _with_tuples(new: Any, old: Any) -> Any:
+    """Turn lists in ``new`` into tuples where ``old`` has tuples, such as ``betas``: TOML has only lists."""
     match new, old:
         case list(), tuple():
             return tuple(new)
         case list(), list():
-            return [_alike(item, old[i]) if i < len(old) else item for i, item in enumerate(new)]
+            return [_with_tuples(item, old[i]) if i < len(old) else item for i, item in enumerate(new)]
         case dict(), dict():
-            return {key: _alike(item, old.get(key)) for key, item in new.items()}
+            return {key: _with_tuples(item, old.get(key)) for key, item in new.items()}
     if dataclasses.is_dataclass(new) and type(new) is type(old) and new is not old:
         names = _names(new)
-        return dataclasses.replace(new, **{name: _alike(getattr(new, name), getattr(old, name)) for name in names})
+        return dataclasses.replace(
+            new, **{name: _with_tuples(getattr(new, name), getattr(old, name)) for name in names}
+        )
     return new
 
 
-def _wrong(given: SourcedValue, hint: Any, option: str) -> ConfigError:
+def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     shown = textwrap.shorten(json.dumps(given.plain(), ensure_ascii=False, default=str), 80, placeholder=" ...")
-    option = f"{given.said} ({option} now)" if given.said else option
+    option = f"{given.legacy_name} ({option} now)" if given.legacy_name else option
     return ConfigError(f"{given.where}: {option} must be {_rule(hint)}, got {shown}.")
 
 
 def _rule(hint: Any) -> str:
-    """What a type asks for, in words."""
+    """Describe a type in words."""
     kinds, optional = _kinds(hint)
     if float in kinds:
         kinds = [kind for kind in kinds if kind is not int]
@@ -207,7 +209,7 @@ def _rule_of_kind(kind: Any) -> str:
 
 
 def _kinds(hint: Any) -> tuple[list[Any], bool]:
-    """The members of a type that is a union, or the type itself; and whether None is one of them."""
+    """Return the members of a union (or the type itself) without None, and whether None is allowed."""
     if typing.get_origin(hint) is Annotated:
         hint = typing.get_args(hint)[0]
     members = typing.get_args(hint) if typing.get_origin(hint) in (Union, UnionType) else (hint,)
@@ -225,25 +227,25 @@ def _names(config: Any) -> list[str]:
     return [f.name for f in dataclasses.fields(config) if f.init and not f.name.startswith("_")]
 
 
-def _needed(cls: type) -> list[str]:
+def _required(cls: type) -> list[str]:
     """The fields of a dataclass that have no default."""
     return [f.name for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING]
 
 
 def _unknown(config: Any, name: str, option: str) -> str:
-    """The message about a key that is no field, with the nearest that is one."""
+    """Return the message for an unknown key, with a suggestion."""
     prefix = f"{option}." if option else ""
     if reason := DERIVED.get(prefix + name):
         return f"{prefix}{name} is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
     near = difflib.get_close_matches(name, _names(config), n=1)
-    # Else the right name in the wrong table.
+    # The name may be right, but in the wrong table.
     near = near or [path for path in paths(config) if path.rpartition(".")[2] == name]
     hint = f"did you mean {prefix}{near[0]}?" if near else f"there are: {', '.join(_names(config)) or 'none'}."
     return f"unknown option {prefix}{name}; {hint}"
 
 
 def paths(config: Any) -> Iterator[str]:
-    """All options below a dataclass, a list or a dictionary, by their dotted paths; none below code, as the model."""
+    """Yield the dotted path of each option in a dataclass, list or dictionary; do not descend into code."""
     if dataclasses.is_dataclass(config):
         hints = _hints(config if isinstance(config, type) else type(config))
         items = {name: getattr(config, name, None) if expressible(hints[name]) else None for name in _names(config)}

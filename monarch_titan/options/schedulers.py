@@ -1,4 +1,4 @@
-"""What each scheduler is asked for, by its own names: the sections below ``[monarch]`` of that name."""
+"""The sections below ``[monarch]`` for schedulers and TLS. Options use the scheduler's names."""
 
 from __future__ import annotations
 
@@ -9,37 +9,46 @@ from monarch_titan.released import OldNames
 
 @dataclass(kw_only=True, slots=True)
 class Slurm:
-    """What ``sbatch`` is asked for, once for each replica and spare; an empty option is left to the cluster."""
+    """Options of ``sbatch``, which runs once per replica and spare. Empty options use the cluster's defaults."""
 
     partition: str = ""
+    """Partition to submit to."""
+
     account: str = ""
+    """Account to charge."""
+
     qos: str = ""
+    """Quality of service."""
+
     time: str = ""
+    """Time limit of each job, such as ``24:00:00``."""
+
     constraint: str = ""
+    """Features that the hosts must have."""
+
     gres: str = ""
-    """Such as ``gpu:8``; exclusive nodes come with all that they have."""
+    """Generic resources per host, such as ``gpu:8``. Exclusive hosts include all of their resources."""
 
     exclusive: bool = True
-    """Whether a replica has its nodes to itself, with all their cores and memory. Without it, ask for enough of them in
-    ``arguments``."""
+    """Allocate whole hosts, with all cores and memory. If false, request enough of both in ``arguments``."""
 
     arguments: list[str] = field(default_factory=list)
-    """All else, as ``["--reservation=mine"]``."""
+    """Extra arguments for ``sbatch``, such as ``["--reservation=mine"]``."""
 
     setup: str = ""
-    """Shell lines that each job begins with, such as ``module load rocm``."""
+    """Shell commands to run at the start of each job, such as ``module load rocm``."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Ssh:
-    """Machines without a scheduler."""
+    """Hosts without a scheduler."""
 
     names: list[str] = field(default_factory=list)
-    """Of those to reach by ssh, each for one replica or spare at a time. Without any, the run prints the command that
-    joins a machine to it."""
+    """Host names for ssh. A host serves one replica or spare at a time. If empty, the run prints the command that joins
+    a host to it."""
 
     ssh: list[str] = field(default_factory=lambda: ["ssh", "-o", "BatchMode=yes"])
-    """What runs a command on the host whose name follows."""
+    """Remote shell command. The host name and the command to run are appended."""
 
 
 Hosts = Ssh  # the released name
@@ -52,59 +61,61 @@ class Kubernetes(metaclass=OldNames):
     SECTION = "monarch.kubernetes"
 
     namespace: str = "default"
+    """Namespace of the jobs and their pods."""
 
     image: str = ""
-    """With this package in it."""
+    """Container image with this package installed."""
 
     resources: dict[str, str] = field(default_factory=dict)
-    """Limits of each pod, such as ``{"amd.com/gpu" = "8"}``."""
+    """Resource limits per pod, such as ``{"amd.com/gpu" = "8"}``."""
 
     kueue_queue: str = ""
-    """Of Kueue, which then decides when a replica gets its pods."""
+    """Kueue queue to submit to. Kueue then decides when a replica gets its pods."""
 
     pvc: str = ""
-    """PersistentVolumeClaim that all pods have at ``mount``: for the run's folder, the data and the tokenizer."""
+    """PersistentVolumeClaim that all pods mount, for the run's folder, the data and the tokenizer."""
 
     mount: str = "/runs"
+    """Mount path of ``pvc``."""
 
     storage: str = ""
-    """Size of the claim that ``monarch-titan manifests`` makes, such as ``2Ti``; without it the claim is there already."""
+    """Size of the claim that ``monarch-titan manifests`` defines, such as ``2Ti``. If empty, ``pvc`` must exist."""
 
     template: str = ""
-    """YAML file with a pod template for all else: environment, tolerations, other volumes. Its first container is
-    ours."""
+    """YAML file with a pod template for other settings: environment, tolerations, more volumes. Its first container
+    runs this package."""
 
 
 @dataclass(kw_only=True, slots=True)
 class SkyPilot:
-    """The clusters of each replica and spare, by the names of SkyPilot's own tasks."""
+    """The SkyPilot cluster of each replica and spare."""
 
     infra: str = ""
-    """Such as ``aws/us-east-1`` or ``k8s``; by default whatever is cheapest."""
+    """Cloud and region, such as ``aws/us-east-1`` or ``k8s``. Default: the cheapest."""
 
     accelerators: str = ""
-    """Of each node, such as ``MI300X:8``."""
+    """GPUs per host, such as ``MI300X:8``."""
 
     spot: bool = False
-    """Whether machines may be taken away again, for less money."""
+    """Use spot instances, which are cheaper but can be preempted."""
 
     image: str = ""
-    """With this package in it, as ``docker:ours/monarch-titan:1``."""
+    """Image with this package installed, such as ``docker:ours/monarch-titan:1``."""
 
     task: str = ""
-    """YAML file with a task for all else, such as ``setup``, ``volumes`` and ``file_mounts``."""
+    """YAML file with a task for other settings, such as ``setup``, ``volumes`` and ``file_mounts``."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Tls:
-    """What encrypts the controller's orders to the hosts of a cluster: files in PEM format, which all hosts see under
-    the same path."""
+    """Encryption of the controller's calls to the hosts of a cluster. The files are in PEM format and must have the
+    same path on all hosts."""
 
     cert: str = ""
-    """Certificate for all addresses of the run's hosts, the controller's included."""
+    """Certificate that covers the addresses of all hosts, including the controller's."""
 
     key: str = ""
-    """Its private key."""
+    """Private key of ``cert``."""
 
     ca: str = ""
-    """Certificate of who has signed it; nobody without one from there is listened to."""
+    """Certificate of the CA that signed ``cert``. Monarch rejects connections without a certificate from this CA."""

@@ -1,12 +1,7 @@
-"""Where a run is told of besides its own folder: the sections ``[monarch.telemetry]`` and ``[monarch.tracker]``.
+"""The ``[torchtitan]``, ``[fault_tolerance]``, ``[float8_comm]`` and ``[monarch]`` sections.
 
-The ``[torchtitan]``, ``[fault_tolerance]``, ``[float8_comm]`` and ``[monarch]`` sections.
-
-Plain dataclasses, so that the controller and the views read them without loading torch. Every field can be set in
-TOML, as ``section.field=value`` on the command line of ``monarch-titan``, and as ``--section.field value`` on
-TorchTitan's own.
-
-Which paths of ``[float8_comm]`` have nothing to carry in a configuration.
+They are plain dataclasses, so the controller and the monitors can read them without loading torch. Every field can be
+set in TOML, as ``section.field=value`` for ``monarch-titan``, and as ``--section.field value`` for TorchTitan.
 """
 
 from __future__ import annotations
@@ -20,69 +15,51 @@ from monarch_titan.options.schedulers import Kubernetes, SkyPilot, Slurm, Ssh, T
 from monarch_titan.released import OldNames
 
 
-@dataclass(kw_only=True, slots=True)
-class Telemetry:
-    """For those who operate the machines."""
-
-    prometheus: str = ""
-    """Address at which Prometheus finds the run's metrics, such as ``127.0.0.1:9400``; none by default."""
-
-    opentelemetry: bool = False
-    """Send a span for each outer step and each recovery to where the variables ``OTEL_EXPORTER_OTLP_*`` say."""
-
-
-@dataclass(kw_only=True, slots=True)
-class Tracker:
-    """For those who compare runs. Which trackers there are is ``metrics.enable_tensorboard`` and
-    ``metrics.enable_wandb``."""
-
-    replicas: bool = False
-    """Whether each replica has a run of its own there, too, beside that of the whole."""
-
-
 DAY = 86_400
 
 
 @dataclass(kw_only=True, slots=True)
 class Base:
-    """The configuration that everything else is laid over."""
+    """The base configuration, which all other options override."""
 
     module: str = ""
     """TorchTitan's ``--module``: a model's short name, such as ``llama3``, or any importable package."""
 
     config: str = ""
-    """TorchTitan's ``--config``: the function there that returns the configuration."""
+    """TorchTitan's ``--config``: the function in ``module`` that returns the configuration."""
 
     flavor: str = ""
-    """Size of the model, such as ``8B``, in place of the one in ``config``. Without ``config``, TorchTitan's own
-    defaults surround it."""
+    """Model size, such as ``8B``; replaces the model of ``config``. Without ``config``, all other options have
+    TorchTitan's defaults."""
 
     attn_backend: str = ""
-    """Attention kernel of ``flavor``: ``flex`` or ``varlen``; the module's own choice unless it is given."""
+    """Attention kernel of ``flavor``: ``flex`` or ``varlen``. If empty, the module chooses."""
 
     moe_comm_backend: str = ""
-    """How tokens reach the experts of ``flavor``: ``standard``, ``deepep`` or ``hybridep``; the module's own choice
-    unless it is given."""
+    """Backend that sends tokens to the experts of ``flavor``: ``standard``, ``deepep`` or ``hybridep``. If empty, the
+    module chooses."""
 
     converters: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """TorchTitan's low-precision layers, a table each: ``float8_linear``, ``float8_grouped_experts``,
-    ``mxfp8_linear``, ``mxfp8_grouped_experts``, ``nvfp4_linear``, with TorchTitan's options and ``enable``."""
+    """TorchTitan's low-precision layers: ``float8_linear``, ``float8_grouped_experts``, ``mxfp8_linear``,
+    ``mxfp8_grouped_experts``, ``nvfp4_linear``. Each is a table with TorchTitan's options and ``enable``."""
 
 
 @dataclass(kw_only=True, slots=True)
 class OuterOptimizer:
-    """What moves the global parameters of ``diloco``: SGD, whose defaults here are DiLoCo's, or one of your own."""
+    """The optimizer that updates the global parameters of ``diloco``. Default: SGD with DiLoCo's settings."""
 
     lr: float = 0.7
+    """Outer learning rate."""
+
     momentum: float = 0.9
-    """Without any, the outer state is half as large."""
+    """Momentum of SGD. 0 halves the size of the outer state."""
 
     nesterov: bool = True
-    """False by default where ``momentum`` is 0."""
+    """Use Nesterov momentum. Defaults to false if ``momentum`` is 0."""
 
     optimizer: str = ""
-    """Import path of another, such as ``torch.optim.AdamW`` or a class of your own. It gets ``lr`` and ``options``; the
-    other two are SGD's."""
+    """Import path of an optimizer class to use instead of SGD, such as ``torch.optim.AdamW``. It receives ``lr`` and
+    ``options``, but not ``momentum`` or ``nesterov``."""
 
     options: dict[str, Any] = field(default_factory=dict)
     """Keyword arguments of ``optimizer``."""
@@ -90,46 +67,45 @@ class OuterOptimizer:
 
 @dataclass(kw_only=True, slots=True)
 class FaultTolerance:
-    """How replicas are kept equal. Names are those of TorchTitan's TorchFT experiment."""
+    """Synchronisation between replicas. The names follow TorchTitan's TorchFT experiment."""
 
     enable: bool = True
-    """Whether TorchFT joins the replicas. False is for one replica only: it then trains as plain TorchTitan."""
+    """Connect the replicas with TorchFT. False requires a single replica, which trains like plain TorchTitan."""
 
     semi_sync_method: Literal["none", "local_sgd", "diloco"] = "diloco"
-    """``none`` all-reduces the gradients of every step, ``local_sgd`` averages parameters and ``diloco`` averages
-    pseudo-gradients every ``sync_steps`` steps (https://arxiv.org/abs/2311.08105)."""
+    """Synchronisation method. ``none`` all-reduces gradients in every step. Every ``sync_steps`` steps, ``local_sgd``
+    averages parameters and ``diloco`` averages pseudo-gradients (https://arxiv.org/abs/2311.08105)."""
 
     sync_steps: int = 20
-    """Inner steps between two outer steps of the same parameters. The default becomes the next number that fits
-    ``num_fragments`` and ``fragment_sync_delay``."""
+    """Inner steps between two outer steps of the same parameters. The default is rounded up to fit ``num_fragments``
+    and ``fragment_sync_delay``."""
 
     num_fragments: int = 1
-    """Parts of the model that ``diloco`` synchronises in turn, one every ``sync_steps / num_fragments`` steps
+    """Number of model fragments that ``diloco`` synchronises in turn, one every ``sync_steps / num_fragments`` steps
     (https://arxiv.org/abs/2501.18512)."""
 
     fragment_update_alpha: float = 0.0
-    """How much of a replica's own parameters is left after an outer step of ``diloco``: it goes on from
-    ``(1 - alpha) * global + alpha * own``."""
+    """Weight of a replica's local parameters after an outer step of ``diloco``: it continues from ``(1 - alpha) *
+    global + alpha * local``."""
 
     fragment_sync_delay: int = 0
-    """Inner steps between sending a fragment's pseudo-gradient and the outer step of ``diloco`` that it is for: it
-    travels while the replica trains. Of what is learned in these steps ``fragment_update_alpha`` is left."""
+    """Inner steps between sending a fragment's pseudo-gradient and its outer step of ``diloco``, to overlap
+    communication with training. The fragment's updates in these steps are discarded, except for the share
+    ``fragment_update_alpha``."""
 
     outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
 
     process_group: Literal["auto", "gloo", "nccl"] = "auto"
-    """Backend across replicas: ``auto`` is nccl (RCCL on AMD) with an accelerator and torch 2.13 or 2.14. It is gloo
-    without an accelerator, with offloaded parameters, with ``replicas_per_region``, and with torch 2.15 or newer, whose
-    NCCL backend was not tried between replicas that fail."""
+    """Backend between replicas. ``auto`` selects nccl (RCCL on AMD) on GPUs with torch 2.13 or 2.14. It selects gloo
+    without GPUs, with offloaded parameters, with ``replicas_per_region``, and with torch 2.15 or newer, whose NCCL
+    backend is untested with failing replicas."""
 
     replicas_per_region: int = 0
-    """Replicas that are near each other, where not all are: the first so many, the next so many and so on. With
-    ``float8_comm.between_replicas`` each region sums before regions exchange, over gloo, and so many times less crosses the
-    lines between them."""
+    """Number of consecutive replicas that form a region; 0 for no regions. With ``float8_comm.between_replicas``, each
+    region sums locally first, over gloo, which divides the traffic between regions by this number."""
 
     process_group_timeout_ms: int = 30_000
-    """Longest wait of a collective across replicas and of a state transfer between peers; a commit vote may take three
-    times as long."""
+    """Timeout of collectives and state transfers between replicas. A commit vote may take three times as long."""
 
     @property
     def interval(self) -> int:
@@ -139,34 +115,36 @@ class FaultTolerance:
 
 @dataclass(kw_only=True, slots=True)
 class Float8Comm(metaclass=OldNames):
-    """One byte an element where tensors cross a wire, with a scale for every 128. Every path is off by default."""
+    """Send tensors as FP8 or INT8: 1 byte per element and a scale per 128 elements. All paths are off by default."""
 
     SECTION = "float8_comm"
 
     all_gather: bool = False
-    """Parameters that FSDP gathers inside a replica."""
+    """Quantize the parameters that FSDP gathers inside a replica."""
 
     reduce_scatter: bool = False
-    """Gradients that FSDP reduces inside a replica."""
+    """Quantize the gradients that FSDP reduces inside a replica."""
 
     between_replicas: bool = False
-    """What replicas exchange: the pseudo-gradients of outer steps, or the gradients of every step where
-    ``fault_tolerance.semi_sync_method`` is ``none``."""
+    """Quantize the pseudo-gradients that replicas exchange, or their gradients if ``fault_tolerance.semi_sync_method``
+    is ``none``."""
 
     expert_dispatch: bool = False
-    """Tokens on their way to experts on other ranks. Their way back stays in bfloat16."""
+    """Quantize the tokens sent to experts on other ranks. The results return in bfloat16."""
 
     format: Literal["e4m3", "int8"] = "e4m3"
-    """``int8`` is more accurate at as many bytes; ``e4m3`` keeps small values next to large ones."""
+    """Element format. ``int8`` is more accurate at the same size; ``e4m3`` preserves small values next to large
+    ones."""
 
     error_feedback: bool = True
-    """Whether replicas add what the last exchange lost to the next one: 4 bytes a parameter of a fragment."""
+    """Add the quantization error of each exchange between replicas to the next one. Costs 4 bytes per parameter of a
+    fragment."""
 
     min_numel: int = 65_536
-    """Smaller messages stay as they are: their time is latency."""
+    """Minimum number of elements to quantize. Smaller messages are bound by latency."""
 
     skip: list[str] = field(default_factory=lambda: ["tok_embeddings", "lm_head", "norm", "router"])
-    """Modules, by any part of their name, whose parameters and gradients FSDP exchanges as they are."""
+    """Modules whose parameters and gradients FSDP sends unquantized, matched by any part of their name."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -174,93 +152,110 @@ class Lighthouse:
     """TorchFT's quorum server."""
 
     heartbeat_timeout_ms: int = 1_000
-    """A replica that is silent for longer is left out of the next quorum. Survivors wait this long for a peer that
-    died without a trace; shorter is riskier on a machine that is busy enough to delay heartbeats."""
+    """Time without a heartbeat after which a replica is left out of the next quorum. The others wait this long for a
+    replica that fails silently. Short values are risky on hosts that are busy enough to delay heartbeats."""
 
     join_timeout_ms: int | None = None
-    """How long a quorum waits for replicas that are alive but have not asked yet, counted from the first that asked.
-    That can be a healed one, a whole window before the others: the default is nine tenths of
-    ``monarch.quorum_timeout_seconds``. 60000 stands for it too: the former default, which old ``config.toml`` have."""
+    """Time that a quorum waits for live replicas, counted from the first request. A healed replica can ask a whole sync
+    interval before the others, so the default is 90% of ``monarch.quorum_timeout_seconds``. 60000 also selects the
+    default, because older ``config.toml`` files contain it."""
 
     quorum_tick_ms: int = 100
-    """How often the lighthouse looks whether a quorum is complete."""
+    """Interval at which the lighthouse checks for a complete quorum."""
+
+
+@dataclass(kw_only=True, slots=True)
+class Telemetry:
+    """Metrics and traces for cluster operators."""
+
+    prometheus: str = ""
+    """Address to serve Prometheus metrics on, such as ``127.0.0.1:9400``. Off if empty."""
+
+    opentelemetry: bool = False
+    """Send a span for each outer step and each recovery to the endpoint set by ``OTEL_EXPORTER_OTLP_*``."""
+
+
+@dataclass(kw_only=True, slots=True)
+class Tracker:
+    """Experiment tracking. Turn it on with ``metrics.enable_tensorboard`` or ``metrics.enable_wandb``."""
+
+    replicas: bool = False
+    """Also log each replica as a separate run."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Monarch(metaclass=OldNames):
-    """How replicas are launched, watched and relaunched."""
+    """Launching, monitoring and restarting replicas."""
 
     SECTION = "monarch"
 
     description: str = ""
-    """What the run is for, in a sentence; kept in ``config.toml``."""
+    """One-sentence description of the run, stored in ``config.toml``."""
 
     scheduler: Literal["local", "slurm", "ssh", "kubernetes", "skypilot"] = "local"
-    """Where replicas run: on this machine, as jobs of ``slurm`` or ``kubernetes``, on clusters of ``skypilot``, or on
-    ``ssh`` hosts without a scheduler."""
+    """Source of hosts: ``local`` (this host), ``slurm``, ``kubernetes``, ``skypilot``, or ``ssh`` for hosts without a
+    scheduler."""
 
     controller_address: str | None = None
-    """Address at which the hosts of a cluster reach this machine; by default that of its default route."""
+    """Address at which the hosts of a cluster reach the controller. Default: the address of its default route."""
 
     target_gpu: str | None = None
-    """Accelerator of the job, such as ``MI325X``, for what ``validate`` says about memory. Nothing else reads it."""
+    """GPU model for the estimates of ``validate`` and ``plan``, such as ``MI325X``. It does not affect training."""
 
     num_replicas: int = 1
-    """Replicas of the model, each with its own processes."""
+    """Number of model replicas, each with its own processes."""
 
     min_replicas: int | None = None
-    """Replicas that must live for the run to go on and that a quorum needs. The default is a majority of
-    ``num_replicas``, or of what the run has been scaled to, so that no minority ever trains a model of its own."""
+    """Minimum number of live replicas for a quorum and for the run to continue. Default: a majority of
+    ``num_replicas``, or of the current number after scaling, so that a minority never trains a separate model."""
 
     global_batch: Literal["elastic", "fixed"] = "elastic"
-    """What becomes of the batch of all replicas together while some are away: ``elastic`` is smaller by theirs, for
-    ``fixed`` the others take more micro-batches a step from their own shards, as many in all as ``num_replicas``
-    would. An outer step weighs replicas alike, an average of gradients by micro-batches."""
+    """Global batch while replicas are down. ``elastic``: it shrinks. ``fixed``: the others run extra micro-batches from
+    their own shards, to keep the total of ``num_replicas`` replicas. Outer steps weight replicas equally; gradient
+    averaging weights them by micro-batches."""
 
     shard_validation: bool = False
-    """Whether replicas divide the validation data among them, so that each takes as many times less. ``validator.freq``
-    is then a multiple of ``fault_tolerance.sync_steps``: after an outer step all have the same parameters."""
+    """Split the validation data across replicas instead of each evaluating all of it. ``validator.freq`` must then be a
+    multiple of ``fault_tolerance.sync_steps``, because replicas have equal parameters only after an outer step."""
 
     spares: int = 0
-    """Hot spares: as many processes as a replica has, each, that have built the model and wait. One takes the place of
-    a replica that fails and goes on with its data; the next is launched then. A spare needs ``procs_per_host`` devices
-    and a replica's memory more."""
+    """Number of hot spares. A spare has built the model and takes over from a failed replica, including its data; a new
+    spare is then launched. Each needs the processes, GPUs and memory of a replica."""
 
     max_replicas: int | None = None
-    """The most replicas that ``monarch-titan scale`` may give a run, ``num_replicas`` by default. The data is divided
-    into as many shards; those of replicas that are not there are read by the others."""
+    """Maximum number of replicas for ``monarch-titan scale``. Default: ``num_replicas``. The data is split into this
+    many shards; running replicas also read the shards of absent ones."""
 
     hosts_per_replica: int = 1
-    """Hosts that one replica spans."""
+    """Number of hosts in each replica."""
 
     procs_per_host: int = 1
-    """Trainer processes a host, one an accelerator. A file that does not say gets as many as its degrees of parallelism
-    need, one without any."""
+    """Trainer processes per host, one per GPU. If a file omits it, it follows from the degrees of parallelism."""
 
     host_check: Literal["quick", "none"] = "quick"
-    """What is looked at on each host of a cluster before a replica trains there: ``quick`` finds in some seconds
-    whether one of its accelerators computes wrongly or more slowly than the others, and other hosts are asked for."""
+    """Health check of each cluster host before a replica trains on it, or ``none``. ``quick`` takes a few seconds and
+    requests other hosts if a GPU gives wrong results or is slower than the rest."""
 
     fork_server: bool | None = None
-    """Fork trainers from one preloaded process instead of starting each from nothing: seconds instead of tens of
-    seconds, half of the memory. By default it is tried: it cannot be done where importing the libraries touches an
-    accelerator, whose driver does not survive a fork, and then ``controller.log`` says so."""
+    """Fork trainers from one preloaded process: they start in seconds instead of tens of seconds, with half the memory.
+    Default: on if possible. It is not possible if importing the libraries initializes a GPU, whose driver does not
+    survive a fork; ``controller.log`` reports this."""
 
     compare_replicas: Literal["end", "outer_step"] = "end"
-    """When replicas are compared bit for bit: before the run is called a success, or also after every outer step."""
+    """Compare the replicas bit for bit only at the ``end`` of the run, or also after every ``outer_step``."""
 
     log_megabytes: int = 100
-    """Length at which the log of a rank is begun anew. Two older parts are kept, ``rank_0.log.1`` and ``.2``."""
+    """Rotate the log of a rank at this size, in MB. Two older files are kept: ``rank_0.log.1`` and ``.2``."""
 
     quorum_timeout_seconds: int = DAY
-    """Longest wait for a quorum, which takes as long as the peers of a healed replica train their window; ``recovery``
-    finds what does not get on. 600 stands for the default too: the former one, which old ``config.toml`` have."""
+    """Timeout of a quorum. It must cover a whole sync interval, which a healed replica may have to wait; ``recovery``
+    detects hangs sooner. 600 also selects the default, because older ``config.toml`` files contain it."""
 
     callbacks: list[str] = field(default_factory=list)
-    """Your own code in the training loop: classes derived from ``monarch_titan.Callback``, by their import path."""
+    """Import paths of ``monarch_titan.Callback`` subclasses to run in the training loop."""
 
     callback_options: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """Keyword arguments of callbacks, a table for each by the name of its class."""
+    """Keyword arguments of the callbacks: one table per class name."""
 
     slurm: Slurm = field(default_factory=Slurm)
     kubernetes: Kubernetes = field(default_factory=Kubernetes)
@@ -283,7 +278,7 @@ class Monarch(metaclass=OldNames):
         return self.replicas_needed(self.num_replicas)
 
     def replicas_needed(self, replicas: int) -> int:
-        """How many must live of so many."""
+        """Return the minimum number of live replicas in a run of this size."""
         return replicas // 2 + 1 if self.min_replicas is None else self.min_replicas
 
     @property
@@ -294,12 +289,12 @@ class Monarch(metaclass=OldNames):
 
     @property
     def longest_quorum_seconds(self) -> int:
-        """``quorum_timeout_seconds``, where the former default stands for today's."""
+        """``quorum_timeout_seconds``, with the former default mapped to the current one."""
         return DAY if self.quorum_timeout_seconds == 600 else self.quorum_timeout_seconds
 
     @property
     def shards(self) -> int:
-        """Parts that the data is divided into, one for each replica that there can be."""
+        """Number of data shards: one per possible replica."""
         return self.num_replicas if self.max_replicas is None else self.max_replicas
 
 

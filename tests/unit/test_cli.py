@@ -193,7 +193,7 @@ def test_other_errors_are_bugs_and_keep_their_traceback(outcome, file):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([], "the following arguments are required: VERB (see monarch-titan --help)"),
+        ([], "the following arguments are required: COMMAND (see monarch-titan --help)"),
         (["trian"], "invalid choice: 'trian'"),
         (["train"], "the following arguments are required: CONFIG (see monarch-titan train --help)"),
         (["report"], "the following arguments are required: RUN_DIR"),
@@ -424,4 +424,4 @@ def test_torch_without_triton_is_one_line(capsys, monkeypatch):
 
     monkeypatch.setattr(loader, "find", find)
     assert main(["train", "my.toml"]) == 2
-    assert capsys.readouterr().err.endswith("does not bring: pip install triton\n")
+    assert capsys.readouterr().err.endswith("does not include: pip install triton\n")

@@ -44,3 +44,7 @@ def test_whole_files_in_it_save_checkpoints(page):
 
 def test_readme_stays_short():
     assert len((ROOT / "README.md").read_text().splitlines()) < 100
+
+
+def test_every_option_is_described():
+    assert [row for row in PAGES["options.md"]().splitlines() if row.endswith("|  |")] == []

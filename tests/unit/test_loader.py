@@ -300,9 +300,9 @@ def test_sections_are_validated_when_all_is_applied(write, order):
         ("~training.steps", "'~training.steps' is not of the form key=value"),
         (
             "training.steps=1,2",
-            "'training.steps=1,2' is a sweep, and this is one run; for a list write training.steps=[",
+            "'training.steps=1,2' is a sweep, which is not supported; for a list write training.steps=[",
         ),
-        ("dump_folder=[a,b", "quote a text with special characters, as in 'dump_folder=\"[a,b\"'."),
+        ("dump_folder=[a,b", "quote text with special characters, as in 'dump_folder=\"[a,b\"'."),
     ],
 )
 def test_bad_override_is_one_line(write, override, message):

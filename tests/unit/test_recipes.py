@@ -11,7 +11,7 @@ import pytest
 import tomlkit
 
 from monarch_titan.config import recipes
-from monarch_titan.config.recipes import available, compose, groups, is_recipe, search_path, show, split
+from monarch_titan.config.recipes import available, compose, groups, search_path, show, split
 from monarch_titan.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]
@@ -268,8 +268,8 @@ def test_own_recipe_without_a_page(write):
 
 @pytest.mark.parametrize("name", ["README", "llama3_debug.yaml", "model/llama3_8b", "../recipes/llama3_debug", "", "x"])
 def test_not_a_recipe(name):
-    assert not is_recipe(name)
-    assert is_recipe("llama3_debug")
+    with pytest.raises(ConfigError, match="there is no recipe"):
+        compose(name)
 
 
 # Mistakes ------------------------------------------------------------------------------------------------------------

@@ -131,5 +131,5 @@ def test_dry_run_prints_what_would_be_submitted(tmp_path, capsys):
     assert printed.count("sbatch ") == 3
     assert f"{sys.executable} -m monarch_titan.actors.host_agent {tmp_path}/out spare0" in printed
     assert main(common) == 0
-    assert capsys.readouterr().out == "Everything would run on this machine.\n"
+    assert capsys.readouterr().out == "Everything would run on this host.\n"
     assert not (tmp_path / "out").exists()

@@ -64,7 +64,7 @@ def test_a_value_is_placed_where_it_was_written(write):
     [
         (
             {"run.toml": 'extends = "run.toml"\n'},
-            "run.toml:1: extends must not lead back to a file that it came from, got run.toml -> run.toml.",
+            "run.toml:1: extends must not form a cycle, got run.toml -> run.toml.",
         ),
         (
             {
@@ -72,7 +72,7 @@ def test_a_value_is_placed_where_it_was_written(write):
                 "a.toml": 'x = 1\nextends = ["b.toml"]\n',
                 "b.toml": 'extends = "../{here}/a.toml"\n',
             },
-            "b.toml:1: extends must not lead back",
+            "b.toml:1: extends must not form a cycle",
         ),
         (
             {"run.toml": 'x = 1\nextends = "no.toml"\n'},
@@ -102,8 +102,11 @@ def test_environment_is_read_only_where_it_is_asked_for(write, monkeypatch):
     ("value", "message"),
     [
         ("${oc.env:MT_NONE}", "run.toml:1: ${oc.env:MT_NONE}: this environment variable is not set."),
-        ("${other.key}", "run.toml:1: the one reference is ${oc.env:NAME}, an environment variable; got ${other.key}."),
-        ("${oc.env:}", "run.toml:1: the one reference is"),
+        (
+            "${other.key}",
+            "run.toml:1: a reference must be ${oc.env:NAME}, an environment variable; got ${other.key}.",
+        ),
+        ("${oc.env:}", "run.toml:1: a reference must be"),
     ],
 )
 def test_other_references_are_refused(write, value, message):

@@ -66,8 +66,8 @@ def test_a_failed_import_ends_in_the_command_that_repairs_it(installed, monkeypa
     monkeypatch.setattr(loader, "find", fails_to_import)
     assert cli.main([verb, "llama3_debug"]) == 2
     repair = (
-        "tokenizers 1.0.0 was not tried (tried: >=0.20,<1), xxhash is not installed. "
-        "To install a tried version: pip install 'tokenizers>=0.20,<1' xxhash"
+        "tokenizers 1.0.0 is untested (tested: >=0.20,<1), xxhash is not installed. "
+        "To install a tested version: pip install 'tokenizers>=0.20,<1' xxhash"
     )
     assert capsys.readouterr().err.splitlines() == [
         f"monarch-titan: {repair}",
