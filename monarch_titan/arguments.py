@@ -95,6 +95,23 @@ def overrides(command: argparse.ArgumentParser, help_: str) -> None:
     completed(argument, lambda **_: [*choices(), *option_names()])
 
 
+def plan_options(command: argparse.ArgumentParser) -> None:
+    """Add the flags of ``plan``."""
+    command.add_argument("--gpu", metavar="NAME", help="GPU model, such as MI325X (default: monarch.target_gpu)")
+    command.add_argument("--hosts", type=int, metavar="N", help="total number of hosts (default: from CONFIG)")
+    network = "bandwidth per GPU to other replicas (default: one network card per GPU)"
+    command.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
+    days = "mean time between failures of one host (default: 150)"
+    command.add_argument("--host-mtbf-days", dest="days", type=positive, default=150.0, metavar="DAYS", help=days)
+    # The flag's old name, and the abbreviations of --hosts that its new name would make ambiguous.
+    command.add_argument("--days", type=positive, help=argparse.SUPPRESS)
+    command.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
+    speed = "measured tokens/s per GPU of a single replica (default: an estimate)"
+    command.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
+    recovery = "time until a failed replica trains again (default: 120)"
+    command.add_argument("--recovery", type=positive, default=120.0, metavar="SECONDS", help=recovery)
+
+
 def write_new(path: Path | None, text: str) -> None:
     """Write a new file, or to stdout if ``path`` is None. Never overwrites a file."""
     if path is None:

@@ -31,13 +31,14 @@ from monarch_titan.arguments import (
     guarded,
     leave_ascii,
     overrides,
+    plan_options,
     positive,
     recipe_names,
     write_new,
 )
 from monarch_titan.errors import ConfigError
 from monarch_titan.released import RENAMED_COMMANDS
-from monarch_titan.run_commands import attach, dashboard, export, export_options, join, logs, report, scale, stop
+from monarch_titan.run_commands import add_run_commands
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -357,23 +358,7 @@ def _parser() -> argparse.ArgumentParser:
         if function is train:
             command.add_argument("--dry-run", action="store_true", help="print the jobs without submitting them")
         if function is plan:
-            command.add_argument(
-                "--gpu", metavar="NAME", help="GPU model, such as MI325X (default: monarch.target_gpu)"
-            )
-            command.add_argument("--hosts", type=int, metavar="N", help="total number of hosts (default: from CONFIG)")
-            network = "bandwidth per GPU to other replicas (default: one network card per GPU)"
-            command.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
-            days = "mean time between failures of one host (default: 150)"
-            command.add_argument(
-                "--host-mtbf-days", dest="days", type=positive, default=150.0, metavar="DAYS", help=days
-            )
-            # The flag's old name, and the abbreviations of --hosts that its new name would make ambiguous.
-            command.add_argument("--days", type=positive, help=argparse.SUPPRESS)
-            command.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
-            speed = "measured tokens/s per GPU of a single replica (default: an estimate)"
-            command.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
-            recovery = "time until a failed replica trains again (default: 120)"
-            command.add_argument("--recovery", type=positive, default=120.0, metavar="SECONDS", help=recovery)
+            plan_options(command)
     command = add(commands, check)
     command.add_argument("--accelerators", type=int, metavar="N", help="expected number of GPUs (default: as detected)")
     command.add_argument(
@@ -403,24 +388,7 @@ def _parser() -> argparse.ArgumentParser:
         "--minutes", type=positive, default=30.0, metavar="MINUTES", help="training time (default: 30)"
     )
     overrides(command, OVERRIDES)
-    for function in (scale, stop, attach, dashboard, logs, report, export, join):
-        command = add(commands, function)
-        command.add_argument("run_dir", type=Path, metavar="RUN_DIR", help="the dump_folder of a run")
-        if function is scale:
-            command.add_argument("replicas", type=int, metavar="N", help="number of replicas, at most max_replicas")
-        if function is dashboard:
-            command.add_argument("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1)")
-            command.add_argument("--port", type=int, metavar="N", help="port (default: 8650, or any free one)")
-        if function is report:
-            command.add_argument(
-                "-o", "--output", type=Path, metavar="FILE.html", help="write an HTML page with charts"
-            )
-        if function is export:
-            export_options(command)
-        if function is logs:
-            command.add_argument("--replica", type=int, metavar="N", help="show only this replica")
-            command.add_argument("--rank", type=int, metavar="N", help="show only this rank of each replica")
-            command.add_argument("-f", "--follow", action="store_true", help="print new lines until the run ends")
+    add_run_commands(commands)
     command = add(commands, completion)
     command.add_argument("shell", choices=["bash", "zsh", "fish"], help="your shell")
     return parser

@@ -9,10 +9,10 @@ import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.arguments import PROGRAM, completed, saved_steps, write_new
+from monarch_titan.arguments import PROGRAM, add, completed, saved_steps, write_new
 from monarch_titan.control import requests
 from monarch_titan.control.checkpoints import PARTIAL
 from monarch_titan.errors import ConfigError
@@ -24,6 +24,28 @@ if TYPE_CHECKING:
     from monarch_titan.titan.export import Export
 
 PORT = 8650
+
+
+def add_run_commands(commands: Any) -> None:
+    """Add the commands of this module to the parser."""
+    for function in (scale, stop, attach, dashboard, logs, report, export, join):
+        command = add(commands, function)
+        command.add_argument("run_dir", type=Path, metavar="RUN_DIR", help="the dump_folder of a run")
+        if function is scale:
+            command.add_argument("replicas", type=int, metavar="N", help="number of replicas, at most max_replicas")
+        if function is dashboard:
+            command.add_argument("--host", default="127.0.0.1", help="address to listen on (default: 127.0.0.1)")
+            command.add_argument("--port", type=int, metavar="N", help="port (default: 8650, or any free one)")
+        if function is report:
+            command.add_argument(
+                "-o", "--output", type=Path, metavar="FILE.html", help="write an HTML page with charts"
+            )
+        if function is export:
+            export_options(command)
+        if function is logs:
+            command.add_argument("--replica", type=int, metavar="N", help="show only this replica")
+            command.add_argument("--rank", type=int, metavar="N", help="show only this rank of each replica")
+            command.add_argument("-f", "--follow", action="store_true", help="print new lines until the run ends")
 
 
 def scale(options: argparse.Namespace) -> int:

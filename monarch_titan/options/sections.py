@@ -14,7 +14,6 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.options.schedulers import Kubernetes, SkyPilot, Slurm, Ssh, Tls
 from monarch_titan.released import OldNames
 
-
 DAY = 86_400
 
 

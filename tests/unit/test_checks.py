@@ -550,13 +550,15 @@ def test_float8_communication_that_fits(resolve, base, overrides):
         ),
         (
             LLAMA,
-            "fault_tolerance.replicas_per_region=4 float8_comm.between_replicas=true fault_tolerance.process_group=nccl",
+            "fault_tolerance.replicas_per_region=4 float8_comm.between_replicas=true "
+            "fault_tolerance.process_group=nccl",
             "fault_tolerance.process_group must be gloo with fault_tolerance.replicas_per_region (4), got",
         ),
         (
             "deepseek_v3.deepseek_v3_debugmodel_hybridep",
             f"float8_comm.expert_dispatch=true {EP}=2",
-            "float8_comm.expert_dispatch must be false with HybridEPTokenDispatcher: it needs torchtitan.moe_comm_backend",
+            "float8_comm.expert_dispatch must be false with HybridEPTokenDispatcher: "
+            "it needs torchtitan.moe_comm_backend",
         ),
     ],
 )

@@ -133,6 +133,9 @@ def test_fp8_without_code_for_the_gpu_is_refused_before_the_run(monkeypatch, tmp
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     options = ["monarch.procs_per_host=2", "monarch.num_replicas=2", f"dump_folder={tmp_path}"]
     checks.check_here(load("configs/local.toml", *options))
-    told = r"^float8_comm\.between_replicas cannot be used here: .* compiled for gfx90a, and there is no compiler: .*\[kernels\]"
+    told = (
+        r"^float8_comm\.between_replicas cannot be used here: "
+        r".* compiled for gfx90a, and there is no compiler: .*\[kernels\]"
+    )
     with pytest.raises(ConfigError, match=told):
         checks.check_here(load("configs/local.toml", *options, "float8_comm.between_replicas=true"))
