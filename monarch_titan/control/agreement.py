@@ -1,9 +1,9 @@
-"""Whether replicas have the same state after each outer step, and which of them go on where they have not.
+"""Compares the replicas' states after each outer step, and decides which replicas continue if they differ.
 
-Where a survivor alone has got the result of a broken all-reduce, or a replica was cut off from the lighthouse and
-trained on, two states of one outer step have come about by different outer steps: their lineages differ. Each is a good
-one, so that either may go on, and that is decided at once, before a third replica can heal from both. Where hardware
-computes what is wrong, the lineages are equal and the states are not: there only most replicas can tell who is right.
+If only one survivor received the result of a broken all-reduce, or a replica kept training while cut off from the
+lighthouse, two states of the same outer step have different histories: their lineages differ. Both states are valid, so
+either may continue. The choice is made at once, before a third replica can heal from both. If hardware miscomputes, the
+lineages are equal but the states are not, and only a majority can identify the correct state.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from monarch_titan.control.events import Event, OuterStepCommitted, ReplicasDiff
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.tasks import ConditionSignal
 
-# Outer steps that are compared. A month of them would fill the memory.
-KEPT = 2
+# Number of recent outer steps kept for comparison. A month of them would exhaust the memory.
+KEPT_OUTER_STEPS = 2
 
 
 class Agreement:
-    """Has replicas heal whose state is not that of the others.
+    """Forces replicas to heal if their state differs from their peers'.
 
     Args:
-        log: takes every event, in order.
-        fail: ends the run, for this reason.
+        log: receives every event, in order.
+        fail: fails the run with the given reason.
     """
 
     def __init__(
@@ -38,20 +38,20 @@ class Agreement:
         self._lineages, self._states = Lineages(), States()
 
     def forget(self, replica: int) -> None:
-        """A replica's attempt is over. Its last outer step may have committed nowhere else: peers take that anew."""
+        """Drop the reports of an ended attempt. If no peer committed its last outer step, the peers repeat it."""
         self._lineages.forget(replica)
         self._states.forget(replica)
 
-    def take(self, said: OuterStepCommitted | ReplicaState) -> None:
-        """Compare what a rank says of its state with what the others have said."""
+    def take(self, report: OuterStepCommitted | ReplicaState) -> None:
+        """Compare the state that a rank reports with the other ranks' reports."""
         voters = {record.replica_id for record in self._records if record.attempt.votes}
-        if said.replica not in voters:
-            return  # last words of an attempt that is over
-        place = said.replica, said.rank, said.outer_step
-        if isinstance(said, OuterStepCommitted):
-            differ = self._lineages.take(*place, said.lineage, voters)
+        if report.replica not in voters:
+            return  # a late report from an ended attempt
+        source = report.replica, report.rank, report.outer_step
+        if isinstance(report, OuterStepCommitted):
+            differ = self._lineages.take(*source, report.lineage, voters)
         else:
-            differ = self._states.take(*place, f"{said.global_parameters} {said.outer_optimizer}", voters)
+            differ = self._states.take(*source, f"{report.global_parameters} {report.outer_optimizer}", voters)
         if differ is not None:
             self._stop(differ)
 
@@ -63,43 +63,43 @@ class Agreement:
             return
         others = f"replica{'s' if len(differ.right) > 1 else ''} {', '.join(map(str, differ.right))}"
         for wrong in differ.wrong:
-            cause = f"its state {after} is not that of {others}"
+            cause = f"its state {after} differs from that of {others}"
             self._records[wrong].attempt.forced_failure = Failure(cause=cause, rank=differ.rank)
         self._changes.notify()
 
 
 class Lineages:
-    """By which outer steps states came about. All ranks of all replicas must say the same of an outer step."""
+    """Histories of outer steps. All ranks of all replicas must report the same lineage for an outer step."""
 
     def __init__(self) -> None:
-        # Outer step -> lineage -> (replica, rank), the lineage that was said last at the end.
-        self._said: dict[int, dict[str, set[tuple[int, int]]]] = {}
+        # Outer step -> lineage -> (replica, rank). The most recently reported lineage comes last.
+        self._reports: dict[int, dict[str, set[tuple[int, int]]]] = {}
 
     def forget(self, replica: int) -> None:
-        """Nothing that this replica has said counts any more."""
-        self._said = {
+        """Drop all reports of a replica."""
+        self._reports = {
             outer_step: {
-                lineage: left
-                for lineage, who in groups.items()
-                if (left := {each for each in who if each[0] != replica})
+                lineage: remaining
+                for lineage, ranks in groups.items()
+                if (remaining := {each for each in ranks if each[0] != replica})
             }
-            for outer_step, groups in self._said.items()
+            for outer_step, groups in self._reports.items()
         }
 
     def take(
         self, replica: int, rank: int, outer_step: int, lineage: str, voters: Collection[int]
     ) -> ReplicasDiffer | None:
-        """Note a rank's word; who goes on if others have said something else.
+        """Record a rank's lineage. If lineages differ, return which replicas continue.
 
-        These are the most, and where several are as many those who spoke last: they have taken the outer step without
-        the others. Who has healed from one on one rank and from another on the next goes on in no case.
+        The largest group wins. In a tie the group that reported last wins, because it took the outer step without the
+        others. A replica whose ranks healed from different lineages never continues.
         """
-        groups = self._said.setdefault(outer_step, {})
-        self._said = {key: value for key, value in self._said.items() if key > outer_step - KEPT}
-        groups[lineage] = groups.pop(lineage, set()) | {(replica, rank)}  # at the end
+        groups = self._reports.setdefault(outer_step, {})
+        self._reports = {key: value for key, value in self._reports.items() if key > outer_step - KEPT_OUTER_STEPS}
+        groups[lineage] = groups.pop(lineage, set()) | {(replica, rank)}  # moves it to the end
         if len(groups) == 1:
             return None
-        replicas = [{each for each, _ in who if each in voters} for who in groups.values()]
+        replicas = [{each for each, _ in ranks if each in voters} for ranks in groups.values()]
         mixed = {each for each in voters if sum(each in group for group in replicas) > 1}
         right = max((group - mixed for group in reversed(replicas)), key=len)
         wrong = set().union(*replicas) - right
@@ -112,24 +112,24 @@ class States:
     """Hashes of states, rank by rank."""
 
     def __init__(self) -> None:
-        # (outer step, rank) -> replica -> what it said.
-        self._said: dict[tuple[int, int], dict[int, str]] = {}
+        # (outer step, rank) -> replica -> state hash.
+        self._reports: dict[tuple[int, int], dict[int, str]] = {}
 
     def forget(self, replica: int) -> None:
-        """Nothing that this replica has said counts any more."""
-        for said in self._said.values():
-            said.pop(replica, None)
+        """Drop all reports of a replica."""
+        for states in self._reports.values():
+            states.pop(replica, None)
 
     def take(
         self, replica: int, rank: int, outer_step: int, state: str, voters: Collection[int]
     ) -> ReplicasDiffer | None:
-        """Note a rank's state; a difference as soon as most agree, or as all have spoken and no most do."""
-        said = self._said.setdefault((outer_step, rank), {})
-        said[replica] = state
-        self._said = {key: value for key, value in self._said.items() if key[0] > outer_step - KEPT}
+        """Record a rank's state. Return a difference once a majority agrees, or all have reported without one."""
+        states = self._reports.setdefault((outer_step, rank), {})
+        states[replica] = state
+        self._reports = {key: value for key, value in self._reports.items() if key[0] > outer_step - KEPT_OUTER_STEPS}
         groups: dict[str, list[int]] = {}
-        for each in sorted(said.keys() & set(voters)):
-            groups.setdefault(said[each], []).append(each)
+        for each in sorted(states.keys() & set(voters)):
+            groups.setdefault(states[each], []).append(each)
         if len(groups) == 1:
             return None
         right = max(groups.values(), key=len)

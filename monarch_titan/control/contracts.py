@@ -1,9 +1,4 @@
-"""Where replicas run: all that the controller knows of machines, whoever lends them.
-
-A launched replica as the controller drives it: what it is launched with, what it is told, why it failed.
-
-What the controller starts: replicas, spares and the lighthouse, on hosts that are lent to it.
-"""
+"""The controller's interfaces to hosts, replicas and the lighthouse, and the messages that cross them."""
 
 from __future__ import annotations
 
@@ -17,38 +12,38 @@ from monarch_titan.control.tasks import cancel
 
 
 class LaunchError(Exception):
-    """Hosts cannot be had; the message says why, in a line."""
+    """No hosts can be allocated. The message is one line."""
 
 
 class HostsLost(Exception):
-    """Hosts went while processes were started there; the message says which, and why."""
+    """Hosts were lost while processes were starting on them. The message names the hosts and the cause."""
 
 
 class Allocation(Protocol):
-    """Hosts lent to one replica or spare. Respawns stay on them; ``Action.REALLOCATE`` asks for others."""
+    """The hosts of one replica or spare. Respawns reuse them; ``Action.REALLOCATE`` requests new ones."""
 
     async def lost(self) -> str:
-        """Wait until one of them is gone; which, and why. This machine never is."""
+        """Wait until a host is lost, and return its name and the cause. Never returns for the local host."""
 
     async def runs_out(self) -> None:
-        """Wait until their time is nearly up, and others are to be asked for. Of this machine it never is."""
+        """Wait until the time limit is near and new hosts are needed. Never returns for the local host."""
 
     async def release(self, *, bad: bool = False) -> None:
-        """Give them back, for nobody else where they are ``bad``. May be called twice, and for hosts that are lost."""
+        """Release the hosts; ``bad`` ones are never allocated again. Safe to call twice, and for lost hosts."""
 
 
 class Launcher(Protocol):
-    """What lends hosts."""
+    """Allocates hosts."""
 
     async def allocate(self, name: str) -> Allocation:
-        """Hosts for ``replica1`` or ``spare0``, which a queue may give after hours. Cancelled, it leaves no job.
+        """Allocate hosts for ``replica1`` or ``spare0``, which may take hours in a queue. Cancelling leaves no job.
 
-        Raises LaunchError when there will never be any.
+        Raises LaunchError if the allocation can never succeed.
         """
 
 
 async def lost_already(hosts: Allocation) -> bool:
-    """Whether one of them is gone, for all that is known now."""
+    """Whether any of the hosts is already known to be lost."""
     lost = asyncio.create_task(hosts.lost())
     done, _ = await asyncio.wait([lost], timeout=0)
     await cancel(lost)
@@ -56,67 +51,67 @@ async def lost_already(hosts: Allocation) -> bool:
 
 
 class Pool:
-    """Asks for hosts when nobody has left any: those of a replica whose place a spare takes are the next spare's."""
+    """Reuses idle hosts before allocating more: when a spare replaces a replica, the next spare gets the old hosts."""
 
     def __init__(self, launcher: Launcher) -> None:
         self._launcher = launcher
-        self._left: list[Allocation] = []
+        self._idle: list[Allocation] = []
 
     async def take(self, name: str) -> Allocation:
-        """Hosts that nobody uses."""
-        return self._left.pop() if self._left else await self._launcher.allocate(name)
+        """Return idle hosts, or allocate new ones."""
+        return self._idle.pop() if self._idle else await self._launcher.allocate(name)
 
     def leave(self, hosts: Allocation) -> None:
-        """Keep hosts for whoever comes next."""
-        self._left.append(hosts)
+        """Keep hosts for the next ``take``."""
+        self._idle.append(hosts)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Failure:
-    """Why a replica stopped before its end."""
+    """The reason that a replica stopped early."""
 
     cause: str | None
-    """None: a process died, and how is for the exit code to say."""
+    """None if a process died and only its exit code can explain why."""
     exit_code: int | None = None
-    """As in ``subprocess``; None where it is not known."""
+    """Exit code as in ``subprocess``; None if unknown."""
     rank: int | None = None
     pid: int | None = None
     log: str = ""
     """Path of the log to read, relative to the dump folder."""
     last_lines: list[str] = field(default_factory=list)
-    """With which that log ended."""
+    """Last lines of that log."""
     out_of_memory: bool = False
-    """Whether the kernel of the replica's host has killed a process for want of memory meanwhile."""
+    """Whether the OOM killer on the replica's host killed a process during the attempt."""
     hopeless: bool = False
-    """Whether another attempt would fail just so: it can never have hosts."""
+    """Whether a retry would fail the same way, because hosts can never be allocated."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Launch:
-    """What makes all ranks of a launch one attempt of a replica."""
+    """Parameters shared by all ranks in one attempt of a replica."""
 
     replica: int
     attempt: int
     action: Action
     positions: Positions
-    """In the data that it may read; the state that it heals with says which counts."""
+    """Positions in the shards that the replica may read. The state that it heals with selects among them."""
     lighthouse_attempt: int
     heals: bool
-    """Whether it has to take its state from a peer before it trains."""
+    """Whether the replica must copy a peer's state before it trains."""
     load_step: int | None = None
-    """Step of the checkpoint to go on from, if any; one that heals needs none, which may be gone by now."""
+    """Step of the checkpoint to load, if any. A healing replica loads none: it may have been deleted by now."""
 
 
 @dataclass(frozen=True, slots=True)
 class LighthouseRestarts:
-    """The lighthouse is gone, and this attempt of it will be next."""
+    """The lighthouse has stopped and restarts with this attempt number."""
 
     attempt: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerGone:
-    """Nobody is to wait for this attempt of another replica any more."""
+    """This attempt of a peer has ended: stop waiting for it."""
 
     replica: int
     attempt: int
@@ -124,29 +119,29 @@ class PeerGone:
 
 @dataclass(frozen=True, slots=True)
 class DataPositions:
-    """Where another was in the data, who is gone and may stay away."""
+    """Data positions of a peer that is down and may not return."""
 
     positions: Positions
 
 
 @dataclass(frozen=True, slots=True)
 class JoinQuorum:
-    """To a replica that waits at the end: take part in one more quorum. Answered when it has, healing included."""
+    """Asks a replica held at the end to join one more quorum. It replies afterwards, including any healing."""
 
 
 @dataclass(frozen=True, slots=True)
 class EndEarly:
-    """Have all replicas end after their next outer step, as if they had trained all steps."""
+    """Asks all replicas to finish after their next outer step, as if they had trained all steps."""
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """To a replica that waits at the end: it may go."""
+    """Allows a replica held at the end to exit."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankDied:
-    """The process of a rank on another host than the first has ended, as that host says."""
+    """A host other than the replica's first reports that the process of a rank has exited."""
 
     rank: int
 
@@ -158,13 +153,13 @@ class Replica(Protocol):
     """A launched replica. Once it is stopped, calls return without effect."""
 
     async def run(self) -> Failure | None:
-        """Train; None when all ranks have left because they were told so. A spare waits for its place first."""
+        """Train, and return None once all ranks have exited on request. A spare first waits for its assignment."""
 
     async def assign(self, launch: Launch) -> None:
-        """Give a spare its place; returns when all ranks that are up know it. Raises when one cannot be told."""
+        """Assign a spare to a replica, and wait for all started ranks to confirm. Raises if one is unreachable."""
 
     async def tell(self, order: Order) -> None:
-        """Have all ranks know, those of a replica that does not run yet too; returns when they have answered."""
+        """Send an order to all ranks and wait for their replies. Also works before ``run``."""
 
     async def stop(self) -> None:
         """End all processes of the replica, whatever state they are in."""
@@ -174,14 +169,14 @@ class LighthouseServer(Protocol):
     """A started lighthouse."""
 
     async def run(self) -> str:
-        """Wait until it is gone; the cause."""
+        """Wait until the server dies, and return the cause."""
 
     async def stop(self) -> None:
-        """End its process."""
+        """End the server's process."""
 
 
 class Cluster(Launcher, Protocol):
-    """Hosts, and processes on them. All calls may raise whatever goes wrong: it is a failure of what was started."""
+    """Allocates hosts and starts processes on them. Any exception counts as a failure of the thing being started."""
 
     async def launch(self, launch: Launch, hosts: Allocation) -> Replica:
         """Start a replica's processes."""
@@ -190,4 +185,4 @@ class Cluster(Launcher, Protocol):
         """Start a hot spare's processes."""
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
-        """Start the quorum server, at the same address whatever the attempt. A quorum needs so many replicas."""
+        """Start the quorum server, always at the same address. A quorum requires ``replicas_needed`` replicas."""

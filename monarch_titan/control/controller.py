@@ -1,4 +1,4 @@
-"""Runs every replica to its end, relaunches the ones that fail, and compares them before it calls the run a success."""
+"""Runs every replica to completion, restarts failed ones, and compares their final states."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from monarch_titan.control.replica_launcher import ReplicaLauncher
 from monarch_titan.control.replica_record import Attempt, ReplicaRecord
 from monarch_titan.control.requests import Refused
 from monarch_titan.control.scaling import Scaling
-from monarch_titan.control.spares import Running, Spares
+from monarch_titan.control.spares import Spares
 from monarch_titan.control.stragglers import Stragglers
 from monarch_titan.control.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 from monarch_titan.errors import RunFailed, one_line
@@ -58,16 +58,16 @@ class Controller:
 
     Args:
         cluster: starts their processes.
-        replicas_needed: how many must live of so many.
-        max_replicas: how many there can be; ``num_replicas`` by default.
-        log: takes every event, in order.
-        outer_steps: whether replicas take any. Without them a step that was never reached before sets failures back.
-        load_step: of the checkpoint that the run goes on from, if any.
-        find_checkpoint: looks for the newest one again, from which a replica without peers goes on when it is
-            relaunched; None where there are none, or peers to heal from.
-        without_state: replicas that have no part of the checkpoint from which the others go on.
-        spares: how many wait for the place of a replica that fails.
-        ledger: where the data of a run that is gone on with stands.
+        replicas_needed: maps a number of replicas to the minimum that must be alive.
+        max_replicas: upper limit for scaling; ``num_replicas`` by default.
+        log: receives every event, in order.
+        outer_steps: whether replicas take outer steps. If not, reaching a new inner step resets the failure count.
+        load_step: step of the checkpoint that the run continues from, if any.
+        find_checkpoint: finds the newest checkpoint when a replica without peers restarts. None if there are no
+            checkpoints, or there are peers to heal from.
+        without_state: replicas that have no part in the checkpoint at ``load_step``.
+        spares: number of hot spares.
+        ledger: data positions of the run being continued.
     """
 
     def __init__(
@@ -102,53 +102,53 @@ class Controller:
             for replica_id in range(max_replicas or num_replicas)
         ]
         self._changes = ConditionSignal()
-        self._end = EndBarrier(self._records, self._changes)
+        self._barrier = EndBarrier(self._records, self._changes)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         hosts = Pool(cluster)
         self._num_spares = spares
         self._spares = Spares(cluster, hosts, policy, self._changes, log)
         self._ledger = ledger or DataLedger()
-        self._absences = AbsentShards(self._records, self._ledger, self._changes)
+        self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
         self._agreement = Agreement(self._records, self._changes, log, self._fail_with)
         self._stragglers = Stragglers(policy.straggler_factor)
         self._lighthouse = Lighthouse(
-            cluster.start_lighthouse, lambda: self._needed, self._announce_to_all, policy, self._changes, log
+            cluster.start_lighthouse, lambda: self._needed, self._announce_lighthouse, policy, self._changes, log
         )
-        self._launches = ReplicaLauncher(
+        self._launcher = ReplicaLauncher(
             cluster, hosts, self._spares, self._lighthouse, self._records, self._ledger, self._changes
         )
-        self._launches.load_step, self._launches.find_checkpoint = load_step, find_checkpoint
+        self._launcher.load_step, self._launcher.find_checkpoint = load_step, find_checkpoint
         self._released = False
         self._fatal: str | None = None
 
     async def run(self) -> None:
-        """Return once every replica has finished and all agree. Raises RunFailed when that cannot be reached."""
+        """Return once all replicas have finished and agree. Raises RunFailed if that becomes impossible."""
         server = await _or_run_fails(self._lighthouse.start())
-        ends = {asyncio.create_task(task) for task in (self._finish(), *map(self._supervise, self._records))}
-        endless = {
+        pending = {asyncio.create_task(task) for task in (self._finish(), *map(self._supervise, self._records))}
+        background = {
             asyncio.create_task(task)
             for task in (
                 self._fail(),
                 _or_run_fails(self._lighthouse.keep(server)),
-                self._absences.keep(),
-                self._end.tell(),
+                self._absent_shards.keep(),
+                self._barrier.announce_early_end(),
                 self._scaling.dismiss(),
-                *map(self._end.attend, self._records),
+                *map(self._barrier.help_peers, self._records),
                 *map(self._keep_spare, range(self._num_spares)),
             )
         }
         try:
-            while ends:
-                done, _ = await asyncio.wait(ends | endless, return_when=asyncio.FIRST_COMPLETED)
+            while pending:
+                done, _ = await asyncio.wait(pending | background, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()
-                ends -= done
-                endless -= done  # a spare that was given up
+                pending -= done
+                background -= done  # a spare that was given up
         finally:
-            await cancel(*ends, *endless)
+            await cancel(*pending, *background)
 
     def receive(self, message: Event | Report) -> None:
-        """Take what a trainer reports. Reports of an attempt that is over are dropped."""
+        """Handle a message from a trainer. Reports from ended attempts are dropped."""
         if isinstance(message, Report):
             self._receive_report(message)
             return
@@ -160,11 +160,11 @@ class Controller:
                     self._changes.notify()  # it may leave now
             case OuterStep(committed=True):
                 record = self._records[message.replica]
-                record.step = message.step  # of its peers, where it has healed
-                # Not the outer step that follows healing, which takes no training: whoever fails in every window of its
-                # own would never be given up.
+                record.step = message.step  # its peers' step, if it has healed
+                # The outer step after healing involves no training. If it counted as progress, a replica that fails in
+                # every window would never be given up.
                 if message.contributed:
-                    record.get_on(message.step)
+                    record.note_progress(message.step)
             case ReplicaStarted(attempt=attempt) if attempt != self._records[message.replica].attempt.number:
                 return
             case SpareReady():
@@ -178,7 +178,7 @@ class Controller:
     def _receive_report(self, report: Report) -> None:
         record = self._records[report.replica]
         if isinstance(report, OuterStepCommitted):
-            # Also of an attempt that has just failed.
+            # Positions are valid even if the attempt has just failed.
             self._ledger.record(report.shard, report.rank, report.batches, report.data, reader=report.replica)
         if report.attempt != record.attempt.number:
             return
@@ -195,17 +195,17 @@ class Controller:
         self._changes.notify()
 
     def scale(self, replicas: int, reason: str) -> str:
-        """Have so many replicas from now on; says in a line what follows. Raises Refused."""
-        if self._released or self._fatal is not None or self._end.early:
-            raise Refused("the run is at its end.")
+        """Set the number of replicas. Returns one line for the user. Raises Refused."""
+        if self._released or self._fatal is not None or self._barrier.early:
+            raise Refused("the run is already ending.")
         answer = self._scaling.to(replicas, reason)
         if replicas > 1:
-            self._launches.find_checkpoint = None
+            self._launcher.find_checkpoint = None
         return answer
 
     def end(self, reason: str) -> bool:
-        """Have the run end well before its time, at the next outer step; whether it trains and takes any."""
-        if not (self._outer_steps and self._end.ask()):
+        """Request a clean stop at the next outer step. Returns False if nothing trains or there are no outer steps."""
+        if not (self._outer_steps and self._barrier.request_early_end()):
             return False
         self._log(RunEnding(reason=reason))
         return True
@@ -221,32 +221,33 @@ class Controller:
     # Replicas ------------------------------------------------------------------------------------------------------
 
     async def _supervise(self, record: ReplicaRecord) -> None:
-        """Run one replica whenever it is wanted, until the end, relaunching it as the policy allows."""
+        """Run one replica whenever it is wanted, restarting it as the policy allows, until the run ends."""
         action = Action.START
         while True:
             if not record.wanted or action is Action.START:
-                await self._launches.give_back(record)
+                await self._launcher.release_hosts(record)
             await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
             if self._released:
                 return
             if action is Action.GIVE_UP:
-                action = Action.RESPAWN  # it is tried again, because the run was scaled
+                action = Action.RESPAWN  # scaling gives it another chance
             if (delay := self._policy.delay(record.failures)) > 0:
                 await self._changes.until(lambda: not record.wanted, within=delay)
             if record.wanted:
                 action = await self._attempt(record, action)
 
     async def _attempt(self, record: ReplicaRecord, action: Action) -> Action:
-        """One life of a replica, from its launch until nothing is left of it; what to do next, if it is not the end."""
-        attempt, running = record.attempt.number, None
+        """Run one attempt of a replica, from launch to cleanup, and return the next action."""
+        attempt, launched, training = record.attempt.number, None, None
         try:
             try:
-                running = await self._launches.processes(record, action)
-                if running is not None:
-                    record.replica = running.replica
+                failure = None
+                if (launched := await self._launcher.processes(record, action)) is not None:
+                    training = launched.spare_run or asyncio.ensure_future(launched.replica.run())
+                    record.replica = launched.replica
                     self._changes.notify()
-                    await broadcast(running.replica.tell(order) for order in self._launches.news(running.launch))
-                failure = None if running is None else await self._end_of(record, running)
+                    await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
+                    failure = await self._wait_for_end(record, training, launched.hosts)
             except (LaunchError, HostsLost) as error:
                 failure = Failure(cause=str(error), hopeless=isinstance(error, LaunchError))
             except Exception as error:
@@ -254,46 +255,48 @@ class Controller:
             if self._released:
                 return Action.GIVE_UP
             if failure is None:
-                assert running is None or running.end.cancelled(), "a replica stays until it is released or leaves"
-                return self._left(record)
-            return self._failed(record, failure)
+                assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
+                return self._record_departure(record)
+            return self._record_failure(record, failure)
         finally:
             record.replica = None
-            if running is not None:
-                ended = (cancel(running.end), running.replica.stop(), self._tell_peers(record, attempt))
+            if launched is not None and training is not None:
+                ended = (cancel(training), launched.replica.stop(), self._tell_peers(record, attempt))
                 await finish_uncancelled(asyncio.gather(*ended))
 
     async def _keep_spare(self, number: int) -> None:
-        """Have a spare once all replicas have been launched that have hosts."""
+        """Maintain a spare, starting once every replica that has hosts is launched."""
         up = lambda: all(record.replica is not None or record.queued for record in self._records if record.wanted)  # noqa: E731
         await self._changes.until(up)
         await self._spares.keep(number)
 
-    async def _end_of(self, record: ReplicaRecord, running: Running) -> Failure | None:
-        """Wait until a replica ends or has to: None when it was released or may leave, or what went wrong."""
+    async def _wait_for_end(
+        self, record: ReplicaRecord, training: asyncio.Future[Failure | None], hosts: Allocation
+    ) -> Failure | None:
+        """Wait until a replica ends or must be stopped. Returns its failure, or None if released or dismissed."""
         over = lambda: record.attempt.forced_failure is not None or record.attempt.dismissed  # noqa: E731
-        stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(running.hosts.lost())
-        moves = asyncio.create_task(self._move(record, running.hosts))
+        stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
+        moves = asyncio.create_task(self._move(record, hosts))
         try:
-            await asyncio.wait([running.end, stopped, lost], return_when=asyncio.FIRST_COMPLETED)
-            if running.end.done():
-                return running.end.result()
+            await asyncio.wait([training, stopped, lost], return_when=asyncio.FIRST_COMPLETED)
+            if training.done():
+                return training.result()
             if lost.done():
-                await self._launches.give_back(record)
+                await self._launcher.release_hosts(record)
                 return Failure(cause=lost.result())
             return record.attempt.forced_failure
         finally:
-            await cancel(running.end, stopped, lost, moves)
+            await cancel(training, stopped, lost, moves)
 
     async def _move(self, record: ReplicaRecord, hosts: Allocation) -> None:
-        """Have a replica leave hosts whose time is nearly up, after an outer step. It heals elsewhere."""
+        """Near the hosts' time limit, mark a replica to leave after an outer step and heal on new hosts."""
         await hosts.runs_out()
         record.committed.clear()
         record.attempt.moves = True
         self._changes.notify()
 
     async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
-        """Have nobody wait for an attempt that is over."""
+        """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
         if self._released:
             return
         await self._tell_all(PeerGone(record.replica_id, attempt), but=record)
@@ -301,12 +304,12 @@ class Controller:
             await self._tell_all(DataPositions(positions), but=record)
 
     async def _tell_all(self, order: Order, but: ReplicaRecord | None = None) -> None:
-        """Tell all that run. One that is being launched learns it afterwards."""
+        """Send an order to all running replicas. A replica that is still launching catches up afterwards."""
         running = [record.replica for record in self._records if record is not but and record.replica is not None]
         await broadcast(replica.tell(order) for replica in running)
 
-    def _left(self, record: ReplicaRecord) -> Action:
-        """Account for a replica that is not wanted any more where it was."""
+    def _record_departure(self, record: ReplicaRecord) -> Action:
+        """Record that a replica left, because the run scaled down or it moves to other hosts."""
         attempt = record.attempt
         self._end_attempt(record)
         self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
@@ -317,12 +320,12 @@ class Controller:
         self._agreement.forget(record.replica_id)
         self._changes.notify()
 
-    def _failed(self, record: ReplicaRecord, failure: Failure) -> Action:
-        """Account for a failure and decide what follows: the run may end with it."""
+    def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
+        """Record a failure and return the next action. May fail the whole run."""
         attempt, cause = record.attempt.number, failure.cause or "its process died"
         record.failures += 1
         self._end_attempt(record)
-        alone = self._launches.find_checkpoint is None and not any(each.attempt.has_state for each in self._records)
+        alone = self._launcher.find_checkpoint is None and not any(each.attempt.has_state for each in self._records)
         hopeless = alone or failure.hopeless or not record.wanted
         action = Action.GIVE_UP
         if not hopeless:
@@ -362,29 +365,29 @@ class Controller:
             return Action.START
         return action
 
-    # Their agreement -----------------------------------------------------------------------------------------------
+    # End of the run ------------------------------------------------------------------------------------------------
 
     async def _finish(self) -> None:
         """Let all replicas leave once they have finished and agree."""
-        if (difference := await self._end.reached()) is not None:
+        if (difference := await self._barrier.reached()) is not None:
             raise RunFailed(difference)
-        self._released = self._launches.over = True
+        self._released = self._launcher.over = True
         self._changes.notify()
-        await self._end.release()
+        await self._barrier.release()
 
     # The lighthouse ------------------------------------------------------------------------------------------------
 
     @property
     def _needed(self) -> int:
-        """Replicas that must live and that a quorum needs."""
+        """Minimum number of live replicas, which is also the minimum size of a quorum."""
         return self._replicas_needed(sum(record.joined for record in self._records))
 
-    async def _announce_to_all(self) -> None:
+    async def _announce_lighthouse(self) -> None:
         await self._tell_all(LighthouseRestarts(self._lighthouse.attempt))
 
 
 async def _or_run_fails(lighthouse: Awaitable[T]) -> T:
-    """Await what starts lighthouses. Raises RunFailed when it cannot."""
+    """Await a call that starts the lighthouse, and convert its errors to RunFailed."""
     try:
         return await lighthouse
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Positions in the data from which a replica can go on, in its own shard or in what another has left behind."""
+"""Data positions from which a replica can continue, in its own shard or in the shard of an absent peer."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import threading
 from collections.abc import Collection, Mapping
 from typing import Any, TypeAlias
 
-# The peers that a replica heals from say how many batches of a shard their state has seen: as many as at one of the
-# last outer steps of whoever read it, the very last excluded if it alone had committed that.
+# Positions kept per shard and rank. A healing replica learns from its peers how many batches of a shard their state has
+# seen. That count belongs to one of the reader's last outer steps, but not the very last if no peer committed it.
 KEPT = 3
 
 Positions: TypeAlias = dict[int, dict[int, dict[int, Any]]]
@@ -15,20 +15,20 @@ Positions: TypeAlias = dict[int, dict[int, dict[int, Any]]]
 
 
 class DataLedger:
-    """Keeps, for each rank of each shard, where its dataloader stood after some count of batches.
+    """Stores dataloader states by shard, rank and number of batches drawn.
 
-    That is a fact about the shard, whoever has read it, in whichever attempt and whatever became of that one.
+    A position is a property of the shard. It stays valid even if the attempt that reported it fails.
     """
 
     def __init__(self) -> None:
         self._positions: Positions = {}
         self._readers: dict[int, int] = {}
-        """Shard -> replica that has read it last."""
+        """Shard -> replica that read it last."""
 
     @classmethod
     def restored(cls, saved: Mapping[int, Mapping[int, Mapping[int, Mapping[int, Any]]]]) -> DataLedger:
-        """One that knows what readers have saved: reader -> rank -> shard -> batches drawn -> position."""
-        found = [
+        """Build a ledger from saved positions: reader -> rank -> shard -> batches drawn -> position."""
+        entries = [
             (batches, reader, shard, rank, position)
             for reader, ranks in saved.items()
             for rank, shards in ranks.items()
@@ -36,12 +36,12 @@ class DataLedger:
             for batches, position in positions.items()
         ]
         ledger = cls()
-        for batches, reader, shard, rank, position in sorted(found, key=lambda known: known[:2]):
+        for batches, reader, shard, rank, position in sorted(entries, key=lambda entry: entry[:2]):
             ledger.record(shard, rank, batches, position, reader=reader)
         return ledger
 
     def record(self, shard: int, rank: int, batches: int, position: Any, *, reader: int) -> None:
-        """Note where a rank's dataloader stands."""
+        """Record the position of a rank's dataloader."""
         self._readers[shard] = reader
         positions = self._positions.setdefault(shard, {}).setdefault(rank, {})
         positions.pop(batches, None)
@@ -50,19 +50,19 @@ class DataLedger:
             del positions[oldest]
 
     def drawn(self, shard: int) -> int:
-        """Batches up to which anything is known of a shard."""
+        """Return the highest batch count recorded for a shard."""
         return max((count for positions in self._positions.get(shard, {}).values() for count in positions), default=0)
 
     def left_by(self, replica: int) -> Positions:
-        """Of its own shard, and of those that it has read last."""
-        return self._of({replica, *(shard for shard, reader in self._readers.items() if reader == replica)})
+        """Return the positions of a replica's own shard and of the shards that it read last."""
+        return self._copy_shards({replica, *(shard for shard, reader in self._readers.items() if reader == replica)})
 
     def for_launch(self, replica: int, running: Collection[int]) -> Positions:
-        """Of all shards that a replica may come to read before anybody who reads them now is gone."""
+        """Return the positions of all shards that a replica may have to read while the ``running`` ones stay up."""
         unread = {shard for shard, reader in self._readers.items() if reader not in running}
-        return self.left_by(replica) | self._of(unread)
+        return self.left_by(replica) | self._copy_shards(unread)
 
-    def _of(self, shards: Collection[int]) -> Positions:
+    def _copy_shards(self, shards: Collection[int]) -> Positions:
         return {
             shard: {rank: dict(positions) for rank, positions in self._positions[shard].items()}
             for shard in sorted(shards)
@@ -71,23 +71,23 @@ class DataLedger:
 
 
 def of_rank(positions: Positions, rank: int) -> Mapping[int, dict[int, Any]]:
-    """Shard -> batches drawn -> state, of one rank."""
+    """Return shard -> batches drawn -> state for one rank."""
     return {shard: ranks[rank] for shard, ranks in positions.items() if rank in ranks}
 
 
 class KnownPositions:
-    """Where one rank's dataloaders stood, in any shard: what others tell on one thread is read on another."""
+    """Thread-safe store of one rank's dataloader positions in all shards."""
 
     def __init__(self, positions: Mapping[int, dict[int, Any]] | None = None) -> None:
         self._lock = threading.Lock()
-        self._of = dict(positions or {})
+        self._positions = dict(positions or {})
 
     def learn(self, positions: Mapping[int, dict[int, Any]]) -> None:
-        """Shard -> batches drawn -> state, in place of what was known of these shards."""
+        """Replace the positions of the given shards: shard -> batches drawn -> state."""
         with self._lock:
-            self._of.update(positions)
+            self._positions.update(positions)
 
     def of(self, shard: int) -> dict[int, Any]:
-        """Batches drawn -> state; empty where nothing is known."""
+        """Return batches drawn -> state for a shard; empty if unknown."""
         with self._lock:
-            return dict(self._of.get(shard, {}))
+            return dict(self._positions.get(shard, {}))

@@ -1,4 +1,4 @@
-"""The file of a run's events, and those who are shown them."""
+"""Writes a run's events to its event file and passes them to observers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from monarch_titan.control.events import Event, ObserverFailed, Step, WriteFaile
 from monarch_titan.errors import one_line
 
 KEEPS_UP_SECONDS = 5.0
-"""How long a run that ends waits for those who watch it."""
+"""Maximum wait for an observer to catch up at the end of a run."""
 
 
 def _ends_within_a_line(path: Path) -> bool:
@@ -22,14 +22,14 @@ def _ends_within_a_line(path: Path) -> bool:
 
 
 class EventLog:
-    """Writes events to ``events.jsonl`` and shows them to others, all of them in order.
+    """Writes events to ``events.jsonl`` and passes them to observers, in order.
 
-    Who *reacts* is called at once, in the controller's thread, may log what follows from an event, and must not fail or
-    take long. Who *watches* has a thread of its own: if it raises or does not keep up, it is shown nothing more, an
-    event names it, and training never notices.
+    An observer added with ``react`` is called synchronously on the controller's thread. It may log further events, and
+    must not raise or block. An observer added with ``watch`` has its own thread. If it raises or falls behind, it is
+    detached and named in an event; training is unaffected.
 
-    What a full disk refuses is kept in memory and written before the next event that it takes; of steps, which are most
-    events, no more than ``KEPT`` bytes.
+    While the disk is full, events are buffered in memory, and each new event retries the write. Step events, which are
+    the majority, are dropped once the buffer holds ``KEPT`` bytes.
     """
 
     KEPT = 64 * 2**20
@@ -40,25 +40,25 @@ class EventLog:
         self._watching: list[_Watcher] = []
         # A run that ended on a full disk may have left half a line.
         self._unwritten = bytearray(b"\n" if _ends_within_a_line(path) else b"")
-        self._refused = False
+        self._write_failed = False
 
     def __call__(self, event: Event) -> None:
         if len(self._unwritten) < self.KEPT or not isinstance(event, Step):
             self._unwritten += (to_json(event) + "\n").encode()
-        refused = self._write()
+        write_error = self._write()
         for watcher in list(self._watching):
             watcher.events.put(event)
             if watcher.error:
-                self._leave(watcher, watcher.error)
+                self._detach(watcher, watcher.error)
         for react in self._reacting:
             react(event)
-        if refused is not None and not self._refused:
-            self._refused = True
-            self(WriteFailed(replica=None, step=0, error=refused))
-        self._refused = refused is not None
+        if write_error is not None and not self._write_failed:
+            self._write_failed = True
+            self(WriteFailed(replica=None, step=0, error=write_error))
+        self._write_failed = write_error is not None
 
     def _write(self) -> str | None:
-        """Write what is not written yet; why that failed, if it did."""
+        """Write the buffered events. Returns the error text if that fails."""
         try:
             while self._unwritten:
                 del self._unwritten[: self._file.write(self._unwritten)]
@@ -67,26 +67,26 @@ class EventLog:
         return None
 
     def react(self, observer: Callable[[Event], None]) -> None:
-        """Call one more, after the others that do."""
+        """Add a synchronous observer, called after the existing ones."""
         self._reacting.append(observer)
 
     def watch(self, observer: Callable[[Event], None]) -> None:
-        """Show events to one more on a thread of its own."""
+        """Add an observer that runs on its own thread."""
         self._watching.append(_Watcher(observer))
 
     def part(self) -> None:
-        """Take leave of those who have failed or do not keep up; called before the last event of a run."""
+        """Detach observers that have failed or fallen behind. Called before the last event of a run."""
         for watcher in list(self._watching):
             if error := watcher.wait():
-                self._leave(watcher, error)
+                self._detach(watcher, error)
 
-    def _leave(self, watcher: _Watcher, error: str) -> None:
+    def _detach(self, watcher: _Watcher, error: str) -> None:
         self._watching.remove(watcher)
         watcher.events.put(None)
         self(ObserverFailed(observer=watcher.name, error=error))
 
     def close(self) -> None:
-        """Return when all who watch have seen the last event, or have had the time to."""
+        """Wait until each observer has handled the last event or timed out, then close the file."""
         for watcher in self._watching:
             watcher.wait()
             watcher.events.put(None)
@@ -98,10 +98,10 @@ class _Watcher:
 
     def __init__(self, observer: Callable[[Event], None]) -> None:
         self.events: queue.Queue[Event | None] = queue.Queue()
-        """None: there will be no more."""
+        """Pending events; None ends the thread."""
         self.name = getattr(observer, "__qualname__", type(observer).__qualname__)
         self.error = ""
-        """What it has raised."""
+        """The observer's exception, in one line."""
         self._observer = observer
         threading.Thread(target=self._watch, name=f"observer {self.name}", daemon=True).start()
 
@@ -110,13 +110,13 @@ class _Watcher:
             if not self.error:
                 try:
                     self._observer(event)
-                except Exception as error:  # noqa: BLE001 (of whoever watches)
+                except Exception as error:  # noqa: BLE001 (an observer may raise anything)
                     traceback.print_exc()
                     self.error = one_line(error)
             self.events.task_done()
 
     def wait(self) -> str:
-        """Return once it has seen all events or its time is up; why it is to be shown nothing more, if so."""
+        """Wait until the observer has caught up or timed out. Returns the reason to detach it, or an empty string."""
         with self.events.all_tasks_done:
             seen = lambda: not self.events.unfinished_tasks  # noqa: E731
             in_time = self.events.all_tasks_done.wait_for(seen, KEEPS_UP_SECONDS)

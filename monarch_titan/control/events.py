@@ -1,11 +1,11 @@
-"""What happened in a run: the dataclasses behind ``events.jsonl``.
+"""The events of a run: the dataclasses behind ``events.jsonl``.
 
 Every line of ``events.jsonl`` is one :class:`Event` as a JSON object with ``time`` (seconds since the epoch,
 float) and ``event`` (the class name in snake case) followed by the fields below. Fields are only ever added,
 never renamed or removed, because other tools read them. Steps count from 1, ranks and replicas from 0.
 
-Trainers also send :class:`Report` objects, which the controller needs and which never reach the file. It is a long
-file because it is the one list of all that can happen.
+Trainers also send :class:`Report` objects, which only the controller reads and which never reach the file. This module
+is long because it is the single list of all events.
 """
 
 from __future__ import annotations
@@ -46,26 +46,26 @@ class RunStarted(Event):
     min_replicas: int
     ranks_per_replica: int
     steps: int
-    """Inner steps each replica is to take (``training.steps``)."""
+    """Target number of inner steps per replica (``training.steps``)."""
     method: str
     """``none``, ``local_sgd`` or ``diloco``."""
     sync_steps: int
     device: str
-    """``cpu``, ``cuda`` or what TorchTitan calls the accelerator; on a cluster, its scheduler."""
+    """``cpu``, ``cuda`` or another of TorchTitan's device types; on a cluster, the scheduler."""
     versions: dict[str, str]
     """Package name -> version, for torch, torchtitan, torchft and torchmonarch."""
     spares: int = 0
-    """Hot spares that are kept."""
+    """Number of hot spares."""
     rank_tokens: int = 0
-    """Tokens of a step for each rank; 0 in older files, and where the model takes none."""
+    """Tokens per step and rank; 0 in older files, and for models that take no tokens."""
     notes: list[str] = field(default_factory=list)
-    """Options that were applied and may not do what they seem to, a line each."""
+    """Notes on options whose effect may be surprising, one line each."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LighthouseStarted(Event):
-    """TorchFT's quorum server answers at ``address``; ``attempt`` counts its restarts."""
+    """TorchFT's quorum server listens at ``address``; ``attempt`` counts its restarts."""
 
     address: str
     attempt: int
@@ -75,7 +75,7 @@ class LighthouseStarted(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LighthouseFailed(Event):
-    """The quorum server is gone; it is started again at the same address."""
+    """The quorum server failed and restarts at the same address."""
 
     cause: str
 
@@ -83,16 +83,16 @@ class LighthouseFailed(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Resumed(Event):
-    """A run that had been stopped goes on from a checkpoint, or had none that was whole (``step`` is 0)."""
+    """A stopped run continues from a checkpoint, or found no intact one (``step`` is 0)."""
 
     step: int
     outer_step: int
     replicas: list[int]
-    """Those that have a part of it; the others heal from them."""
+    """Replicas that have a part in the checkpoint. The others heal from them."""
     ignored: list[str]
-    """Newer checkpoints that were not used, and why, a line each."""
+    """Newer checkpoints that were skipped, with the reason, one line each."""
     notes: list[str] = field(default_factory=list)
-    """What follows from options that were changed since the checkpoint was written, a line each."""
+    """Effects of options changed since the checkpoint was written, one line each."""
 
 
 @_kind
@@ -102,13 +102,13 @@ class ReplicaStarted(Event):
 
     replica: int
     attempt: int
-    """0 for the first launch, then one more for every relaunch."""
+    """Number of restarts so far; 0 for the first launch."""
     pids: dict[int, int]
     """Rank -> process id on its host."""
     actor_pid: int
-    """Process id of the ReplicaActor, which drives them."""
+    """Process id of the ReplicaActor, which drives the trainers."""
     spare: int | None = None
-    """The hot spare that they were until now, if they were one."""
+    """The hot spare that provided these processes, if any."""
     hosts: list[str] = field(default_factory=list)
     """Name of each rank's host."""
 
@@ -116,7 +116,7 @@ class ReplicaStarted(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaBehind(Event):
-    """A replica that was relaunched is up and waits for its peers' next outer step, to take their state in it."""
+    """A restarted replica is up and waits to heal at its peers' next outer step."""
 
     replica: int
 
@@ -124,10 +124,10 @@ class ReplicaBehind(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SpareStarted(Event):
-    """All trainer processes of a hot spare are up; they build themselves now."""
+    """All trainer processes of a hot spare are up and start building the model."""
 
     spare: int
-    """From 0 to ``monarch.spares`` - 1. One that takes a replica's place is followed by another of its number."""
+    """Index from 0 to ``monarch.spares`` - 1. When a spare replaces a replica, a new spare reuses its index."""
     pids: dict[int, int]
     """Rank -> process id on its host."""
     actor_pid: int
@@ -136,7 +136,7 @@ class SpareStarted(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SpareReady(Event):
-    """A hot spare has built its model and waits for the place of a replica."""
+    """A hot spare has built its model and is ready to replace a replica."""
 
     spare: int
 
@@ -144,7 +144,7 @@ class SpareReady(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SpareFailed(Event):
-    """A hot spare stopped before it had a place."""
+    """A hot spare failed before it was assigned to a replica."""
 
     spare: int
     rank: int | None
@@ -153,7 +153,7 @@ class SpareFailed(Event):
     log: str
     """Path of the log to read, relative to the dump folder."""
     action: str
-    """What follows: ``respawn`` or ``give up``, then the run goes on without this spare."""
+    """Next action: ``respawn``, or ``give up``, after which the run continues without this spare."""
 
 
 @_kind
@@ -170,16 +170,16 @@ class Step(Event):
     seconds: float
     """Wall time since the previous ``step`` event of this attempt."""
     memory: float = 0.0
-    """GiB that the first rank had in use at most since then: of its accelerator, or in all on a CPU."""
+    """Peak memory of the first rank in that time, in GiB: GPU memory, or process memory when training on a CPU."""
     float8: dict[str, dict[str, float]] = field(default_factory=dict)
     """Path of ``[float8_comm]`` inside the replica -> ``bytes`` that the first rank sent in FP8 since the previous
-    ``step`` event, ``plain_bytes`` that they were in their own dtype, and the ``seconds`` it took."""
+    ``step`` event, their size ``plain_bytes`` in the original dtype, and the ``seconds`` it took."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Validation(Event):
-    """A replica has validated the parameters that it has after a step (``validator.enable``)."""
+    """A replica ran validation after a step (``validator.enable``)."""
 
     replica: int
     step: int
@@ -190,7 +190,7 @@ class Validation(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Metrics(Event):
-    """What a trainer of one's own has measured, on one rank."""
+    """Custom metrics that a trainer logged on one rank."""
 
     replica: int
     step: int
@@ -200,45 +200,45 @@ class Metrics(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RowsLeftOut(Event):
-    """A rank has left out documents that are unusable. Others may tell of the same ones."""
+    """A rank skipped unusable documents. Other ranks may report the same ones."""
 
     replica: int
     rows: list[int]
-    """Their places among all documents, in the order of the files."""
+    """Indices of the documents, in file order."""
     more: int
-    """How many more there were since the last such event."""
+    """Number of documents skipped since the previous such event but not listed in ``rows``."""
     why: list[str]
-    """File, line and what is wrong, of the first few."""
+    """File, line and reason for the first few documents."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class HostsAwaited(Event):
-    """A job has no hosts yet, for another reason than before."""
+    """A job is waiting for hosts. Logged whenever the reason changes."""
 
     job: str
-    """Its name, that of the replica or spare which it was submitted for."""
+    """Name of the replica or spare that the job was submitted for."""
     number: str
-    """What its scheduler calls it."""
+    """The scheduler's job id."""
     reason: str
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class HostsLent(Event):
-    """A replica or spare has the hosts of a job."""
+    """A job's hosts were allocated to a replica or spare."""
 
     job: str
     number: str
     hosts: list[str]
     devices: list[str] = field(default_factory=list)
-    """What each host has, such as ``8 x MI325X``; empty where nobody has looked."""
+    """GPUs of each host, such as ``8 x MI325X``; empty if they were not checked."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class HostsLeftOut(Event):
-    """No replica is to get these hosts from now on."""
+    """These hosts are excluded from future allocations."""
 
     hosts: list[str]
     reason: str = "a replica failed there again and again"
@@ -256,7 +256,7 @@ class Quorum(Event):
     healing: bool
     """True when this replica took its state from a peer in this quorum."""
     seconds: float
-    """Wall time from asking to having it, healing included."""
+    """Wall time from the request until the quorum formed, including healing."""
 
 
 @_kind
@@ -272,21 +272,21 @@ class OuterStep(Event):
     participants: int
     committed: bool
     contributed: bool
-    """False when this replica had just healed and gave nothing to the average."""
+    """False if this replica had just healed and contributed nothing to the average."""
     seconds: float
-    """From the first byte sent to the new parameters in place."""
+    """Wall time from the first byte sent until the new parameters are in place."""
     bytes: int
-    """Payload of all ranks of this replica: what the all-reduce was given, or what they have sent in FP8."""
+    """Payload of all ranks of this replica: the input of the all-reduce, or the bytes sent in FP8."""
     error: str | None = None
-    """Why it was not committed."""
+    """Reason that the outer step did not commit."""
     first_batch: int = 0
     """Batches of ``shard`` that had been drawn for rank 0 when its window began."""
     training_seconds: float = 0.0
-    """That rank 0 has trained since the outer step before, waits for peers left out."""
+    """Training time of rank 0 since the previous outer step, excluding waits for peers."""
     seen_batches: list[int] = field(default_factory=list)
     """Shard -> batches of rank 0's part of it that the global parameters have seen now."""
     shard: int | None = None
-    """That the window is of: ``replica``'s own, or that of one that stays away."""
+    """The shard read in this window: the replica's own, or that of an absent peer."""
 
 
 @_kind
@@ -315,7 +315,7 @@ class ReplicasDiffer(Event):
     outer_step: int
     rank: int
     right: list[int]
-    """Those that go on; the others heal from them. Empty where nobody can tell who is right, and the run fails."""
+    """Replicas that continue; the others heal from them. Empty if that cannot be decided, and the run fails."""
     wrong: list[int]
 
 
@@ -327,29 +327,29 @@ class ReplicaSlow(Event):
     replica: int
     outer_step: int
     seconds: float
-    """That it trained for this outer step."""
+    """The replica's training time for this outer step."""
     others: float
-    """Median of its peers."""
+    """Median training time of its peers."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class WriteFailed(Event):
-    """Something could not be written, and training goes on without it."""
+    """A write failed; training continues."""
 
     replica: int | None
-    """Whose checkpoint or metrics it was; None for ``events.jsonl``."""
+    """Replica whose checkpoint or metrics were not written; None for ``events.jsonl``."""
     step: int
-    """That the checkpoint is of; 0 for what is no checkpoint."""
+    """Step of the checkpoint; 0 for other files."""
     error: str
     again: bool = False
-    """Whether it is tried again, as the last checkpoint of a run is."""
+    """Whether the write is retried, as for the last checkpoint of a run."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaFailed(Event):
-    """A replica stopped before its end."""
+    """A replica failed before it finished."""
 
     replica: int
     attempt: int
@@ -361,15 +361,15 @@ class ReplicaFailed(Event):
     log: str
     """Path of the log to read, relative to the dump folder."""
     action: str
-    """What follows: ``respawn``, ``reallocate`` or ``give up``."""
+    """Next action: ``respawn``, ``reallocate`` or ``give up``."""
     last_lines: list[str] = field(default_factory=list)
-    """With which the log ended."""
+    """Last lines of the log."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaLost(Event):
-    """A replica was given up; the run goes on while ``min_replicas`` live."""
+    """A replica was given up. The run continues while ``min_replicas`` are alive."""
 
     replica: int
     failures: int
@@ -379,24 +379,24 @@ class ReplicaLost(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaLeft(Event):
-    """A replica that is not wanted any more was stopped; its place in the data is kept."""
+    """A replica that is no longer wanted was stopped. Its data position is kept."""
 
     replica: int
     attempt: int
-    """The one that has ended."""
+    """The attempt that ended."""
     moves: bool = False
-    """Whether it is wanted, but on other hosts: the time of its own is nearly up."""
+    """Whether the replica restarts on other hosts because its own are near their time limit."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Scaled(Event):
-    """Another number of replicas is wanted from now on."""
+    """The target number of replicas changed."""
 
     from_replicas: int
     to_replicas: int
     reason: str
-    """Who wanted it."""
+    """Source of the request."""
 
 
 @_kind
@@ -426,7 +426,7 @@ class FaultInjected(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ObserverFailed(Event):
-    """An observer of events has raised or kept nobody's pace, and is shown no more of them; training goes on."""
+    """An observer raised or fell behind and receives no more events. Training continues."""
 
     observer: str
     error: str
@@ -435,10 +435,10 @@ class ObserverFailed(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RunEnding(Event):
-    """All replicas are to end early: after their next outer step, with a last checkpoint."""
+    """An early end was requested: all replicas save a checkpoint and stop after their next outer step."""
 
     reason: str
-    """Such as the signal that asked for it."""
+    """Source of the request, such as a signal."""
 
 
 @_kind
@@ -454,7 +454,7 @@ class RunFinished(Event):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Report:
-    """Base of what trainers tell the controller and nobody else."""
+    """Base of the messages that trainers send to the controller only."""
 
     replica: int
     attempt: int
@@ -463,7 +463,7 @@ class Report:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class QuorumRequested(Report):
-    """This rank is about to ask for a quorum; peers held at the end must attend."""
+    """This rank is about to request a quorum, which peers held at the end must join."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -471,7 +471,7 @@ class QuorumFormed(Report):
     """This rank has its quorum."""
 
     has_state: bool
-    """Whether it has a state to give, its own or one that it has just taken."""
+    """Whether peers can heal from the rank: it had a state already or has just healed."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -480,13 +480,14 @@ class OuterStepCommitted(Report):
 
     outer_step: int
     shard: int
-    """That the window was of."""
+    """The shard read in this window."""
     batches: int
-    """Batches of this rank's part of it that have been drawn since the beginning."""
+    """Total batches drawn from this rank's part of the shard."""
     data: Any
     """``state_dict()`` of the rank's dataloader there."""
     lineage: str
-    """By which outer steps the state came about: where two differ after one outer step, so do the states."""
+    """Identifies the outer steps that produced the state. Different lineages at one outer step mean different states.
+    """
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -505,7 +506,7 @@ def _fields(cls: type[Event]) -> frozenset[str]:
 
 
 def to_json(event: Event) -> str:
-    """One line of ``events.jsonl``, without the newline."""
+    """Return one line of ``events.jsonl``, without the newline."""
     name = next(name for name, cls in Event.kinds.items() if cls is type(event))
     body: dict[str, Any] = dataclasses.asdict(event)
     # JSON has no NaN, which a loss can be.

@@ -1,4 +1,4 @@
-"""Files that others read while they are written, streams that lose what they cannot take, and where output goes."""
+"""Atomic writes, streams that ignore write errors, log rotation and output redirection."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, TextIO
 
 COLOURS = re.compile(r"\x1b\[[0-9;]*m")
-"""What a log has of a terminal's."""
+"""ANSI colour codes."""
 
 
 def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
-    """Put a file on the disk, or leave the one that is there."""
+    """Write a file atomically. If that fails, an existing file is unchanged."""
     partial = path.with_suffix(f"{path.suffix}.partial")
     try:
         with open(partial, "w", encoding="utf-8", opener=functools.partial(os.open, mode=mode)) as file:
@@ -32,7 +32,7 @@ def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
 
 
 class Lossy(io.FileIO):
-    """A file that loses what it cannot take: a run goes on when a disk is full or nobody reads a pipe any more."""
+    """A file that drops data it cannot write, so that a run survives a full disk or a broken pipe."""
 
     def write(self, data: Any) -> int:
         try:
@@ -43,30 +43,30 @@ class Lossy(io.FileIO):
 
 
 def lossy(descriptor: int, *, closes: bool = False, encoding: str = "utf-8") -> TextIO:
-    """A text stream to a descriptor, which it owns if it ``closes`` it. Files are UTF-8, a terminal may not be."""
+    """Open a lossy text stream on a descriptor, owned if ``closes``. Files are UTF-8; a terminal may not be."""
     file = Lossy(descriptor, "w", closefd=closes)
     return io.TextIOWrapper(io.BufferedWriter(file), encoding=encoding, errors="backslashreplace", line_buffering=True)
 
 
 def spell_out() -> None:
-    """Have this process spell out the characters that its terminal lacks, as ``lossy`` does, instead of failing."""
+    """Make stdout and stderr escape characters that they cannot encode, as ``lossy`` does, instead of raising."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.errors == "strict":
             stream.reconfigure(errors="backslashreplace")
 
 
 class Log:
-    """The file that what this process prints goes to from now on. One that has become too long is put aside.
+    """Redirects this process's stdout and stderr to a rotating log file.
 
     Args:
-        most: bytes from which on ``turn`` begins it anew.
+        max_bytes: size at which ``turn`` rotates the file.
     """
 
     OLDER = 2
-    """Parts that are kept besides the newest, ``rank_0.log.1`` being the last of them."""
+    """Number of rotated files to keep. ``rank_0.log.1`` is the most recent."""
 
-    def __init__(self, path: Path, most: int) -> None:
-        self._path, self._most = path, most
+    def __init__(self, path: Path, max_bytes: int) -> None:
+        self._path, self._max_bytes = path, max_bytes
         self._open()
 
     def _open(self) -> None:
@@ -76,9 +76,9 @@ class Log:
         os.close(log)
 
     def turn(self) -> None:
-        """Begin the file anew if it is too long. What cannot be renamed just grows."""
+        """Rotate the file if it is too large. If renaming fails, the file keeps growing."""
         with contextlib.suppress(OSError):
-            if os.fstat(1).st_size < self._most:
+            if os.fstat(1).st_size < self._max_bytes:
                 return
             parts = [self._path, *(older_part(self._path, age) for age in range(1, self.OLDER + 1))]
             for newer, older in zip(reversed(parts[:-1]), reversed(parts), strict=False):
@@ -88,15 +88,15 @@ class Log:
 
 
 def older_part(log: Path, age: int) -> Path:
-    """What a log was called before it was begun anew so many times."""
+    """Return the path of a log after ``age`` rotations."""
     return log.with_name(f"{log.name}.{age}")
 
 
 @contextlib.contextmanager
 def output_to(path: Path) -> Generator[None]:
-    """Send what this process and its children print or warn of to a file: most of it is the libraries' chatter.
+    """Redirect the output and warnings of this process and its children to a file: most of it is library noise.
 
-    Views that are to stay visible write to a copy of the terminal's descriptor, see ``view.terminal``.
+    Views stay visible by writing to a duplicate of the terminal's descriptor, see ``monitor.terminal``.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -110,7 +110,7 @@ def output_to(path: Path) -> Generator[None]:
     finally:
         logging.getLogger().removeHandler(warnings)
         for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError):  # a full disk must not take the place of how the run ended
+            with contextlib.suppress(OSError):  # a full disk must not mask the run's own result
                 stream.flush()
         for stream, original in zip((1, 2), saved, strict=True):
             os.dup2(original, stream)

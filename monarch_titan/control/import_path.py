@@ -1,4 +1,4 @@
-"""What a user's options name by its import path."""
+"""Resolves the import paths given in options."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from typing import Any
 
 
 def imported(path: str) -> Any:
-    """Such as the class ``my_module.Mine``. Raises what importing it does."""
+    """Return the object at a path such as ``my_module.MyClass``. Import errors propagate."""
     module, _, name = path.rpartition(".")
     return getattr(importlib.import_module(module), name)

@@ -1,4 +1,4 @@
-"""Keeps a quorum server: restarts it when it is gone, and when a quorum needs another number of replicas."""
+"""Restarts the quorum server when it fails or the minimum quorum size changes."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from monarch_titan.errors import one_line
 
 
 class Lighthouse:
-    """The quorum server of a run, over all its attempts.
+    """The quorum server of a run, across restarts.
 
     Args:
-        start: starts it, given the attempt and how many replicas a quorum needs.
-        needed: how many that is now.
-        announce: tells all replicas of the attempt that is next.
-        log: takes every event, in order.
+        start: starts a server, given the attempt and the minimum quorum size.
+        needed: returns the current minimum quorum size.
+        announce: notifies all replicas of the next attempt.
+        log: receives every event, in order.
     """
 
     def __init__(
@@ -34,26 +34,26 @@ class Lighthouse:
         self._start, self._needed, self._announce = start, needed, announce
         self._policy, self._changes, self._log = policy, changes, log
         self.attempt = 0
-        self._serves = 0
-        """Replicas that the present one wants in a quorum."""
+        self._min_quorum = 0
+        """Minimum quorum size of the running server."""
 
     async def start(self) -> LighthouseServer:
-        """The server of the present attempt."""
-        self._serves = self._needed()
-        return await self._start(self.attempt, self._serves)
+        """Start the server for the current attempt."""
+        self._min_quorum = self._needed()
+        return await self._start(self.attempt, self._min_quorum)
 
     async def keep(self, server: LighthouseServer) -> None:
-        """Have there always be one; never returns. Raises what starting one raises as often as a replica may fail."""
+        """Restart the server whenever needed. Never returns; raises after ``max_failures`` failed starts in a row."""
         while True:
             try:
-                cause = await self._end_of(server)
+                cause = await self._wait_for_end(server)
                 if cause is not None:
                     self._log(LighthouseFailed(cause=cause))
             finally:
                 await finish_uncancelled(server.stop())
-            server = await self._next()
+            server = await self._restart()
 
-    async def _next(self) -> LighthouseServer:
+    async def _restart(self) -> LighthouseServer:
         failures = 0
         while True:
             self.attempt += 1
@@ -67,10 +67,10 @@ class Lighthouse:
                 self._log(LighthouseFailed(cause=f"it cannot be started: {one_line(error)}"))
             await asyncio.sleep(self._policy.delay(failures))
 
-    async def _end_of(self, server: LighthouseServer) -> str | None:
-        """Why it is gone; None when it is to be replaced."""
+    async def _wait_for_end(self, server: LighthouseServer) -> str | None:
+        """Wait until the server fails and return the cause, or return None once it must be replaced."""
         run = asyncio.ensure_future(server.run())
-        replace = asyncio.create_task(self._changes.until(lambda: self._needed() != self._serves))
+        replace = asyncio.create_task(self._changes.until(lambda: self._needed() != self._min_quorum))
         try:
             await asyncio.wait([run, replace], return_when=asyncio.FIRST_COMPLETED)
             return run.result() if run.done() else None

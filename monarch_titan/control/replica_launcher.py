@@ -1,4 +1,4 @@
-"""How a replica gets its processes: a spare's, or new ones on hosts of its own, for which it may have to queue."""
+"""Provides a replica's processes: a spare's, or new ones on its own hosts, for which it may have to queue."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.spares import Running, Spares
+from monarch_titan.control.spares import Launched, Spares
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
 
 QUEUE_SECONDS = 5.0
-"""Idle hosts come sooner. A replica that has none after this long is queued: nobody waits for it, not at the end
-either, and it heals when it comes."""
+"""Wait after which a replica without hosts counts as queued; idle hosts arrive sooner. The run does not wait for a
+queued replica, even at the end, and the replica heals when it starts."""
 
 
 class ReplicaLauncher:
-    """Launches replicas, each with what it has to know at that moment."""
+    """Launches replicas with the current data positions, checkpoint step and lighthouse attempt."""
 
     def __init__(
         self,
@@ -45,56 +45,58 @@ class ReplicaLauncher:
         self._cluster, self._hosts, self._spares, self._lighthouse = cluster, hosts, spares, lighthouse
         self._records, self._ledger, self._changes = records, ledger, changes
         self.load_step: int | None = None
-        """Of the checkpoint that replicas go on from which do not heal."""
+        """Step of the checkpoint that replicas load unless they heal."""
         self.find_checkpoint: Callable[[], Awaitable[int | None]] | None = None
-        """Looks for the newest one again, for a replica that has no peers."""
+        """Finds the newest checkpoint when a replica without peers restarts."""
         self.over = False
-        """Whether the run is at its end: nobody needs hosts any more."""
+        """Whether the run has finished and needs no more hosts."""
 
-    async def processes(self, record: ReplicaRecord, action: Action) -> Running | None:
-        """Those of a spare where there is one for a replica that is relaunched, else new ones. None when nobody wants
-        the replica any more before it has hosts."""
+    async def processes(self, record: ReplicaRecord, action: Action) -> Launched | None:
+        """Provide processes for an attempt: a spare's if this is a restart and one is available, else new ones.
+
+        Returns None if the replica is no longer wanted before it gets hosts.
+        """
         if record.attempt.number and self.find_checkpoint is not None:
             self.load_step = await self.find_checkpoint()
         if action is Action.REALLOCATE:
-            await self.give_back(record, bad=True)
-        if action is not Action.START and (spare := await self._spare(record, action)) is not None:
+            await self.release_hosts(record, bad=True)
+        if action is not Action.START and (spare := await self._assign_spare(record, action)) is not None:
             return spare
         if record.hosts is not None and await lost_already(record.hosts):
-            await self.give_back(record)
+            await self.release_hosts(record)
         if record.hosts is None:
             record.hosts = await self._new_hosts(record)
         if record.hosts is None:
             return None
-        launch, record.launched = self._launch(record, action), True
-        replica = await self._started(launch, record)
-        return Running(replica, asyncio.ensure_future(replica.run()), record.hosts, launch)
+        launch, record.launched = self._describe_launch(record, action), True
+        replica = await self._start_processes(launch, record)
+        return Launched(replica, record.hosts, launch)
 
-    async def _started(self, launch: Launch, record: ReplicaRecord) -> Replica:
-        """Processes on its hosts. Raises HostsLost when these go meanwhile."""
+    async def _start_processes(self, launch: Launch, record: ReplicaRecord) -> Replica:
+        """Start processes on the replica's hosts. Raises HostsLost if the hosts are lost meanwhile."""
         assert record.hosts is not None
         starting = asyncio.ensure_future(self._cluster.launch(launch, record.hosts))
         lost = asyncio.create_task(record.hosts.lost())
         try:
             await asyncio.wait([starting, lost], return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            await _call_off(starting)
+            await _abort_launch(starting)
             raise
         finally:
             lost.cancel()
         if starting.done():
             return starting.result()
-        await _call_off(starting)
-        await self.give_back(record)
+        await _abort_launch(starting)
+        await self.release_hosts(record)
         raise HostsLost(lost.result())
 
-    async def _spare(self, record: ReplicaRecord, action: Action) -> Running | None:
-        """A spare that is this replica now. It keeps its hosts and leaves the next one those of its forerunner."""
-        launch = self._launch(record, action)
+    async def _assign_spare(self, record: ReplicaRecord, action: Action) -> Launched | None:
+        """Assign a spare to this replica. It keeps its hosts, and the replica's old hosts go to the next spare."""
+        launch = self._describe_launch(record, action)
 
         def settled() -> bool:
-            now = record.attempt
-            return bool(now.asking) or now.has_state or now.number != launch.attempt
+            attempt = record.attempt
+            return bool(attempt.asking) or attempt.has_state or attempt.number != launch.attempt
 
         spare = await self._spares.take(launch, settled)
         if spare is not None:
@@ -105,31 +107,33 @@ class ReplicaLauncher:
         return spare
 
     async def _new_hosts(self, record: ReplicaRecord) -> Allocation | None:
-        asked = asyncio.ensure_future(self._hosts.take(f"replica{record.replica_id}"))
+        allocation = asyncio.ensure_future(self._hosts.take(f"replica{record.replica_id}"))
         unwanted = asyncio.create_task(self._changes.until(lambda: self.over or not record.wanted))
         try:
-            done, _ = await asyncio.wait([asked, unwanted], timeout=QUEUE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(
+                [allocation, unwanted], timeout=QUEUE_SECONDS, return_when=asyncio.FIRST_COMPLETED
+            )
             if not done:
                 record.queued = True
                 self._changes.notify()
-                await asyncio.wait([asked, unwanted], return_when=asyncio.FIRST_COMPLETED)
-            record.queued = asked.done() and asked.exception() is not None  # it asks again
-            return asked.result() if asked.done() else None
+                await asyncio.wait([allocation, unwanted], return_when=asyncio.FIRST_COMPLETED)
+            record.queued = allocation.done() and allocation.exception() is not None  # it will request hosts again
+            return allocation.result() if allocation.done() else None
         finally:
-            await cancel(asked, unwanted)
+            await cancel(allocation, unwanted)
 
-    async def give_back(self, record: ReplicaRecord, *, bad: bool = False) -> None:
-        """Have the replica's next attempt ask for other hosts, and everybody where these are ``bad``."""
+    async def release_hosts(self, record: ReplicaRecord, *, bad: bool = False) -> None:
+        """Release a replica's hosts, so that its next attempt gets new ones. ``bad`` hosts are never used again."""
         hosts, record.hosts = record.hosts, None
         if hosts is not None:
             await hosts.release(bad=bad)
 
-    def _launch(self, record: ReplicaRecord, action: Action) -> Launch:
-        now = record.attempt
-        heals = (record.launched or not now.has_state) and self.find_checkpoint is None
+    def _describe_launch(self, record: ReplicaRecord, action: Action) -> Launch:
+        attempt = record.attempt
+        heals = (record.launched or not attempt.has_state) and self.find_checkpoint is None
         return Launch(
             replica=record.replica_id,
-            attempt=now.number,
+            attempt=attempt.number,
             action=action,
             positions=self._ledger.for_launch(record.replica_id, self._running()),
             lighthouse_attempt=self._lighthouse.attempt,
@@ -137,23 +141,23 @@ class ReplicaLauncher:
             load_step=None if heals else self.load_step,
         )
 
-    def news(self, launch: Launch) -> list[Order]:
-        """What has changed since a replica was launched, while its processes were started."""
+    def missed_orders(self, launch: Launch) -> list[Order]:
+        """Return the orders that a replica missed while its processes were starting."""
         orders: list[Order] = []
         if launch.lighthouse_attempt != self._lighthouse.attempt:
             orders.append(LighthouseRestarts(self._lighthouse.attempt))
-        left = self._ledger.for_launch(launch.replica, self._running())
-        if left.keys() - launch.positions.keys():
-            orders.append(DataPositions(left))
+        positions = self._ledger.for_launch(launch.replica, self._running())
+        if positions.keys() - launch.positions.keys():
+            orders.append(DataPositions(positions))
         return orders
 
     def _running(self) -> set[int]:
-        """Replicas of which their peers will hear when they are gone, and where in the data they were."""
+        """Return the replicas whose exit and data positions will be broadcast to their peers."""
         return {each.replica_id for each in self._records if each.replica is not None and each.attempt.has_state}
 
 
-async def _call_off(starting: asyncio.Future[Replica]) -> None:
-    """Have nothing be left of a launch, whether or not it has just come to its end."""
+async def _abort_launch(starting: asyncio.Future[Replica]) -> None:
+    """Cancel a launch, and stop its processes if it has just completed."""
     await cancel(starting)
     if not starting.cancelled() and starting.exception() is None:
         await finish_uncancelled(starting.result().stop())

@@ -1,4 +1,4 @@
-"""What the controller keeps of a replica over all its attempts."""
+"""The controller's record of a replica across all its attempts."""
 
 from __future__ import annotations
 
@@ -10,71 +10,71 @@ from monarch_titan.control.events import OuterStepCommitted, QuorumFormed, Quoru
 
 @dataclass(slots=True)
 class Attempt:
-    """One life of a replica; what it still reports when it is over is of the past."""
+    """One launch of a replica. Reports that arrive after it has ended are stale."""
 
     number: int = 0
     has_state: bool = False
-    """Whether a peer can heal from it: true from the start and again once it has caught up."""
+    """Whether a peer can heal from it: true at the start of the run, and after healing."""
     forced_failure: Failure | None = None
-    """Why it must not go on, although it could."""
+    """Reason for the controller to stop the attempt although it still runs."""
     dismissed: bool = False
-    """Whether it may leave, not being wanted any more, or not there."""
+    """Whether it may leave, because the run scaled down or it moves to other hosts."""
     moves: bool = False
     """Whether it has to leave its hosts soon."""
     asking: set[int] = field(default_factory=set)
     """Ranks that wait for a quorum."""
     behind: bool = False
-    """Whether it has no state yet and has asked for a quorum that gives it one."""
+    """Whether it has no state yet and has requested a quorum to heal in."""
     with_state: set[int] = field(default_factory=set)
-    """Ranks that came out of a quorum with a state to give."""
+    """Ranks that left a quorum with a state that peers can heal from."""
     finished: dict[int, TrainerFinished] = field(default_factory=dict)
     """Ranks that have trained all steps and are held."""
 
     @property
     def votes(self) -> bool:
-        """Whether its word counts when states are compared."""
+        """Whether its reports count when states are compared."""
         return self.has_state and self.forced_failure is None
 
 
 @dataclass(slots=True)
 class ReplicaRecord:
-    """A replica's place in the run, over all its attempts."""
+    """The status of a replica across all its attempts."""
 
     replica_id: int
     ranks: int
     takes_outer_steps: bool = True
     hosts: Allocation | None = None
-    """Where it runs, and where it will be respawned."""
+    """The replica's hosts, which a respawn reuses."""
     queued: bool = False
-    """Whether it has asked for hosts and got none yet: nobody waits for it."""
+    """Whether it is queued for hosts. The run does not wait for a queued replica."""
     launched: bool = False
     """Whether any of its attempts has had hosts, and may have trained."""
     replica: Replica | None = None
-    """What runs now."""
+    """The running processes, if any."""
     attempt: Attempt = field(default_factory=Attempt)
     failures: int = 0
-    """In a row, without getting on in between, see ``get_on``."""
+    """Consecutive failures without progress, see ``note_progress``."""
     step: int = 0
     furthest: int = 0
-    """The highest step that any attempt has got to."""
+    """The highest step that any attempt has reached."""
     wanted: bool = True
-    """Whether it is to train; one that is not and still runs leaves after its next outer step."""
+    """Whether it should train. An unwanted replica that still runs leaves after its next outer step."""
     joined: bool = True
-    """Whether it counts among the replicas of which so many must live: one that joins later does once it has a state,
-    until it has left."""
+    """Whether it counts towards the total from which the minimum number of live replicas is computed. A replica added
+    by scaling counts from when it has a state until it leaves."""
     lost: bool = False
     attending: bool = False
-    """Whether it was sent into a quorum, held as it is, and is not back."""
+    """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0
-    """The last that a rank of it has committed."""
+    """The last outer step that any of its ranks committed."""
     committed: set[int] = field(default_factory=set)
     """Ranks that have taken an outer step since this was last cleared."""
     stepped_since_commit: bool = False
-    """Whether it has begun anything since its last outer step: first it saves, if a checkpoint is due."""
+    """Whether it has continued since its last outer step, which implies that any checkpoint due there was saved."""
 
     @property
-    def sound(self) -> bool:
-        """Whether it is neither given up nor about to be stopped, after which it may be."""
+    def healthy(self) -> bool:
+        """Whether it is neither given up nor about to be stopped, which could lead to giving it up."""
         return not self.lost and self.attempt.forced_failure is None
 
     @property
@@ -84,56 +84,56 @@ class ReplicaRecord:
 
     @property
     def held(self) -> bool:
-        """Whether all ranks have trained all steps and wait, to the end."""
+        """Whether all ranks have finished training and wait at the end barrier."""
         held = len(self.attempt.finished) == self.ranks and self.attempt.forced_failure is None
         return self.replica is not None and held
 
     @property
     def outer_steps(self) -> set[int]:
-        """The outer steps at which ranks are held: more than one while some have healed and others not yet said so."""
+        """Outer steps at which the ranks are held; several while only some ranks have reported healing."""
         return {report.outer_step for report in self.attempt.finished.values()}
 
     def take_step(self, step: int) -> None:
-        """Note an inner step."""
+        """Record an inner step."""
         self.step, self.stepped_since_commit = step, True
         if self.takes_outer_steps:
             return
         self.attempt.has_state = True
-        self.get_on(step)
+        self.note_progress(step)
 
-    def get_on(self, step: int) -> None:
-        """Note an outer step that it contributed to, or its own step where it takes none.
+    def note_progress(self, step: int) -> None:
+        """Record an outer step that the replica contributed to, or an inner step if there are no outer steps.
 
-        What it trains again, from the same checkpoint, is nothing new: it may fail there for ever.
+        Steps repeated from the same checkpoint are not progress: the replica could fail there forever.
         """
         if step > self.furthest:
             self.furthest, self.failures = step, 0
 
     def take(self, report: Report) -> None:
-        """Note what a rank of the present attempt reports."""
-        now = self.attempt
+        """Apply a report from a rank of the current attempt."""
+        attempt = self.attempt
         match report:
             case QuorumRequested():
-                now.asking.add(report.rank)
+                attempt.asking.add(report.rank)
                 self.stepped_since_commit = True
-                now.behind = now.behind or (now.number > 0 and not now.has_state)
+                attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():
-                now.asking.discard(report.rank)
-                # Two replicas that need a state can form a quorum, and ask again.
+                attempt.asking.discard(report.rank)
+                # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
-                    now.with_state.add(report.rank)
-                now.has_state = now.has_state or len(now.with_state) == self.ranks
+                    attempt.with_state.add(report.rank)
+                attempt.has_state = attempt.has_state or len(attempt.with_state) == self.ranks
             case OuterStepCommitted():
-                now.has_state = True
+                attempt.has_state = True
                 self.committed.add(report.rank)
                 self.stepped_since_commit = False
                 self.outer_step = report.outer_step
             case TrainerFinished():
-                now.has_state = True
-                now.finished[report.rank] = report
-        self.joined = self.joined or (self.wanted and now.has_state)
+                attempt.has_state = True
+                attempt.finished[report.rank] = report
+        self.joined = self.joined or (self.wanted and attempt.has_state)
 
     def end_attempt(self) -> None:
-        """Forget the attempt that is over. One that never had hosts has lost nothing."""
+        """Advance to the next attempt. An attempt that never had hosts has lost no state."""
         self.attempt = Attempt(number=self.attempt.number + 1, has_state=self.queued and self.attempt.has_state)
         self.joined = self.joined and self.wanted

@@ -1,8 +1,7 @@
-"""How a command reaches a run that goes on: a lock says that it lives, and two files carry question and answer.
+"""External requests to a running job: commands and signals.
 
-Files, because the command may be given on another machine that shares the folder.
-
-Signals that end a run: the first lets it save, the next stops it.
+A lock file shows that the run is alive, and two files carry a command's request and answer. Files also work from other
+hosts that share the folder. The first signal lets the run save and end; a second one stops it immediately.
 """
 
 from __future__ import annotations
@@ -26,24 +25,32 @@ logger = logging.getLogger(__name__)
 
 LOCK = "run.lock"
 
-# How often a run looks for a question.
+# Interval at which a run checks for requests.
 POLL_SECONDS = 1.0
 
-# How long to wait for the answer.
+# Timeout for the answer.
 ANSWER_SECONDS = 15.0
 
 
 class Refused(ValueError):
-    """What was asked for cannot be done; the message says why."""
+    """A request cannot be carried out; the message says why."""
 
 
 class InUse(Exception):
-    """Another run writes in the folder; the message says which."""
+    """Another run is using the folder; the message names its process."""
+
+
+class Interrupted(KeyboardInterrupt):
+    """The user or the system asked the run to stop; ``signal`` says how."""
+
+    def __init__(self, number: signal.Signals) -> None:
+        super().__init__(number.name)
+        self.signal = number
 
 
 @contextlib.contextmanager
 def occupied(folder: Path) -> Generator[None]:
-    """Have the folder be known to be a living run's. Raises InUse when it is another's."""
+    """Lock the folder for this run. Raises InUse if another run holds the lock."""
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         try:
@@ -51,16 +58,16 @@ def occupied(folder: Path) -> Generator[None]:
         except BlockingIOError:
             raise InUse(f"process {os.read(lock, 20).decode() or 'unknown'}") from None
         except OSError as error:  # some network file systems have no locks
-            logger.warning("%s cannot be locked (%s): no other run may write there", folder, error.strerror)
+            logger.warning("%s cannot be locked (%s): make sure that no other run writes there", folder, error.strerror)
         os.ftruncate(lock, 0)
         os.pwrite(lock, str(os.getpid()).encode(), 0)
         yield
     finally:
-        os.close(lock)  # gives the lock up, as the process's end does
+        os.close(lock)  # releases the lock, as exiting would
 
 
 def lives(folder: Path) -> bool:
-    """Whether a run occupies the folder."""
+    """Whether a run holds the folder's lock."""
     try:
         lock = os.open(folder / LOCK, os.O_RDWR)
     except FileNotFoundError:
@@ -68,14 +75,14 @@ def lives(folder: Path) -> bool:
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         return False
-    except OSError:  # another's, or nobody can tell: a run that is over answers nothing
+    except OSError:  # locked, or locks are unsupported: then a request to a finished run times out
         return True
     finally:
         os.close(lock)
 
 
 def ask(folder: Path, question: dict[str, object]) -> str:
-    """Ask something of the run in the folder; what it answers. Raises Refused."""
+    """Send a request to the run in the folder and return its answer. Raises Refused."""
     if not (folder / "events.jsonl").is_file():
         raise Refused(f"{folder} must be the dump_folder of a run.")
     if not lives(folder):
@@ -91,56 +98,48 @@ def ask(folder: Path, question: dict[str, object]) -> str:
             if time.monotonic() > deadline:
                 raise Refused(f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s.")
             time.sleep(0.05)
-        said = json.loads(answer.read_text(encoding="utf-8"))
+        reply = json.loads(answer.read_text(encoding="utf-8"))
     finally:
         request.unlink(missing_ok=True)
         answer.unlink(missing_ok=True)
-    if "refused" in said:
-        raise Refused(said["refused"])
-    return said["answer"]
+    if "refused" in reply:
+        raise Refused(reply["refused"])
+    return reply["answer"]
 
 
-async def serve(folder: Path, obey: Callable[[dict[str, Any]], str]) -> None:
-    """Answer what is asked in the folder, from now on; never returns.
+async def serve(folder: Path, handle: Callable[[dict[str, Any]], str]) -> None:
+    """Answer new requests in the folder. Never returns.
 
     Args:
-        obey: does what is asked and says so in a line; raises Refused.
+        handle: carries out a request and returns a one-line answer, or raises Refused.
     """
     for stale in folder.glob("ask-*"):
         with contextlib.suppress(OSError):
             stale.unlink()
     while True:
-        with contextlib.suppress(OSError):  # the folder may be out of reach for a while
+        with contextlib.suppress(OSError):  # the folder may be temporarily unreachable
             for request in sorted(folder.glob("ask-*.request")):
-                # Whoever asked has given up, or it is not for us to read.
+                # The request may have been withdrawn, or be unreadable.
                 with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-                    _answer(request, obey)
+                    _answer(request, handle)
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _answer(request: Path, obey: Callable[[dict[str, Any]], str]) -> None:
+def _answer(request: Path, handle: Callable[[dict[str, Any]], str]) -> None:
     question = json.loads(request.read_text(encoding="utf-8"))
     request.unlink()
     try:
-        kind, said = "answer", obey(question)
+        kind, reply = "answer", handle(question)
     except Refused as refused:
-        kind, said = "refused", str(refused)
-    write_whole(request.with_suffix(".answer"), json.dumps({kind: said}))
-
-
-class Interrupted(KeyboardInterrupt):
-    """The user or the system asked the run to stop; ``signal`` says how."""
-
-    def __init__(self, number: signal.Signals) -> None:
-        super().__init__(number.name)
-        self.signal = number
+        kind, reply = "refused", str(refused)
+    write_whole(request.with_suffix(".answer"), json.dumps({kind: reply}))
 
 
 async def interruptible(run: Awaitable[None], end: Callable[[signal.Signals], bool]) -> None:
     """Await the run; raises Interrupted once it has ended because of a signal.
 
     Args:
-        end: has the run end by itself, and says whether it can. Where it cannot, and when another signal comes, it is
+        end: requests a clean stop and returns whether that is possible. If not, or on a second signal, the run is
             cancelled.
     """
     loop, task = asyncio.get_running_loop(), asyncio.ensure_future(run)
@@ -151,7 +150,7 @@ async def interruptible(run: Awaitable[None], end: Callable[[signal.Signals], bo
         if len(received) > 1 or not end(number):
             task.cancel()
 
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, *_terminations())}
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, *_termination_signals())}
     for number in before:
         loop.add_signal_handler(number, stop, number)
     try:
@@ -162,20 +161,19 @@ async def interruptible(run: Awaitable[None], end: Callable[[signal.Signals], bo
     finally:
         for number, handler in before.items():
             loop.remove_signal_handler(number)
-            signal.signal(number, handler)  # the loop leaves the system's, which would end the run without a word
+            signal.signal(number, handler)  # asyncio restores the default handler, which would kill the run silently
     if received:
         raise Interrupted(received[0])
 
 
 @contextlib.contextmanager
 def terminable() -> Generator[None]:
-    """Make SIGTERM and SIGHUP an Interrupted, as Python makes SIGINT a KeyboardInterrupt, also before the loop takes
-    over."""
+    """Raise Interrupted on SIGTERM and SIGHUP, like KeyboardInterrupt on SIGINT, even before the event loop starts."""
 
     def interrupt(number: int, _: object) -> None:
         raise Interrupted(signal.Signals(number))
 
-    before = {number: signal.signal(number, interrupt) for number in _terminations()}
+    before = {number: signal.signal(number, interrupt) for number in _termination_signals()}
     try:
         yield
     finally:
@@ -183,7 +181,7 @@ def terminable() -> Generator[None]:
             signal.signal(number, handler)
 
 
-def _terminations() -> list[signal.Signals]:
-    """Signals that end a run from outside; that its terminal was closed is none with nohup."""
+def _termination_signals() -> list[signal.Signals]:
+    """Return SIGTERM, and SIGHUP unless it is ignored, as under nohup."""
     ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     return [signal.SIGTERM] if ignored else [signal.SIGTERM, signal.SIGHUP]

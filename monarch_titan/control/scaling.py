@@ -1,4 +1,4 @@
-"""How many replicas there are to be: those that join, and those that leave."""
+"""Adds replicas to a running job and removes them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from monarch_titan.control.tasks import ConditionSignal
 
 
 class Scaling:
-    """Changes the number of replicas while a run goes on.
+    """Changes the number of replicas during a run.
 
     Args:
-        replicas_needed: how many must live of so many.
-        log: takes every event, in order.
+        replicas_needed: maps a number of replicas to the minimum that must be alive.
+        log: receives every event, in order.
     """
 
     def __init__(
@@ -28,18 +28,18 @@ class Scaling:
         self._records, self._needed, self._changes, self._log = records, replicas_needed, changes, log
 
     def to(self, replicas: int, reason: str) -> str:
-        """Have so many replicas from now on; says in a line what follows. Raises Refused.
+        """Set the number of replicas. Returns one line for the user. Raises Refused.
 
-        Those that join take the lowest numbers that are free and heal from the others. Those that leave are the ones
-        with the highest numbers, after the outer step at hand. A replica that was given up is tried again.
+        New replicas take the lowest free numbers and heal from their peers. When scaling down, the highest numbers
+        leave after the current outer step. A replica that was given up is retried.
         """
-        needed, most = self._needed(replicas), len(self._records)
+        needed, maximum = self._needed(replicas), len(self._records)
         if replicas < 1 or replicas < needed:
             raise Refused(
                 f"the number of replicas must be at least {max(1, needed)} (monarch.min_replicas), got {replicas}."
             )
-        if replicas > most:
-            raise Refused(f"the number of replicas must be at most {most} (monarch.max_replicas), got {replicas}.")
+        if replicas > maximum:
+            raise Refused(f"the number of replicas must be at most {maximum} (monarch.max_replicas), got {replicas}.")
         before = sum(record.wanted for record in self._records)
         if before == replicas and not any(record.lost for record in self._records[:replicas]):
             return f"it has {replicas} replicas"
@@ -53,13 +53,12 @@ class Scaling:
         self._log(Scaled(from_replicas=before, to_replicas=replicas, reason=reason))
         for record in self._records:
             if not record.wanted and record.replica is None:
-                record.joined = record.attempt.has_state = False  # also of one that was never launched
+                record.joined = record.attempt.has_state = False  # even if it was never launched
         self._changes.notify()
         return f"from {before} to {replicas} replicas"
 
     async def dismiss(self) -> None:
-        """Let replicas go that are not wanted where they are, one at a time: each decision counts on those who stay.
-        Never returns."""
+        """Dismiss unwanted or moving replicas one by one: each decision relies on the rest staying. Never returns."""
         while True:
             await self._changes.until(lambda: self._dispensable() is not None)
             record = self._dispensable()
@@ -68,23 +67,23 @@ class Scaling:
             self._changes.notify()
 
     def _dispensable(self) -> ReplicaRecord | None:
-        """A replica that runs, is not wanted or has to move, and that nobody misses."""
+        """Return a running replica that is unwanted or must move, and can leave safely."""
         leaving = (each for each in self._records if each.replica is not None and not each.attempt.dismissed)
         unwanted = (each for each in leaving if not each.wanted or each.attempt.moves)
-        return next((each for each in unwanted if self._done_without(each)), None)
+        return next((each for each in unwanted if self._can_leave(each)), None)
 
-    def _done_without(self, record: ReplicaRecord) -> bool:
-        others = [peer for peer in self._records if peer.wanted and peer.sound and peer is not record]
+    def _can_leave(self, record: ReplicaRecord) -> bool:
+        others = [peer for peer in self._records if peer.wanted and peer.healthy and peer is not record]
         if not any(peer.attempt.has_state for peer in others):
             return False
         away = (peer.attempt.dismissed or not peer.attempt.has_state for peer in others if peer.present)
         if record.attempt.moves and any(away):
-            return False  # the next one moves when this one is back
-        # What it has trained belongs to the others once they have taken an outer step together, all of them.
-        together = all(peer.outer_step >= record.outer_step for peer in others if peer.attempt.has_state)
-        given = (
-            len(record.committed) == record.ranks and together and record.stepped_since_commit
+            return False  # replicas move one at a time
+        # Its updates are safe once all peers have committed an outer step with it.
+        peers_caught_up = all(peer.outer_step >= record.outer_step for peer in others if peer.attempt.has_state)
+        handed_over = (
+            len(record.committed) == record.ranks and peers_caught_up and record.stepped_since_commit
         ) or not record.attempt.has_state
         joined = [peer for peer in self._records if peer.joined and peer is not record]
-        enough = sum(peer.sound for peer in joined) >= self._needed(len(joined))
-        return (given and enough) or all(peer.held for peer in others)
+        enough = sum(peer.healthy for peer in joined) >= self._needed(len(joined))
+        return (handed_over and enough) or all(peer.held for peer in others)

@@ -1,4 +1,4 @@
-"""Hot spares: processes that have built what they can without knowing whose place they will take."""
+"""Hot spares: standby processes that have built everything that does not depend on the replica they will replace."""
 
 from __future__ import annotations
 
@@ -12,23 +12,24 @@ from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.errors import one_line
 
-# A spare that is told its place answers at once or is of no use.
+# A spare that takes longer to accept its assignment is discarded.
 ASSIGN_SECONDS = 5.0
 
 
 @dataclass(slots=True)
-class Running:
-    """A replica whose processes are up, and how they end."""
+class Launched:
+    """A replica whose processes are up."""
 
     replica: Replica
-    end: asyncio.Future[Failure | None]
     hosts: Allocation
     launch: Launch
+    spare_run: asyncio.Future[Failure | None] | None = None
+    """The pending ``replica.run()`` of a former spare, which builds its model in that call. None for new processes."""
 
 
 @dataclass(slots=True, eq=False)
 class Spare:
-    """One that waits for a place."""
+    """A launched spare that waits for an assignment."""
 
     number: int
     replica: Replica
@@ -36,18 +37,18 @@ class Spare:
     hosts: Allocation
     ready: bool = False
     left: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when it is a spare no longer: it has a place, or it is of no use."""
+    """Set once the spare is assigned or discarded."""
     settled: Callable[[], bool] | None = None
-    """Whether the replica that it has become is past its start; None unless it has a place."""
+    """Returns whether the replica that it became has finished starting; None until it is assigned."""
 
 
 class Spares:
-    """Keeps as many spares as are wanted, and gives them places.
+    """Maintains the configured number of spares and assigns them to replicas.
 
     Args:
         cluster: starts their processes.
-        hosts: where they run; a spare that takes a place keeps its own.
-        log: takes every event, in order.
+        hosts: provides their hosts. An assigned spare keeps its hosts.
+        log: receives every event, in order.
     """
 
     def __init__(
@@ -63,15 +64,16 @@ class Spares:
         self._waiting: list[Spare] = []
 
     def note_ready(self, number: int) -> None:
-        """A spare has built what it can."""
+        """Record that a spare has finished building."""
         for spare in self._waiting:
             spare.ready = spare.ready or spare.number == number
 
-    async def take(self, launch: Launch, settled: Callable[[], bool]) -> Running | None:
-        """Processes that are this replica now, those of the readiest spare; None when there is no spare.
+    async def take(self, launch: Launch, settled: Callable[[], bool]) -> Launched | None:
+        """Assign a spare to a launch, preferring one that is ready. Returns None if there is no spare.
 
         Args:
-            settled: whether the replica is past its start. Its successor as a spare does not fight it for the cores.
+            settled: returns whether the replica has finished starting. The next spare waits for that, so that the two
+                do not compete for CPU cores.
         """
         while self._waiting:
             spare = max(self._waiting, key=lambda spare: spare.ready)
@@ -84,18 +86,18 @@ class Spares:
                     await cancel(assign)
                 refused = assign.cancelled() or assign.exception() is not None
                 spare.left.set()
-            # Nothing is awaited from here on: whoever asked has it now, and is not cancelled without it.
+            # No await from here on, so the caller cannot be cancelled before it owns the spare.
             if not refused and not spare.end.done():
                 spare.settled = settled
-                return Running(spare.replica, spare.end, spare.hosts, launch)
+                return Launched(spare.replica, spare.hosts, launch, spare.end)
         return None
 
     async def keep(self, number: int) -> None:
-        """Have a spare of this number ready, again and again; returns when it is given up."""
+        """Keep a spare with this number available. Returns when the spare is given up."""
         failures, action = 0, Action.RESPAWN
         while action is not Action.GIVE_UP:
             await asyncio.sleep(self._policy.delay(failures))
-            failure, was_ready = await self._one(number)
+            failure, was_ready = await self._run_spare(number)
             if failure is None:
                 failures = 0
                 continue
@@ -112,8 +114,8 @@ class Spares:
                 )
             )
 
-    async def _one(self, number: int) -> tuple[Failure | None, bool]:
-        """One spare, from its launch until it has a place or nothing is left of it; its failure, if it was ready."""
+    async def _run_spare(self, number: int) -> tuple[Failure | None, bool]:
+        """Run one spare until it is assigned or cleaned up. Returns its failure, if any, and whether it was ready."""
         try:
             hosts = await self._hosts.take(f"spare{number}")
         except LaunchError as error:
@@ -143,9 +145,9 @@ class Spares:
 
 
 def _failure(spare: Spare) -> Failure:
-    """Why a spare is of no use."""
+    """Return the reason for discarding a spare."""
     if not spare.end.done():
         return Failure(cause=f"it gave no answer within {ASSIGN_SECONDS:g} s")
     if (error := spare.end.exception()) is not None:
         return Failure(cause=one_line(error))
-    return spare.end.result() or Failure(cause="it left unasked")
+    return spare.end.result() or Failure(cause="it exited unexpectedly")

@@ -1,4 +1,4 @@
-"""Notices replicas that keep their peers waiting: those wait for the slowest at every outer step."""
+"""Detects slow replicas, which keep their peers waiting at every outer step."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ class Stragglers:
     """Compares how long replicas train for the same outer step.
 
     Args:
-        factor: how many times the median of its peers a replica must take, in two outer steps in a row. A single one
-            may be one that compiled, saved or shared its machine for a moment.
+        factor: multiple of its peers' median time that a replica must exceed in two consecutive outer steps. A single
+            slow one may be due to compilation, a checkpoint or brief contention on the host.
     """
 
     def __init__(self, factor: float) -> None:
@@ -24,31 +24,31 @@ class Stragglers:
         """Replica -> outer steps in a row in which it was slow."""
 
     def take(self, event: OuterStep) -> list[ReplicaSlow]:
-        """Add an outer step of one replica; what is to be told now that another has begun."""
+        """Add one replica's outer step. When a new outer step begins, return the stragglers of the previous one."""
         if not event.committed or event.outer_step < self._outer_step:
             return []
-        found = []
+        stragglers = []
         if event.outer_step > self._outer_step:
-            found = self._compare()
+            stragglers = self._compare()
             self._outer_step, self._seconds = event.outer_step, {}
             self._contributed.clear()
         self._seconds[event.replica] = event.training_seconds
         if event.contributed:
             self._contributed.add(event.replica)
-        return found
+        return stragglers
 
     def _compare(self) -> list[ReplicaSlow]:
-        slow, found = {}, []
+        slow, stragglers = {}, []
         for replica, seconds in self._seconds.items():
-            # One that came too late and had to heal has trained long for nothing; one that has just started, not at
-            # all, and is no measure of others.
+            # A replica that arrived late and healed trained too long, and one that just started did not train at all.
+            # Neither is a baseline for its peers.
             peers = [self._seconds[peer] for peer in self._contributed if peer != replica]
             if not peers or seconds <= self._factor * (others := statistics.median(peers)):
                 continue
             slow[replica] = self._slow.get(replica, 0) + 1
             if slow[replica] == 2:
-                found.append(
+                stragglers.append(
                     ReplicaSlow(replica=replica, outer_step=self._outer_step, seconds=seconds, others=round(others, 4))
                 )
         self._slow = slow
-        return found
+        return stragglers

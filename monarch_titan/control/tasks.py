@@ -1,4 +1,4 @@
-"""Conditions that others bring about, tasks that are ended as a whole, calls that may fail, and errors in a line."""
+"""asyncio helpers: wait for a condition, cancel tasks and wait for them to end, run a call on a thread."""
 
 from __future__ import annotations
 
@@ -12,58 +12,58 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-# A replica that is told something answers at once or is failing.
+# A replica that takes longer to answer an order is failing.
 TELL_SECONDS = 5.0
 
-TOGETHER_SECONDS = 0.01
-"""Changes that come this soon after others are looked at together: in an outer step of a thousand ranks each of them
-tells of several, and each of hundreds of waiters would look at each."""
+COALESCE_SECONDS = 0.01
+"""Notifications within this interval are coalesced. In an outer step each of a thousand ranks reports several changes,
+and every change would otherwise wake hundreds of waiters."""
 
 
 class ConditionSignal:
-    """Wakes whoever waits for a condition that others bring about."""
+    """Wakes tasks that wait for a condition on shared state."""
 
     def __init__(self) -> None:
         self._next = asyncio.Event()
-        self._woken = -TOGETHER_SECONDS
-        self._planned = False
+        self._woken = -COALESCE_SECONDS
+        self._scheduled = False
 
     def notify(self) -> None:
-        """Have every waiter look again: at once, or where all have just done so, very soon."""
-        if self._planned:
+        """Wake all waiters to recheck their conditions: now, or after a short delay if they were just woken."""
+        if self._scheduled:
             return
         loop = asyncio.get_running_loop()
-        if (due := self._woken + TOGETHER_SECONDS) <= loop.time():
+        if (due := self._woken + COALESCE_SECONDS) <= loop.time():
             self._wake(loop.time())
         else:
-            self._planned = True
+            self._scheduled = True
             loop.call_at(due, self._wake, due)
 
     def _wake(self, now: float) -> None:
-        self._woken, self._planned = now, False
+        self._woken, self._scheduled = now, False
         self._next.set()
         self._next = asyncio.Event()
 
     async def until(self, condition: Callable[[], bool], within: float | None = None) -> bool:
-        """True as soon as the condition holds, False when it does not after ``within`` seconds."""
+        """Return True as soon as the condition holds, or False after ``within`` seconds."""
         try:
             async with asyncio.timeout(within):
                 while not condition():
                     await self._next.wait()
         except TimeoutError:
-            return condition()  # it may have come about in the same turn of the loop
+            return condition()  # it may have become true in the same loop iteration
         return True
 
 
 async def cancel(*tasks: asyncio.Future[Any]) -> None:
-    """Cancel tasks and return when all have ended, however they did."""
+    """Cancel tasks and wait for them to end, ignoring their results and exceptions."""
     for task in tasks:
         task.cancel()
     await finish_uncancelled(asyncio.gather(*tasks, return_exceptions=True))
 
 
 async def finish_uncancelled(work: Awaitable[object]) -> None:
-    """Await what must not be cut short: a cancellation is raised when it has ended."""
+    """Await work that must not be interrupted. A cancellation is raised after the work has ended."""
     future, cancelled = asyncio.ensure_future(work), None
     while not future.done():
         try:
@@ -79,13 +79,13 @@ async def finish_uncancelled(work: Awaitable[object]) -> None:
 
 @contextlib.contextmanager
 def outside_loops() -> Generator[None]:
-    """Where a loop runs already, as in a notebook, have it wait, so that another one can run in its thread."""
+    """Suspend the running event loop, such as a notebook's, so that another loop can run on this thread."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         yield
         return
-    task, woken = asyncio.current_task(), signal.set_wakeup_fd(-1)
+    task, wakeup_fd = asyncio.current_task(), signal.set_wakeup_fd(-1)
     if task is not None:
         asyncio.tasks._leave_task(loop, task)
     asyncio._set_running_loop(None)
@@ -95,12 +95,12 @@ def outside_loops() -> Generator[None]:
         asyncio._set_running_loop(loop)
         if task is not None:
             asyncio.tasks._enter_task(loop, task)
-        signal.set_wakeup_fd(woken)
+        signal.set_wakeup_fd(wakeup_fd)
 
 
-async def alongside(run: Awaitable[T], endless: Awaitable[None]) -> T:
-    """What ``run`` returns; raises what ends the endless one, without which it would wait for ever."""
-    task, other = asyncio.ensure_future(run), asyncio.ensure_future(endless)
+async def alongside(run: Awaitable[T], background: Awaitable[None]) -> T:
+    """Await ``run`` beside a background task that it depends on. An exception from either one propagates."""
+    task, other = asyncio.ensure_future(run), asyncio.ensure_future(background)
     try:
         await asyncio.wait([task, other], return_when=asyncio.FIRST_COMPLETED)
         if other.done():
@@ -111,21 +111,21 @@ async def alongside(run: Awaitable[T], endless: Awaitable[None]) -> T:
 
 
 async def broadcast(calls: Iterable[Awaitable[None]]) -> None:
-    """Await calls to replicas. One that cannot be told is failing, and its supervision sees why."""
+    """Await calls to replicas, ignoring errors: an unreachable replica is failing, and its supervisor reports it."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TELL_SECONDS):
             await asyncio.gather(*calls, return_exceptions=True)
 
 
 def start(call: Callable[[], T], name: str | None = None) -> Future[T]:
-    """Have a thread make a call that takes long. Unlike an executor's, it does not keep the process from ending."""
+    """Run a blocking call on a daemon thread, which unlike an executor's thread does not delay process exit."""
     result: Future[T] = Future()
     result.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
             result.set_result(call())
-        except Exception as error:  # noqa: BLE001 (raised where it is waited for)
+        except Exception as error:  # noqa: BLE001 (raised again by the future)
             result.set_exception(error)
 
     threading.Thread(target=run, name=name, daemon=True).start()
@@ -133,5 +133,5 @@ def start(call: Callable[[], T], name: str | None = None) -> Future[T]:
 
 
 async def on_a_thread(call: Callable[[], T]) -> T:
-    """What a call returns that takes long."""
+    """Run a blocking call on a thread and await its result."""
     return await asyncio.wrap_future(start(call))

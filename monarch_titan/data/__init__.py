@@ -1,1 +1,1 @@
-"""Datasets and tokenizers that need nothing but files of this machine."""
+"""Local text files as documents and packed samples."""

@@ -1,7 +1,7 @@
-"""Documents in text files: rows of several kinds of files, read a block at a time, and what is wrong with the odd one.
+"""Reads documents from text, JSON Lines and Parquet files, one block at a time, and identifies unusable ones.
 
 A *document* is a whole ``.txt``, ``.md`` or ``.py`` file, a line of a ``.jsonl`` file or a row of a ``.parquet`` file.
-Text is UTF-8 unless a file begins with the mark of another Unicode encoding, or the caller names another one.
+Text is UTF-8 unless a file's byte order mark or the caller specifies another encoding.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from monarch_titan.errors import ConfigError
 
 UTF_8 = "utf-8"
 
-# That of UTF-32 begins with that of UTF-16.
-MARKS = {codecs.BOM_UTF32_LE: "utf-32", codecs.BOM_UTF32_BE: "utf-32", codecs.BOM_UTF16_LE: "utf-16"} | {
+# Order matters: the UTF-32 mark begins with the UTF-16 mark.
+BYTE_ORDER_MARKS = {codecs.BOM_UTF32_LE: "utf-32", codecs.BOM_UTF32_BE: "utf-32", codecs.BOM_UTF16_LE: "utf-16"} | {
     codecs.BOM_UTF16_BE: "utf-16",
     codecs.BOM_UTF8: "utf-8-sig",
 }
 
 
-def refusal(rule: str, value: object) -> ConfigError:
-    """What is wrong with the data as a whole."""
+def dataset_error(rule: str, value: object) -> ConfigError:
+    """Return the error for a dataset that is unusable as a whole."""
     return ConfigError(f"dataloader.dataset_path must {rule}, got {value}.")
 
 
 @dataclass(frozen=True, slots=True)
 class Unusable:
-    """A document that nothing can be learned from."""
+    """A document that cannot be used for training."""
 
     where: str
     why: str
     broken: bool = True
-    """Whether it should have had one; many data sets have empty documents."""
+    """Whether the document is malformed rather than empty. Many datasets contain empty documents."""
 
     def __str__(self) -> str:
         return f"{self.where} {self.why}"
@@ -49,18 +49,18 @@ class Block(Protocol):
 
     @property
     def documents(self) -> int:
-        """How many there are."""
+        """Number of documents in the block."""
 
     @classmethod
     def check(cls, file: Path, encoding: str) -> bool:
-        """Whether a file holds a document, from reading as little as shows what is wrong with all (ConfigError)."""
+        """Sample a file and return whether it holds a document. Raises ConfigError if the whole file looks unusable."""
 
     @classmethod
     def blocks(cls, file: Path, encoding: str = UTF_8) -> Iterator[Block]:
-        """The blocks of a file, in order."""
+        """Yield the blocks of a file, in order."""
 
     def read(self, indices: Sequence[int]) -> Iterator[str | Unusable]:
-        """The documents at these places in the block, in the order asked for."""
+        """Yield the documents at these indices of the block, in the given order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ class PlainText:
     """A file that is one document."""
 
     CHECKED: ClassVar[int] = 2**16
-    """Bytes of it that are looked at before a run."""
+    """Bytes checked before a run."""
 
     file: Path
     encoding: str = UTF_8
@@ -78,9 +78,9 @@ class PlainText:
     def check(cls, file: Path, encoding: str) -> bool:
         with file.open("rb") as stream:
             content = stream.read(cls.CHECKED)
-            found = _decoded(content, encoding, repr(str(file)), whole=len(content) < cls.CHECKED)
-        if isinstance(found, Unusable):
-            raise refusal("hold text", found)
+            text = _decode(content, encoding, repr(str(file)), whole=len(content) < cls.CHECKED)
+            if isinstance(text, Unusable):
+                raise dataset_error("hold text", text)
         return True
 
     @classmethod
@@ -89,34 +89,34 @@ class PlainText:
 
     def read(self, indices: Sequence[int]) -> Iterator[str | Unusable]:
         for _ in indices:
-            yield _text(_decoded(self.file.read_bytes(), self.encoding, repr(str(self.file))), repr(str(self.file)))
+            yield _text(_decode(self.file.read_bytes(), self.encoding, repr(str(self.file))), repr(str(self.file)))
 
 
-def _marked(start: bytes) -> str | None:
-    """The encoding that a byte order mark names."""
-    return next((name for mark, name in MARKS.items() if start.startswith(mark)), None)
+def _bom_encoding(start: bytes) -> str | None:
+    """Return the encoding that a byte order mark indicates, if any."""
+    return next((name for mark, name in BYTE_ORDER_MARKS.items() if start.startswith(mark)), None)
 
 
-def _decoded(content: bytes, encoding: str, where: str, *, whole: bool = True) -> str | Unusable:
-    """The text of some bytes, of which the last character may be cut off unless they are ``whole``."""
-    encoding = _marked(content) or encoding
+def _decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> str | Unusable:
+    """Decode bytes. Unless ``whole`` is set, the last character may be truncated."""
+    encoding = _bom_encoding(content) or encoding
     try:
         text = codecs.getincrementaldecoder(encoding)().decode(content, final=whole)
     except UnicodeDecodeError as error:
         line, byte = len(content[: error.start + 1].splitlines()), content[error.start]
-        place = f" in line {line}" if len(content.splitlines()) > 1 else ""
+        location = f" in line {line}" if len(content.splitlines()) > 1 else ""
         return Unusable(
-            where, f"is not {encoding} (byte 0x{byte:02x}{place}): name its encoding in dataloader.encoding"
+            where, f"is not {encoding} (byte 0x{byte:02x}{location}): name its encoding in dataloader.encoding"
         )
     if "\r" in text:
-        text = text.replace("\r\n", "\n").replace("\r", "\n")  # as the same file has it that was not saved on Windows
+        text = text.replace("\r\n", "\n").replace("\r", "\n")  # the same tokens on every platform
     if "\0" in text:
-        return Unusable(where, "has NUL characters, as other encodings have: name its own in dataloader.encoding")
+        return Unusable(where, "has NUL characters, which suggests another encoding: name it in dataloader.encoding")
     return text
 
 
 def _text(text: object, where: str) -> str | Unusable:
-    """A document, if that is what it is."""
+    """Validate the text of a document."""
     if isinstance(text, Unusable):
         return text
     if not isinstance(text, str):
@@ -128,12 +128,12 @@ def _text(text: object, where: str) -> str | Unusable:
 
 
 @functools.lru_cache(maxsize=1)
-def _in_utf8(file: Path, encoding: str) -> bytes:
+def _to_utf8(file: Path, encoding: str) -> bytes:
     return file.read_bytes().decode(encoding).encode()
 
 
 class _LineFeeds(io.FileIO):
-    """A file with a line feed for every carriage return, so each byte keeps its offset."""
+    """A file that reads each carriage return as a line feed, which preserves byte offsets."""
 
     def readinto(self, buffer: Any) -> int | None:
         count = super().readinto(buffer)
@@ -144,21 +144,21 @@ class _LineFeeds(io.FileIO):
 
 @dataclass(frozen=True, slots=True)
 class JsonLines:
-    """Up to ``SIZE`` consecutive lines of a ``.jsonl`` file; blank lines are no documents."""
+    """Up to ``SIZE`` consecutive lines of a ``.jsonl`` file. Blank lines do not count."""
 
     SIZE: ClassVar[int] = 1024
     CHECKED: ClassVar[int] = 8
-    """Lines that are looked at before a run, in each of three places."""
+    """Lines checked before a run, at each of three offsets."""
 
     file: Path
     offset: int
-    """Byte at which the first line of the block starts, of the file in UTF-8."""
+    """Byte offset of the block's first line, after converting the file to UTF-8."""
     line: int
     """Number of that line in the file, from 1."""
     documents: int
     encoding: str = UTF_8
     returns: bool = False
-    """Whether its lines end in carriage returns alone."""
+    """Whether lines end in a bare carriage return."""
 
     @classmethod
     def check(cls, file: Path, encoding: str) -> bool:
@@ -170,17 +170,17 @@ class JsonLines:
                 if part:
                     stream.readline()  # the rest of a line
                 lines = (content for content in stream if not content.isspace())
-                found = [
-                    _of_json(content, repr(str(file))) for content, _ in zip(lines, range(cls.CHECKED), strict=False)
+                seen += [
+                    _parse_json_line(content, repr(str(file)))
+                    for content, _ in zip(lines, range(cls.CHECKED), strict=False)
                 ]
-                seen += found
         if seen and all(isinstance(row, Unusable) for row in seen):
-            first = next(cls._whole(file, encoding).read([0]))
-            raise refusal('hold JSON objects with a string field "text", one a line', first)
+            first = next(cls._first_document(file, encoding).read([0]))
+            raise dataset_error('hold JSON objects with a string field "text", one per line', first)
         return bool(seen)
 
     @classmethod
-    def _whole(cls, file: Path, encoding: str) -> JsonLines:
+    def _first_document(cls, file: Path, encoding: str) -> JsonLines:
         returns = cls._ends_in_returns(file, encoding)
         return cls(file, offset=0, line=1, documents=1, encoding=encoding, returns=returns)
 
@@ -202,27 +202,27 @@ class JsonLines:
         lines = list(self._lines())
         for index in indices:
             line, content = lines[index]
-            yield _of_json(content, f"{str(self.file)!r} line {line}")
+            yield _parse_json_line(content, f"{str(self.file)!r} line {line}")
 
     @staticmethod
     def _open(file: Path, encoding: str, returns: bool = False) -> BinaryIO:
-        """The file, as UTF-8 where it says that it is something else; with line feeds if its lines end in returns."""
+        """Open a file as UTF-8, transcoding if needed. With ``returns``, carriage returns become line feeds."""
         with file.open("rb") as stream:
             start = stream.read(4)
-        encoding = _marked(start) or encoding
+        encoding = _bom_encoding(start) or encoding
         if encoding in (UTF_8, "utf-8-sig"):
             return io.BufferedReader(_LineFeeds(file)) if returns else file.open("rb")
         try:
-            content = _in_utf8(file, encoding)
+            content = _to_utf8(file, encoding)
         except UnicodeDecodeError as error:
-            raise refusal(f"hold text in {encoding}", f"{str(file)!r}, which is not") from error
+            raise dataset_error(f"hold text in {encoding}", f"{str(file)!r}, which is not") from error
         return io.BytesIO(content.replace(b"\r", b"\n") if returns else content)
 
     @classmethod
     def _ends_in_returns(cls, file: Path, encoding: str) -> bool:
-        """Whether carriage returns alone end the lines of a file.
+        """Whether the lines of a file end in a bare carriage return.
 
-        Only where the whole file would otherwise be one unusable line: checkpoints hold positions in all other files.
+        True only if the file would otherwise be a single unusable line, so positions in checkpoints stay valid.
         """
         with cls._open(file, encoding) as stream:
             while part := stream.read(2**16):
@@ -232,13 +232,13 @@ class JsonLines:
                     break
         with cls._open(file, encoding, returns=True) as stream:
             first = next((line for line in stream if not line.isspace()), b"")
-            if not isinstance(_of_json(first, ""), Unusable):
+            if not isinstance(_parse_json_line(first, ""), Unusable):
                 return True
             stream.seek(0)
-            return isinstance(_of_json(stream.read(), ""), Unusable)  # else one document over several lines
+            return isinstance(_parse_json_line(stream.read(), ""), Unusable)  # else one document over several lines
 
     def _lines(self) -> Iterator[tuple[int, bytes]]:
-        """Number and bytes of each line of the block that holds a document."""
+        """Yield the number and bytes of each non-blank line in the block."""
         left = self.documents
         with self._open(self.file, self.encoding, self.returns) as stream:
             stream.seek(self.offset)
@@ -250,17 +250,17 @@ class JsonLines:
                     yield line, content
 
 
-def _of_json(content: bytes, where: str) -> str | Unusable:
-    """The field "text" of one line of JSON."""
-    line = _decoded(content, UTF_8, where)
+def _parse_json_line(content: bytes, where: str) -> str | Unusable:
+    """Return the field "text" of one line of JSON."""
+    line = _decode(content, UTF_8, where)
     if isinstance(line, Unusable):
         return line
     try:
         document: Any = json.loads(line)
     except (ValueError, RecursionError):  # an integer can be too long, too
-        return Unusable(where, f"is no JSON: {line.strip()[:80]!r}")
+        return Unusable(where, f"is not JSON: {line.strip()[:80]!r}")
     if not isinstance(document, dict) or "text" not in document:
-        return Unusable(where, f'is no JSON object with a field "text": {line.strip()[:80]!r}')
+        return Unusable(where, f'is not a JSON object with a field "text": {line.strip()[:80]!r}')
     return _text(document["text"], where)
 
 
@@ -280,7 +280,7 @@ class RowGroup:
 
     @classmethod
     def blocks(cls, file: Path, encoding: str = UTF_8) -> Iterator[RowGroup]:
-        # pyarrow takes a quarter of a second to import; the other kinds of file do without.
+        # pyarrow takes a quarter of a second to import, and the other formats do not need it.
         from pyarrow import ArrowException
         from pyarrow.parquet import ParquetFile
         from pyarrow.types import is_dictionary, is_large_string, is_string, is_string_view
@@ -290,14 +290,16 @@ class RowGroup:
                 schema, metadata = parquet.schema_arrow, parquet.metadata
         except (ArrowException, OSError) as error:
             reason = str(error).splitlines()[0].rstrip(".")
-            raise refusal("hold Parquet data in every .parquet file", f"{str(file)!r}: {reason}") from error
+            raise dataset_error("hold Parquet data in every .parquet file", f"{str(file)!r}: {reason}") from error
         if "text" not in schema.names:
-            found = ", ".join(schema.names) or "none"
-            raise refusal('hold a column "text" in every .parquet file', f"{str(file)!r} with columns: {found}")
+            columns = ", ".join(schema.names) or "none"
+            raise dataset_error('hold a column "text" in every .parquet file', f"{str(file)!r} with columns: {columns}")
         kind = schema.field("text").type
         value = kind.value_type if is_dictionary(kind) else kind
         if not (is_string(value) or is_large_string(value) or is_string_view(value)):
-            raise refusal('hold strings in the column "text" of every .parquet file', f"{str(file)!r} with {kind}")
+            raise dataset_error(
+                'hold strings in the column "text" of every .parquet file', f"{str(file)!r} with {kind}"
+            )
         row = 1
         for index in range(metadata.num_row_groups):
             documents = metadata.row_group(index).num_rows
@@ -320,4 +322,4 @@ KINDS: dict[str, type[Block]] = {
     ".py": PlainText,
     ".txt": PlainText,
 }
-"""What each kind of file is read as, by the end of its name in lower case."""
+"""Lower-case file suffix -> block class."""

@@ -1,7 +1,7 @@
-"""The dataset ``local_text``: packed samples from text files on this machine, for training and validation.
+"""The dataset ``local_text``: packed samples from local text files, for training and validation.
 
-Documents are tokenized and laid end to end, and the line is cut every ``seq_len`` tokens. Each position learns the
-token after it *in its own document*, so a document of n tokens gives n - 1 positions::
+Documents are tokenized and concatenated, and the stream is cut every ``seq_len`` tokens. Each position predicts the
+next token *in its own document*, so a document of n tokens gives n - 1 positions::
 
     documents    [B a b c E] [B d E]         B begins a document and E ends it
     input         B a b c     B d            cut into samples of seq_len = 4:  B a b c | B d ...
@@ -11,13 +11,13 @@ token after it *in its own document*, so a document of n tokens gives n - 1 posi
 Positions count from the start of the document or of the sample, whichever is later, so they stay below ``seq_len``,
 the length of TorchTitan's RoPE cache, and attention masks find every document by its 0.
 
-Between two samples nothing is left over: a cursor of epoch, document and token says it all. That is the whole state,
-a few integers whatever the data, and resuming tokenizes one document again.
+Nothing is buffered between samples, so the whole state is a cursor of epoch, document and token. Its size does not
+depend on the data, and resuming tokenizes only one document again.
 
-A document that is null, say, is unusable: it is left out and told once. So is one that has killed its process twice
-while it was tokenized. Where more than a tenth of them are broken, the data as a whole is wrong, and training ends.
+An unusable document, such as a null value, is skipped and reported once. So is a document that has crashed its process
+twice during tokenization. If more than a tenth of the documents are broken, training fails.
 
-Shards. The document in place i of an epoch's order belongs to shard ``i % dp_world_size``, so that shards are disjoint
+Shards. The document at index i of an epoch's order belongs to shard ``i % dp_world_size``, so that shards are disjoint
 and each document is tokenized by one rank only. Fewer documents than shards (one big file, say) would leave shards
 without data, so then every shard tokenizes all documents and takes sample ``k`` if ``k % dp_world_size`` is its rank.
 Worker processes split their rank's shard the same way.
@@ -34,12 +34,12 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from monarch_titan.data.documents import Unusable
-from monarch_titan.data.skipped_rows import LeftOut, Reading
+from monarch_titan.data.skipped_rows import CrashMarker, SkippedRows
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError
 
-# When more than this share of all documents read are broken, and of so many if there were fewer, that is no exception.
-BROKEN, MANY = 0.1, 1000
+# Maximum share of broken documents among those read, and the minimum count that the share is applied to.
+MAX_BROKEN_SHARE, MIN_DOCUMENTS = 0.1, 1000
 
 Sample: TypeAlias = tuple[dict[str, torch.Tensor], torch.Tensor]
 
@@ -54,7 +54,7 @@ class Tokenizer(Protocol):
 
 
 def _pack(pieces: list[torch.Tensor]) -> Sample:
-    """One sample from parts of documents, each with one token more than it has positions."""
+    """Build one sample from pieces of documents. Each piece has one more token than positions."""
     return {
         "input": torch.cat([piece[:-1] for piece in pieces]),
         "positions": torch.cat([torch.arange(len(piece) - 1) for piece in pieces]),
@@ -62,7 +62,7 @@ def _pack(pieces: list[torch.Tensor]) -> Sample:
 
 
 def require_documents(saved: int, corpus: Corpus) -> None:
-    """Raise ConfigError, a ValueError, when the data is not that of a checkpoint, which had so many documents."""
+    """Raise ConfigError, a ValueError, unless the corpus has the number of documents saved in a checkpoint."""
     if saved != len(corpus):
         raise ConfigError(
             f"dataloader.dataset_path must hold the {saved} documents of the checkpoint, got "
@@ -73,17 +73,17 @@ def require_documents(saved: int, corpus: Corpus) -> None:
 class LocalTextDataset(IterableDataset):
     """Samples ``({"input", "positions"}, labels)``, each an int64 tensor of shape ``[seq_len]``.
 
-    A document is tokenized whole, so it has to fit in memory: 16 bytes a token.
+    A document is tokenized in one piece, so it must fit in memory at 16 bytes per token.
 
     Args:
         corpus: the documents.
-        tokenizer: is asked to mark the beginning and the end of documents.
-        seq_len: tokens a sample.
-        shard: which part of the data this is, 0 to ``num_shards - 1``.
-        num_shards: parts in all.
-        infinite: start the next epoch after the last document. Otherwise an iteration is one epoch, and leaves out
-            the tokens at its end that do not fill a sample.
-        workers: processes that read besides this one, which then reads nothing.
+        tokenizer: called with ``add_bos`` and ``add_eos``.
+        seq_len: tokens per sample.
+        shard: index of this shard, 0 to ``num_shards - 1``.
+        num_shards: total number of shards.
+        infinite: start the next epoch after the last document. Otherwise an iteration is one epoch, and drops
+            trailing tokens that do not fill a sample.
+        workers: number of dataloader workers. With 0, this process reads the data itself.
     """
 
     def __init__(
@@ -98,10 +98,10 @@ class LocalTextDataset(IterableDataset):
         workers: int = 0,
     ) -> None:
         self._corpus = corpus
-        self.left_out = LeftOut(workers)
+        self.left_out = SkippedRows(workers)
         self.reading_in: Path | None = None
-        """Folder that outlives the process, in which it keeps what it is reading."""
-        self._reading: Reading | None = None
+        """Folder in which each process records the row that it is tokenizing, so that the record survives a crash."""
+        self._crash_marker: CrashMarker | None = None
         self._worker = self._documents = self._broken = 0
         self._tokenizer = tokenizer
         self._seq_len = seq_len
@@ -109,7 +109,7 @@ class LocalTextDataset(IterableDataset):
         self._num_shards = num_shards
         self._infinite = infinite
 
-        # The cursor: the next sample starts at this token of the document in this place of this epoch.
+        # The cursor: epoch, document index and token offset of the next sample.
         self._epoch = 0
         self._document = 0
         self._token = 0
@@ -119,11 +119,11 @@ class LocalTextDataset(IterableDataset):
 
     @property
     def documents(self) -> int:
-        """In all shards."""
+        """Number of documents in all shards."""
         return len(self._corpus)
 
     def state_dict(self) -> dict[str, int]:
-        """Where the next sample starts."""
+        """Return the position of the next sample."""
         return {
             "epoch": self._epoch,
             "document": self._document,
@@ -136,7 +136,7 @@ class LocalTextDataset(IterableDataset):
         """Continue with the sample that would have come next.
 
         Raises:
-            ConfigError: a ValueError, when the data is not that of the checkpoint.
+            ConfigError: a ValueError, if the data does not match the checkpoint.
         """
         require_documents(state_dict["documents"], self._corpus)
         self._epoch = state_dict["epoch"]
@@ -146,25 +146,25 @@ class LocalTextDataset(IterableDataset):
         self._resumed = True
 
     def __iter__(self) -> Iterator[Sample]:
-        # A second iteration is the next epoch. But the state of a worker that had already finished when the checkpoint
-        # was taken means that it is to stay finished until the others are.
+        # A second iteration starts the next epoch. But a worker that had already finished when the checkpoint was saved
+        # must stay finished until the other workers finish.
         if self._document == len(self._corpus) and not self._resumed:
             self._start_epoch(self._epoch + 1)
         self._resumed = False
-        return self._own_samples()
+        return self._shard_samples()
 
     def _start_epoch(self, epoch: int) -> None:
         self._epoch, self._document, self._token = epoch, 0, 0
 
-    def _own_samples(self) -> Iterator[Sample]:
-        """The samples of this shard and, in a worker process, of this worker."""
+    def _shard_samples(self) -> Iterator[Sample]:
+        """Yield the samples of this shard or, in a worker process, this worker's part of them."""
         shard, num_shards = self._shard, self._num_shards
         if (worker := get_worker_info()) is not None:
             # Keeps a rank's documents the same whatever the number of workers.
             shard, num_shards = shard + num_shards * worker.id, num_shards * worker.num_workers
             self._worker = worker.id
         if self.reading_in is not None:
-            self._reading = Reading(self.reading_in / f"{shard}_{self._worker}")
+            self._crash_marker = CrashMarker(self.reading_in / f"{shard}_{self._worker}")
         if len(self._corpus) >= num_shards:
             yield from self._pack_documents(shard, num_shards)
             return
@@ -173,17 +173,17 @@ class LocalTextDataset(IterableDataset):
                 yield sample
 
     def _pack_documents(self, shard: int, num_shards: int) -> Iterator[Sample]:
-        """Samples of the documents of a shard, with the cursor behind each sample when it is handed out."""
+        """Yield samples from a shard's documents, advancing the cursor past each sample first."""
         pieces: list[torch.Tensor] = []
         missing = self._seq_len
         while True:
             empty = self._document == self._token == 0
             for document, row, text in self._corpus.read(
-                epoch=self._epoch, start=self._document, shard=shard, num_shards=num_shards, leave_out=self._leave_out
+                epoch=self._epoch, start=self._document, shard=shard, num_shards=num_shards, leave_out=self._skip
             ):
                 if document != self._document:
                     self._document, self._token = document, 0
-                tokens = self._tokens(row, text)
+                tokens = self._tokenize(row, text)
                 while (left := len(tokens) - 1 - self._token) > 0:
                     empty = False
                     take = min(left, missing)
@@ -206,32 +206,32 @@ class LocalTextDataset(IterableDataset):
             if self._epoch == 1 and self._shard == 0:
                 logger.info("All of the dataset local_text has been read; it is read again in random order.")
 
-    def _tokens(self, row: int, text: str) -> torch.Tensor:
-        """Those of a document; none where it cannot be tokenized."""
+    def _tokenize(self, row: int, text: str) -> torch.Tensor:
+        """Tokenize a document. Returns an empty tensor if that fails."""
         self._documents += 1
-        if self._reading is not None:
-            if row in self._reading.deadly:
-                self._leave_out(row, Unusable(f"document {row}", "has ended its process twice"))
+        if self._crash_marker is not None:
+            if row in self._crash_marker.fatal_rows:
+                self._skip(row, Unusable(f"document {row}", "has crashed its process twice"))
                 return torch.empty(0, dtype=torch.long)
-            self._reading.note(row)
+            self._crash_marker.note(row)
         tokens = []
         try:
             tokens = self._tokenizer.encode(text, add_bos=True, add_eos=True)
-        except Exception as error:  # noqa: BLE001 (whatever a tokenizer raises, other documents are not to blame)
-            self._leave_out(row, Unusable(f"document {row}", f"cannot be tokenized: {error!r}"))
-        if self._reading is not None:
-            self._reading.note(-1)
+        except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
+            self._skip(row, Unusable(f"document {row}", f"cannot be tokenized: {error!r}"))
+        if self._crash_marker is not None:
+            self._crash_marker.note(-1)
         return torch.tensor(tokens, dtype=torch.long)
 
-    def _leave_out(self, row: int, why: Unusable) -> None:
+    def _skip(self, row: int, why: Unusable) -> None:
         if self._epoch == 0:
             self.left_out.add(self._worker, row)
-            logger.warning(f"Left out: {why}")
+            logger.warning(f"Skipped: {why}")
         self._broken += why.broken
-        if self._broken > BROKEN * max(self._documents + self._broken, MANY):
+        if self._broken > MAX_BROKEN_SHARE * max(self._documents + self._broken, MIN_DOCUMENTS):
             rule = "dataloader.dataset_path must hold documents of which at most a tenth are broken"
             raise ConfigError(f"{rule}, got {self._broken} of {self._documents + self._broken} read: {why}.")
 
     def why(self, row: int) -> str:
-        """Where a row is that was left out, and what is known of the reason."""
+        """Return the location of a skipped row and the reason, as far as it is known."""
         return str(self._corpus.why_unusable(row) or f"document {row} cannot be tokenized")

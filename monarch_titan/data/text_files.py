@@ -1,9 +1,8 @@
-"""Documents from text files on disk, in an order that every rank can work out for itself.
+"""Documents from text files on disk, in an order that every rank computes independently.
 
-They are found and read a *block* at a time: a file, 1024 lines or one row group, see ``data.documents``. Epoch 0
-takes them in the order of the sorted files. Later epochs visit the blocks in random order and shuffle the documents
-inside each one, seeded by the epoch alone: no rank has to tell another, and no more than one block of a file is ever in
-memory.
+Documents are read one *block* at a time: a file, 1024 lines or one row group, see ``data.documents``. Epoch 0 follows
+the order of the sorted files. Later epochs shuffle the blocks and the documents inside each block, seeded only by the
+epoch. Ranks need not communicate, and at most one block is in memory.
 
 Nothing here needs torch, so that a path can be checked before a process starts.
 """
@@ -18,18 +17,18 @@ import sysconfig
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from monarch_titan.data.documents import KINDS, UTF_8, Unusable, refusal
+from monarch_titan.data.documents import KINDS, UTF_8, Unusable, dataset_error
 
 NOT_STANDARD_LIBRARY = frozenset(
     {"site-packages", "dist-packages", "test", "tests", "idlelib", "lib2to3", "__pycache__"}
 )
 
 CHECKED = 100
-"""Files that are looked into before a run."""
+"""Number of files whose content is checked before a run."""
 
 
 def _walk(folder: Path, *, skip: frozenset[str] = frozenset()) -> Iterator[Path]:
-    """Every file below a folder, but for hidden files and folders and those named in ``skip``."""
+    """Yield every file below a folder, except hidden files, hidden folders and folders named in ``skip``."""
 
     def fail(error: OSError) -> None:
         raise error
@@ -40,10 +39,10 @@ def _walk(folder: Path, *, skip: frozenset[str] = frozenset()) -> Iterator[Path]
 
 
 def find_files(path: str | None) -> list[Path]:
-    """The files that ``dataloader.dataset_path`` stands for, sorted, so that every rank has the same list.
+    """Return the files of ``dataloader.dataset_path``, sorted so that every rank has the same list.
 
-    A folder is searched for files of the known kinds, without hidden and empty files and without following links to
-    other folders. None stands for the sources of the running interpreter's standard library, without its tests.
+    A folder is searched for supported formats, skipping hidden files, empty files and links to folders. None selects
+    the sources of the running interpreter's standard library, without its tests.
 
     Raises:
         ConfigError: a ValueError, when there is nothing to read.
@@ -54,46 +53,46 @@ def find_files(path: str | None) -> list[Path]:
         files = [file for file in _walk(library, skip=NOT_STANDARD_LIBRARY) if file.suffix == ".py"]
         where = f"None and the standard library in {str(library)!r} has no sources"
     elif not path.strip():
-        raise refusal("name a file or a folder (without it, the standard library is read)", repr(path))
+        raise dataset_error("name a file or a folder (without it, the standard library is read)", repr(path))
     elif (root := Path(path).expanduser()).is_dir():
         files = [file for file in _walk(root) if file.suffix.lower() in KINDS]
         where = repr(path)
     elif not root.exists():
-        raise refusal("name a file or a folder that exists", repr(path))
+        raise dataset_error("name a file or a folder that exists", repr(path))
     elif root.suffix.lower() not in KINDS:
-        raise refusal(f"name a folder or a file that ends in one of {kinds}", repr(path))
+        raise dataset_error(f"name a folder or a file that ends in one of {kinds}", repr(path))
     else:
         files, where = [root], repr(path)
     files = sorted(file for file in files if file.stat().st_size)
     if not files:
-        raise refusal(f"hold a file that is not empty and ends in one of {kinds}", where)
+        raise dataset_error(f"hold a file that is not empty and ends in one of {kinds}", where)
     return files
 
 
 def check_dataset_path(path: str | None, encoding: str = UTF_8) -> None:
-    """Find out in milliseconds whether ``dataloader.dataset_path`` can be read, before any process starts.
+    """Check in milliseconds, before any process starts, that ``dataloader.dataset_path`` is readable.
 
-    Looks at the names of all files and into the first hundred: a few rows of each, or the schema. Single rows that are
-    unusable are no mistake.
+    Checks all file names, and a few rows or the schema of the first hundred files. Isolated unusable rows are not an
+    error.
 
     Raises:
         ConfigError: a ValueError that names the option, the rule and the value.
     """
     files = find_files(path)
-    looked_into = [] if path is None else files[:CHECKED]  # the standard library is text
-    filled = [KINDS[file.suffix.lower()].check(file, encoding) for file in looked_into]
-    if looked_into == files and not any(filled):
+    checked = [] if path is None else files[:CHECKED]  # the standard library is text
+    has_documents = [KINDS[file.suffix.lower()].check(file, encoding) for file in checked]
+    if checked == files and not any(has_documents):
         raise _no_document(path)
 
 
 def _no_document(path: str | None) -> Exception:
-    return refusal("hold at least one document", repr(path))
+    return dataset_error("hold at least one document", repr(path))
 
 
 class Corpus:
-    """All documents under a path, addressed by their place in an epoch.
+    """All documents under a path, addressed by their position in an epoch.
 
-    ``len()`` is the number of documents, unusable ones too. Counting those of ``.jsonl`` files reads the files once.
+    ``len()`` is the number of documents, including unusable ones. Counting reads each ``.jsonl`` file once.
     """
 
     def __init__(self, path: str | None, encoding: str = UTF_8) -> None:
@@ -101,7 +100,7 @@ class Corpus:
             block for file in find_files(path) for block in KINDS[file.suffix.lower()].blocks(file, encoding)
         ]
         self._first = [0, *itertools.accumulate(block.documents for block in self._blocks)]
-        """The place of each block's first document in epoch 0."""
+        """The row of each block's first document. A document's row is its position in epoch 0."""
         if not len(self):
             raise _no_document(path)
 
@@ -109,7 +108,7 @@ class Corpus:
         return self._first[-1]
 
     def why_unusable(self, row: int) -> Unusable | None:
-        """What is wrong with the document in this place of epoch 0, if anything is."""
+        """Return the defect of the document in this row, if it has one."""
         block = bisect.bisect_right(self._first, row) - 1
         (document,) = self._blocks[block].read([row - self._first[block]])
         return document if isinstance(document, Unusable) else None
@@ -123,9 +122,11 @@ class Corpus:
         num_shards: int = 1,
         leave_out: Callable[[int, Unusable], None] = lambda row, why: None,
     ) -> Iterator[tuple[int, int, str]]:
-        """Place, place in epoch 0 and text of every document of one epoch from place ``start`` on whose place is
-        ``shard`` modulo ``num_shards``. Blocks without such a document are not read. What is unusable is left out and
-        told with its place in epoch 0."""
+        """Yield the position, row and text of a shard's documents in one epoch, from position ``start`` on.
+
+        A document belongs to shard ``position % num_shards``. Blocks without such a document are not read. Unusable
+        documents are passed to ``leave_out`` with their row.
+        """
         blocks = list(zip(self._first, self._blocks, strict=False))
         if epoch:
             random.Random(epoch).shuffle(blocks)
@@ -133,16 +134,16 @@ class Corpus:
         for row, block in blocks:
             next_block = first + block.documents
             lowest = max(first, start)
-            places = range(lowest + (shard - lowest) % num_shards, next_block, num_shards)
-            if places:
+            positions = range(lowest + (shard - lowest) % num_shards, next_block, num_shards)
+            if positions:
                 order = list(range(block.documents))
                 if epoch:
-                    # Seeded by place, so that a resumed epoch need not draw for the blocks before it.
+                    # Seeded by position, so that a resumed epoch need not shuffle the earlier blocks.
                     random.Random(f"{epoch} {first}").shuffle(order)
-                indices = [order[place - first] for place in places]
-                for place, index, document in zip(places, indices, block.read(indices), strict=True):
+                indices = [order[position - first] for position in positions]
+                for position, index, document in zip(positions, indices, block.read(indices), strict=True):
                     if isinstance(document, Unusable):
                         leave_out(row + index, document)
                     else:
-                        yield place, row + index, document
+                        yield position, row + index, document
             first = next_block

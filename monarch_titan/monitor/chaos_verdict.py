@@ -1,4 +1,4 @@
-"""What a soak came to: how much training was committed despite the failures, and whether any of it is wrong."""
+"""The result of a soak test: how much training was committed despite failures, and whether it is correct."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ from rich.text import Text
 from monarch_titan.control import events
 from monarch_titan.monitor.summary import plural
 
-COMPARED = 2
-"""Outer steps: whether batches were lost is seen from one to the next."""
+MIN_OUTER_STEPS = 2
+"""Minimum number of outer steps for a verdict: lost batches show only between consecutive ones."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Verdict:
-    """Figures of a soak."""
+    """The results of a soak test."""
 
     replicas: int
     outer_steps: int
-    """Committed."""
+    """Number of committed outer steps."""
     faults: int
-    """Signals sent on purpose."""
+    """Number of injected faults."""
     failures: int
-    """Replicas that failed, for whatever reason."""
+    """Number of replica failures of any cause."""
     goodput: float | None
-    """Windows of training that were committed, of those that all replicas would have committed at the undisturbed
-    pace; None when there was no undisturbed outer step to take that from."""
+    """Committed windows as a share of those that all replicas would commit at the undisturbed pace. None if no outer
+    step was undisturbed."""
     undisturbed: list[float]
     """Seconds from one outer step to the next where all replicas contributed to both and none failed between."""
     lost: int
-    """Batches, of rank 0 of each replica, that the global parameters were said to have seen and that nobody trained."""
+    """Batches of each replica's rank 0 that were counted as seen but never trained on."""
     repeated: int
     """Batches that were trained into the global parameters twice."""
     differences: int
@@ -42,7 +42,7 @@ class Verdict:
 
     @property
     def sound(self) -> bool:
-        """Whether anything was committed, and nothing wrong."""
+        """Whether at least one outer step committed and no error was detected."""
         return self.outer_steps > 0 and not (self.lost or self.repeated or self.differences)
 
 
@@ -57,7 +57,6 @@ class Soak:
         self._different: set[int] = set()
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event."""
         match event:
             case events.RunStarted():
                 self._replicas = event.num_replicas
@@ -72,9 +71,9 @@ class Soak:
                 self._different.add(event.outer_step)
 
     def verdict(self) -> Verdict:
-        """What it came to so far."""
+        """Return the verdict for the events so far."""
         undisturbed = self._undisturbed()
-        lost, repeated = self._misread()
+        lost, repeated = self._lost_and_repeated()
         return Verdict(
             replicas=self._replicas,
             outer_steps=len(self._commits),
@@ -94,22 +93,22 @@ class Soak:
         return min(event.time for event in self._commits[outer_step])
 
     def _undisturbed(self) -> list[float]:
-        found = []
+        durations = []
         for outer_step in sorted(self._commits):
             if {self._contributors(outer_step - 1), self._contributors(outer_step)} != {self._replicas}:
                 continue
             begin, end = self._committed_at(outer_step - 1), self._committed_at(outer_step)
             if not any(begin <= time <= end for time in self._failure_times):
-                found.append(end - begin)
-        return found
+                durations.append(end - begin)
+        return durations
 
     def _goodput(self, pace: float) -> float:
         first, *others = sorted(self._commits)
         seconds = self._committed_at(max(self._commits)) - self._committed_at(first)
         return sum(map(self._contributors, others)) * pace / (self._replicas * seconds)
 
-    def _misread(self) -> tuple[int, int]:
-        """Between what the parameters had seen of a shard and where the next window of it began: gaps and overlaps."""
+    def _lost_and_repeated(self) -> tuple[int, int]:
+        """Count lost and repeated batches: gaps and overlaps between a shard's seen batches and its next window."""
         lost = repeated = 0
         for outer_step, commits in self._commits.items():
             before = Counter(tuple(event.seen_batches) for event in self._commits.get(outer_step - 1, []))
@@ -122,24 +121,26 @@ class Soak:
 
 
 def print_verdict(console: Console, verdict: Verdict) -> None:
-    """Print a soak's figures, and whether they are what they must be."""
+    """Print the results of a soak test and whether it passed."""
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, show_header=False)
     table.add_row("outer steps committed", str(verdict.outer_steps))
     table.add_row("failures", f"{verdict.failures}, of {plural(verdict.faults, 'injected fault')}")
-    goodput = "not known: no outer step was undisturbed"
+    goodput = "unknown: no outer step was undisturbed"
     if verdict.goodput is not None:
-        pace = f"{statistics.median(verdict.undisturbed):.1f} s an outer step, the median of {len(verdict.undisturbed)}"
-        all_ = plural(verdict.replicas, "replica")
-        goodput = f"{verdict.goodput:.1%} of what {all_} commit undisturbed ({pace})"
+        pace = (
+            f"{statistics.median(verdict.undisturbed):.1f} s per outer step, the median of {len(verdict.undisturbed)}"
+        )
+        replicas = plural(verdict.replicas, "replica")
+        goodput = f"{verdict.goodput:.1%} of what {replicas} commit undisturbed ({pace})"
     table.add_row("goodput", goodput)
     table.add_row("batches lost", _must_be_0(verdict.lost))
     table.add_row("batches repeated", _must_be_0(verdict.repeated))
     table.add_row("outer steps with different states", _must_be_0(verdict.differences))
     console.print()
-    word, style = ("sound", "bold green") if verdict.sound else ("not sound", "bold red")
-    if verdict.sound and verdict.outer_steps < COMPARED:
-        word, style = f"too short to judge, with fewer than {COMPARED} outer steps", ""
-    console.print(Text("Verdict: ", style="bold").append(word, style=style))
+    label, style = ("sound", "bold green") if verdict.sound else ("not sound", "bold red")
+    if verdict.sound and verdict.outer_steps < MIN_OUTER_STEPS:
+        label, style = f"too short to judge, with fewer than {MIN_OUTER_STEPS} outer steps", ""
+    console.print(Text("Verdict: ", style="bold").append(label, style=style))
     console.print(table)
 
 

@@ -1,4 +1,4 @@
-"""Which of the tokens that were trained have reached the global parameters."""
+"""Counts the trained tokens that have reached the global parameters."""
 
 from __future__ import annotations
 
@@ -9,32 +9,31 @@ from monarch_titan.control import events
 
 @dataclass(slots=True)
 class _Window:
-    """What a replica has trained since its last outer step."""
+    """A replica's training since its last outer step."""
 
     tokens: int = 0
     ended: int = 0
-    """The step at which its last outer step committed; that step is told of after it."""
+    """Inner step of the last committed outer step. Its ``Step`` event arrives after the ``OuterStep`` event."""
     contributed: bool = False
-    """Whether that outer step took anything from it."""
+    """Whether the replica contributed to that outer step."""
 
 
 class CommittedTokens:
-    """Counts them, from the events of a run. A window that a failure ends is trained for nothing."""
+    """Counts committed tokens from a run's events. A window cut short by a failure does not count."""
 
     def __init__(self) -> None:
         self.total = 0
         self._windows: dict[int, _Window] = {}
-        self._at_once = False
+        self._commits_every_step = False
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event."""
         match event:
             case events.RunStarted():
                 self.total, self._windows = 0, {}
-                self._at_once = event.method == "none"  # gradients are averaged in the step itself
+                self._commits_every_step = event.method == "none"  # gradients are averaged in the step itself
             case events.Step():
                 window = self._windows.setdefault(event.replica, _Window())
-                if self._at_once or (event.step <= window.ended and window.contributed):
+                if self._commits_every_step or (event.step <= window.ended and window.contributed):
                     self.total += event.tokens
                 elif event.step > window.ended:
                     window.tokens += event.tokens

@@ -1,7 +1,4 @@
-"""Serves the page of a run, which follows it as its events are written.
-
-The page of a run as one file: nothing in it is loaded from elsewhere.
-"""
+"""The dashboard of a run: one self-contained HTML page, served with live updates or saved as a file."""
 
 from __future__ import annotations
 
@@ -19,32 +16,37 @@ from socket import AF_INET, AF_INET6
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.history import History
 
-LOOK_SECONDS = 0.25
+POLL_SECONDS = 0.25
 
-TELL_SECONDS = 1.0
-"""How often those who look are told something new while a long file is read, and that the line is there without."""
+PUBLISH_SECONDS = 1.0
+"""Interval between updates to browsers while a long event file is being read."""
 
-SILENCE_SECONDS = 10.0
+HEARTBEAT_SECONDS = 10.0
+"""Interval between heartbeats on an idle event stream."""
 
-FIRST_SECONDS = 2.0
-"""How long the page may wait for something to show."""
+FIRST_STATE_SECONDS = 2.0
+"""Maximum time that a page request waits for the first state."""
 
 LOG = re.compile(r"/logs/((?:replica|spare)_\d+/[\w.]+\.log)")
 
 LOG_BYTES = 256 * 2**10
-"""Of the end of a log."""
+"""Bytes served from the end of a log."""
 
-ALLOWED = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:"
-"""What the page may load: itself."""
+CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:"
+)
+"""Forbids the page to load external resources."""
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
+STATE_ELEMENT = '<script type="application/json" id="run">{}</script>'
+
 
 class Dashboard(ThreadingHTTPServer):
-    """One run's page. Raises OSError where the address cannot be had.
+    """Serves one run's page. Raises OSError if the address cannot be bound.
 
     Args:
-        lives: whether the run goes on.
+        lives: returns whether the run is still running.
     """
 
     daemon_threads = True
@@ -52,43 +54,42 @@ class Dashboard(ThreadingHTTPServer):
     def __init__(self, run_dir: Path, host: str, port: int, lives: Callable[[], bool]) -> None:
         self.address_family = AF_INET6 if ":" in host else AF_INET
         super().__init__((host, port), _Handler)
-        self.run_dir, self._lives, self.only_here = run_dir, lives, host in LOOPBACK
+        self.run_dir, self._lives, self.loopback_only = run_dir, lives, host in LOOPBACK
         self._changed = threading.Condition()
         self._state, self._version = "{}", 0
         threading.Thread(target=self._follow, name="events", daemon=True).start()
 
     @property
     def url(self) -> str:
-        """Where the page is."""
         host, port = self.server_address[:2]
         return f"http://{f'[{host!s}]' if ':' in str(host) else host}:{port}/"
 
     def state(self, known: int = 0, timeout: float | None = None) -> tuple[str, int]:
-        """The present state in JSON and its version, as soon as it is newer than the one that is known."""
+        """Wait for a version newer than ``known``, or the timeout. Returns the state as JSON and its version."""
         with self._changed:
             self._changed.wait_for(lambda: self._version > known, timeout)
             return self._state, self._version
 
     def _follow(self) -> None:
-        history, lived = History(), None
+        history, was_alive = History(), None
         path = self.run_dir / "events.jsonl"
         file = EventFile(path)
-        self._tell(history, self._lives(), 0.0)
-        told = time.monotonic()
+        self._publish(history, self._lives(), 0.0)
+        published_at = time.monotonic()
         while True:
             lives, new = self._lives(), False
             for event in file.new():
                 history(event)
                 new = True
-                if time.monotonic() > told + TELL_SECONDS:
-                    self._tell(history, lives, file.read / max(1, path.stat().st_size))
-                    told = time.monotonic()
-            if new or lives != lived:
-                self._tell(history, lives)
-                lived, told = lives, time.monotonic()
-            time.sleep(LOOK_SECONDS)
+                if time.monotonic() > published_at + PUBLISH_SECONDS:
+                    self._publish(history, lives, file.read / max(1, path.stat().st_size))
+                    published_at = time.monotonic()
+            if new or lives != was_alive:
+                self._publish(history, lives)
+                was_alive, published_at = lives, time.monotonic()
+            time.sleep(POLL_SECONDS)
 
-    def _tell(self, history: History, lives: bool, read: float = 1.0) -> None:
+    def _publish(self, history: History, lives: bool, read: float = 1.0) -> None:
         state = as_json(history, self.run_dir, lives=lives, live=True, read=read)
         with self._changed:
             self._state, self._version = state, self._version + 1
@@ -103,11 +104,11 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         name = self.headers.get("Host", "").rpartition(":")[0].strip("[]") or self.headers.get("Host", "")
-        if self._dashboard.only_here and name not in LOOPBACK:
-            # A page from elsewhere may have had its name lead here, to read what only this machine's users may.
+        if self._dashboard.loopback_only and name not in LOOPBACK:
+            # DNS rebinding: another site could point its name here to read data meant for local users only.
             self.send_error(HTTPStatus.FORBIDDEN, "this page is for localhost")
         elif self.path.partition("?")[0] == "/":
-            self._send(page(self._dashboard.state(0, FIRST_SECONDS)[0]).encode(), "text/html")
+            self._send(page(self._dashboard.state(0, FIRST_STATE_SECONDS)[0]).encode(), "text/html")
         elif self.path == "/events":
             self._events()
         elif log := LOG.fullmatch(self.path):
@@ -120,7 +121,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
         self.send_header("Cache-Control", "no-store")
         self.send_header("X-Content-Type-Options", "nosniff")
-        self.send_header("Content-Security-Policy", ALLOWED)
+        self.send_header("Content-Security-Policy", CONTENT_SECURITY_POLICY)
 
     def _send(self, content: bytes, kind: str) -> None:
         self._head(kind)
@@ -133,10 +134,10 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         version = 0
         while True:
-            state, newest = self._dashboard.state(version, SILENCE_SECONDS)
+            state, newest = self._dashboard.state(version, HEARTBEAT_SECONDS)
             try:
                 self.wfile.write(f"data: {state}\n\n".encode() if newest > version else b":\n\n")
-            except OSError:  # nobody looks any more
+            except OSError:  # the browser has disconnected
                 return
             version = newest
 
@@ -149,33 +150,30 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_error(HTTPStatus.NOT_FOUND)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Say nothing: the terminal is for the user."""
-
-
-EMPTY = '<script type="application/json" id="run">{}</script>'
+        """Keep the request log off the user's terminal."""
 
 
 def page(state: str) -> str:
-    """The page that shows a state, see ``as_json``."""
+    """Return the HTML page for a state from ``as_json``."""
     template = Path(__file__).with_name("page.html").read_text(encoding="utf-8")
-    before, after = template.split(EMPTY)
+    before, after = template.split(STATE_ELEMENT)
     # In a script element, "<" could end it, or begin a comment.
-    return f"{before}{EMPTY.replace('{}', state.replace('<', chr(92) + 'u003c'))}{after}"
+    return f"{before}{STATE_ELEMENT.replace('{}', state.replace('<', chr(92) + 'u003c'))}{after}"
 
 
 def as_json(history: History, run_dir: Path, *, lives: bool = False, live: bool = False, read: float = 1.0) -> str:
-    """The state of a run as the page is given it.
+    """Serialize the state of a run for the page.
 
     Args:
-        lives: whether the run goes on.
-        live: whether there is a server that tells of what follows.
-        read: how much of its events has been read.
+        lives: whether the run is still running.
+        live: whether a server sends updates.
+        read: share of the event file read so far.
     """
     return json.dumps(history.page(run_dir, lives=lives) | {"live": live, "read": read}, ensure_ascii=False)
 
 
 def of_folder(run_dir: Path, *, lives: bool) -> str:
-    """The page of the last run in a folder, to be kept. Raises OSError where there is none."""
+    """Return a static page of the last run in a folder. Raises OSError if there is none."""
     history = History()
     with contextlib.closing(EventFile(run_dir / "events.jsonl")) as file:
         for event in file.rest():

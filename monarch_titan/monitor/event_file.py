@@ -1,4 +1,4 @@
-"""Reads ``events.jsonl`` while it grows, quickly even where a run of months has written it."""
+"""Reads ``events.jsonl`` incrementally, and fast enough for a run of several months."""
 
 from __future__ import annotations
 
@@ -11,102 +11,105 @@ from typing import Any
 from monarch_titan.control import events
 
 BLOCK = 8 * 2**20
-"""Bytes that are read at once."""
+"""Bytes per read."""
 
-MANY = BLOCK // 2
-"""Bytes at once from which on steps are put together."""
+MERGE_BYTES = BLOCK // 2
+"""Step events are merged in reads larger than this."""
 
-TOGETHER = 64
-"""Steps of a replica that become one, at most."""
+MAX_MERGED_STEPS = 64
+"""Maximum number of steps merged into one event."""
 
 
 class EventFile:
-    """The events of a file: of a long one, steps of a replica that nothing came between are one event.
+    """Reads the events in a file, skipping lines that this version cannot parse. Raises OSError if it is missing.
 
-    It has the sums of their tokens and seconds, the memory that was most and the last one's loss; what they sent in FP8
-    is left out. Lines that this version cannot read are, too. Raises OSError when there is no such file.
+    Args:
+        merge_steps: in a long file, merge consecutive steps of a replica into one event. It has their total tokens and
+            seconds, their peak memory and the last loss, but no FP8 counters.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, merge_steps: bool = True) -> None:
         self._file = path.open("rb")
-        self._begun = b""
+        self._merge_steps = merge_steps
+        self._partial_line = b""
 
     @property
     def read(self) -> int:
-        """Bytes that have been read."""
+        """Bytes read so far."""
         return self._file.tell()
 
     def new(self) -> Iterator[events.Event]:
-        """All that was written since the last call, but for a line that has not ended."""
+        """Yield the events written since the last call, except an unterminated last line."""
         while block := self._file.read(BLOCK):
-            whole, newline, self._begun = (self._begun + block).rpartition(b"\n")
+            complete, newline, self._partial_line = (self._partial_line + block).rpartition(b"\n")
             if newline:
-                yield from _condensed(whole) if len(block) > MANY else _each(whole.split(b"\n"))
+                merge = self._merge_steps and len(block) > MERGE_BYTES
+                yield from _parse_merged(complete) if merge else _parse(complete.split(b"\n"))
 
     def rest(self) -> Iterator[events.Event]:
-        """All that there is, of a file that nobody writes to any more: an editor may have cut its last newline."""
+        """Yield the remaining events of a finished file, even if an editor has removed its final newline."""
         yield from self.new()
-        yield from _each([self._begun])
+        yield from _parse([self._partial_line])
 
     def close(self) -> None:
         self._file.close()
 
 
-def _each(lines: Iterable[bytes]) -> Iterator[events.Event]:
+def _parse(lines: Iterable[bytes]) -> Iterator[events.Event]:
     for line in lines:
-        with contextlib.suppress(ValueError):  # of a newer version, or half a line of a controller that was killed
+        with contextlib.suppress(ValueError):  # from a newer version, or truncated when a controller was killed
             yield events.from_json(line.removeprefix(codecs.BOM_UTF8).decode(errors="replace"))
 
 
-def _condensed(text: bytes) -> Iterator[events.Event]:
-    """The events of whole lines, each group of steps at the place of its last one."""
+def _parse_merged(text: bytes) -> Iterator[events.Event]:
+    """Parse complete lines. Each group of merged steps takes the position of its last step."""
     lines = text.split(b"\n")
     try:
         columns = _columns(text)
-    except ValueError:  # one of them is broken
+    except ValueError:  # a line is malformed
         columns = {}
     if not columns or len(columns["time"]) != len(lines):
-        yield from _each(lines)
+        yield from _parse(lines)
         return
     steps = columns.pop("event")
-    others = [(row, event) for row in (~steps).nonzero()[0].tolist() for event in _each([lines[row]])]
-    placed = [*others, *_together(steps.nonzero()[0], columns, others)]
-    placed.sort(key=lambda pair: pair[0])
-    for _, event in placed:
+    others = [(row, event) for row in (~steps).nonzero()[0].tolist() for event in _parse([lines[row]])]
+    by_row = [*others, *_merge_steps(steps.nonzero()[0], columns, others)]
+    by_row.sort(key=lambda pair: pair[0])
+    for _, event in by_row:
         yield event
 
 
-def _together(
+def _merge_steps(
     steps: Any, columns: dict[str, Any], others: list[tuple[int, events.Event]]
 ) -> Iterator[tuple[int, events.Step]]:
-    """The ``steps`` among some rows, put together, each with the row of its last one."""
+    """Merge the rows listed in ``steps``. Yields each merged event with the row of its last step."""
     import numpy as np
 
     replicas = columns["replica"][steps]
     for replica in np.unique(replicas).tolist():
-        cuts = [row for row, event in others if _divides(event, replica)]
+        cuts = [row for row, event in others if _ends_group(event, replica)]
         rows = steps[replicas == replica]
-        own = {name: column[rows] for name, column in columns.items()}
-        # An event or a loss that has become finite or infinite ends a group, as does its length.
-        # Groups of all replicas end at the same steps, so that there are losses of one step to take the mean of.
-        marks = np.searchsorted(cuts, rows), np.isfinite(own["loss"]), own["step"] // TOGETHER
+        fields = {name: column[rows] for name, column in columns.items()}
+        # A group ends at another event, where the loss turns finite or non-finite, and at its maximum length. The
+        # groups of all replicas end at the same steps, so that their losses can be averaged.
+        marks = np.searchsorted(cuts, rows), np.isfinite(fields["loss"]), fields["step"] // MAX_MERGED_STEPS
         changes = np.logical_or.reduce([mark[1:] != mark[:-1] for mark in marks])
         first = np.concatenate([[0], np.flatnonzero(changes) + 1])
         last = np.append(first[1:], len(rows)) - 1
-        made = {name: column[last] for name, column in own.items()}
-        made |= {name: np.add.reduceat(own[name], first) for name in ("tokens", "seconds")}
-        made["memory"] = np.maximum.reduceat(own["memory"], first)
-        for row, *values in zip(rows[last].tolist(), *(column.tolist() for column in made.values()), strict=True):
-            yield row, events.Step(**dict(zip(made, values, strict=True)))
+        merged = {name: column[last] for name, column in fields.items()}
+        merged |= {name: np.add.reduceat(fields[name], first) for name in ("tokens", "seconds")}
+        merged["memory"] = np.maximum.reduceat(fields["memory"], first)
+        for row, *values in zip(rows[last].tolist(), *(column.tolist() for column in merged.values()), strict=True):
+            yield row, events.Step(**dict(zip(merged, values, strict=True)))
 
 
-def _divides(event: events.Event, replica: int) -> bool:
-    """Whether what came before an event is not to be put together with what came after it."""
+def _ends_group(event: events.Event, replica: int) -> bool:
+    """Whether an event ends the current group of a replica's steps."""
     return not isinstance(event, events.Metrics) and getattr(event, "replica", None) in (None, replica)
 
 
 def _columns(text: bytes) -> dict[str, Any]:
-    """What steps have, a row a line, and as ``event`` whether it is one. Raises ValueError if a line is broken."""
+    """Parse step fields into columns, one row per line; ``event`` marks the steps. Raises ValueError on a bad line."""
     import pyarrow as pa
     from pyarrow import compute, json
 

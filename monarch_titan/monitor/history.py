@@ -1,9 +1,4 @@
-"""All that the page of a run shows, folded from its events.
-
-Lines over a run of any length in a bounded number of points.
-
-What each replica and spare did when.
-"""
+"""The dashboard's data, folded from a run's events: curves and a timeline whose size is bounded for any run length."""
 
 from __future__ import annotations
 
@@ -20,38 +15,63 @@ from monarch_titan.monitor.report import paragraph
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.summary import RunSummary, State
 
-TOLD = 300
-"""Failures and notes that a page has, the newest."""
+MAX_SHOWN = 300
+"""Number of recent failures and notes on the page."""
 
-MOST_POINTS = 12_000
-"""Of all curves together."""
+MAX_POINTS = 12_000
+"""Point budget shared by all curves."""
+
+CURVE_POINTS = 300
+"""Number of points that a curve keeps when it is downsampled."""
+
+MAX_TIMELINE_ENTRIES = 1000
+"""Limit on each of: phases per replica, exchanges, quorums."""
+
+PHASES = {
+    State.STARTING: "starting",
+    State.TRAINING: "training",
+    State.HEALING: "healing",
+    State.BEHIND: "healing",
+    State.WAITING: "finished",
+    State.FINISHED: "finished",
+    State.READY: "ready",
+    State.RESPAWNING: "away",
+    State.REALLOCATING: "away",
+    State.LOST: "away",
+    State.LEFT: "gone",
+    State.STOPPED: "gone",
+}
+
+PHASE_PRIORITY = ("away", "healing", "starting", "training", "ready", "finished", "gone")
+"""Phases by descending priority, for merging them in a full timeline."""
 
 
 class History:
-    """The run whose events it was called with; one that goes on from a checkpoint has the curves up to there, too."""
+    """Folds events into the page's data. A continued run keeps the earlier curves up to its checkpoint."""
 
     def __init__(self) -> None:
         self.summary = RunSummary()
         self._loss: dict[int, Curve] = defaultdict(Curve)
-        self._run_loss, self._validation, self._pace = Curve(), Curve(), Curve()
-        self._own: dict[str, Curve] = defaultdict(Curve)
-        """Numbers that a trainer of one's own has logged, each the mean over replicas."""
-        self._begin_anew()
+        self._run_loss, self._validation, self._throughput = Curve(), Curve(), Curve()
+        self._custom: dict[str, Curve] = defaultdict(Curve)
+        """Custom metrics, averaged over replicas."""
+        self._resumes_at: int | None = None
+        """Step after which all curves are truncated when the next point arrives."""
+        self._reset()
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         self._timeline, self._committed = Timeline(), CommittedTokens()
-        self._own_means: dict[str, StepMeans] = defaultdict(lambda: StepMeans(from_all=False))
+        self._custom_means: dict[str, StepMeans] = defaultdict(lambda: StepMeans(from_all=False))
         self._bytes = 0
         self._devices: dict[str, str] = {}
 
     def _curves(self) -> list[Curve]:
-        return [*self._loss.values(), self._run_loss, self._validation, self._pace, *self._own.values()]
+        return [*self._loss.values(), self._run_loss, self._validation, self._throughput, *self._custom.values()]
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event."""
         match event:
             case events.RunStarted():
-                self._begin_anew()
+                self._reset()
                 self._resumes_at = 0
             case events.Resumed():
                 self._resumes_at = event.step
@@ -69,27 +89,24 @@ class History:
             case events.Step():
                 if self.summary.replicas[event.replica].state is not State.HEALING:
                     self._loss[event.replica].add(event.step, event.loss)
-                if (found := self.summary.mean_loss) is not None and found != mean:
-                    self._run_loss.add(*found)
-                    self._pace.add(found[0], self._tokens_per_second())
-            case events.Validation() if found := self.summary.mean_validation:
-                self._validation.add(*found)
+                if (point := self.summary.mean_loss) is not None and point != mean:
+                    self._run_loss.add(*point)
+                    self._throughput.add(point[0], self._tokens_per_second())
+            case events.Validation() if point := self.summary.mean_validation:
+                self._validation.add(*point)
             case events.Metrics():
                 for name, value in event.values.items():
-                    self._own_means[name].add(event.replica, event.step, value)
-                    if found := self._own_means[name].newest(self.summary.training):
-                        self._own[name].add(*found)
+                    self._custom_means[name].add(event.replica, event.step, value)
+                    if point := self._custom_means[name].newest(self.summary.training):
+                        self._custom[name].add(*point)
             case events.OuterStep():
                 self._bytes += event.bytes
-
-    _resumes_at: int | None = None
-    """The step from which on curves begin anew with the next point."""
 
     def _tokens_per_second(self) -> float:
         return sum(replica.tokens_per_second or 0.0 for replica in self.summary.replicas.values())
 
     def page(self, run_dir: Path, *, lives: bool = False, now: float | None = None) -> dict[str, Any]:
-        """What the page is given, in JSON's types; times are seconds since the start of the run."""
+        """Return the page's data in JSON types. Times are seconds since the start of the run."""
         summary = self.summary
         ended = summary.finished is not None or not lives
         elapsed = summary.elapsed if ended else summary.seconds_at(time.time() if now is None else now)
@@ -105,7 +122,7 @@ class History:
             "remaining": remaining,
             "step": summary.step,
             "steps": summary.steps,
-            "loss": _number(summary.loss),
+            "loss": _finite(summary.loss),
             "loss_step": None if summary.mean_loss is None else summary.mean_loss[0],
             "validation": summary.validation,
             "tokens_per_second": summary.tokens_per_second if ended else self._tokens_per_second(),
@@ -118,13 +135,13 @@ class History:
             "bytes": self._bytes,
             "replicas": self._replicas(),
             "hosts": self._hosts(),
-            "timeline": self._told_timeline(),
+            "timeline": self._timeline_data(),
             "failures": self._failures(),
             "failure_count": len(summary.all_failures),
             "failures_since": summary.parts[0].resumed,
             "recovered": sum(failure.back is not None for failure, _ in summary.all_failures),
-            "notes": [[note.seconds, note.kind, note.text] for note in summary.notes[-TOLD:]],
-            "curves": self._told_curves(),
+            "notes": [[note.seconds, note.kind, note.text] for note in summary.notes[-MAX_SHOWN:]],
+            "curves": self._curve_data(),
         }
 
     def _replicas(self) -> list[dict[str, Any]]:
@@ -133,7 +150,7 @@ class History:
                 "replica": number,
                 "state": replica.state.value,
                 "step": replica.step,
-                "loss": _number(replica.loss),
+                "loss": _finite(replica.loss),
                 "tokens_per_second": replica.tokens_per_second,
                 "outer_steps": replica.outer_steps,
                 "failures": len(replica.failures),
@@ -152,7 +169,7 @@ class History:
             for host, numbers in replicas.items()
         ]
 
-    def _told_timeline(self) -> dict[str, Any]:
+    def _timeline_data(self) -> dict[str, Any]:
         at = self.summary.seconds_at
         exchanges = [
             [event.replica, round(at(begin), 3), round(event.seconds, 3), event.committed, event.outer_step]
@@ -165,16 +182,16 @@ class History:
             },
             "exchanges": exchanges,
             "quorums": [
-                [round(at(members.begin), 3), quorum, sorted(members.replicas), members.of]
+                [round(at(members.begin), 3), quorum, sorted(members.replicas), members.size]
                 for quorum, members in self._timeline.quorums.items()
             ],
         }
 
     def _failures(self) -> list[dict[str, Any]]:
-        every = self.summary.all_failures
+        failures = self.summary.all_failures
         return [
             {
-                "number": len(every) - place,
+                "number": len(failures) - index,
                 "time": self.summary.seconds_at(failure.event.time) if part is self.summary else None,
                 "replica": failure.event.replica,
                 "step": failure.event.step,
@@ -184,132 +201,105 @@ class History:
                 "log": failure.event.log,
                 "last_lines": failure.event.last_lines,
             }
-            for place, (failure, part) in enumerate(reversed(every[-TOLD:]))
+            for index, (failure, part) in enumerate(reversed(failures[-MAX_SHOWN:]))
         ]
 
-    def _told_curves(self) -> dict[str, Any]:
-        each = max(50, MOST_POINTS // max(1, len(self._curves())))
+    def _curve_data(self) -> dict[str, Any]:
+        limit = max(50, MAX_POINTS // max(1, len(self._curves())))
         return {
-            "loss": {str(replica): curve.points(each) for replica, curve in sorted(self._loss.items())},
+            "loss": {str(replica): curve.points(limit) for replica, curve in sorted(self._loss.items())},
             "run_loss": self._run_loss.points(),
             "validation": self._validation.points(),
-            "tokens_per_second": self._pace.points(),
-            "own": {name: curve.points(each) for name, curve in sorted(self._own.items())},
+            "tokens_per_second": self._throughput.points(),
+            "custom": {name: curve.points(limit) for name, curve in sorted(self._custom.items())},
         }
 
 
-def _number(value: float | None) -> float | None:
+def _finite(value: float | None) -> float | None:
     return value if value is not None and math.isfinite(value) else None
 
 
-POINTS = 300
-"""That a line has at least, once it had as many."""
-
-
 class Curve:
-    """Points with ascending x: where there are many, each is the mean of several."""
+    """Points with ascending x, downsampled by averaging once there are many."""
 
     def __init__(self) -> None:
         self._newest: tuple[float, float] | None = None
         self._points: list[tuple[float, float]] = []
-        self._held: list[tuple[float, float]] = []
-        self._each = 1
-        """Points given for one that is kept."""
+        self._pending: list[tuple[float, float]] = []
+        self._stride = 1
+        """Number of added points per stored point."""
 
     def add(self, x: float, y: float) -> None:
-        """Add a point, unless its value is no number. It replaces those at and after its place: they are done again."""
+        """Add a point if its value is finite. It replaces the points from ``x`` on, whose steps are being repeated."""
         if not math.isfinite(y):
             return
         if self._newest is not None and x <= self._newest[0]:
             self.forget_from(x)
         self._newest = x, y
-        self._held.append((x, y))
-        if len(self._held) < self._each:
+        self._pending.append((x, y))
+        if len(self._pending) < self._stride:
             return
-        self._points.append(_mean(self._held))
-        self._held.clear()
-        if len(self._points) == 2 * POINTS:
-            self._points = _thinned(self._points, 2)
-            self._each *= 2
+        self._points.append(_mean(self._pending))
+        self._pending.clear()
+        if len(self._points) == 2 * CURVE_POINTS:
+            self._points = _downsample(self._points, 2)
+            self._stride *= 2
 
     def forget_from(self, x: float) -> None:
-        """Drop the points at this place and after it."""
+        """Drop the points from ``x`` on."""
         self._points = [point for point in self._points if point[0] < x]
-        self._held = [point for point in self._held if point[0] < x]
-        self._newest = next(reversed([*self._points, *self._held]), None)
+        self._pending = [point for point in self._pending if point[0] < x]
+        self._newest = next(reversed([*self._points, *self._pending]), None)
 
-    def points(self, most: int = 2 * POINTS) -> list[tuple[float, float]]:
-        """All, or as many means as wanted; the last one is the newest point as it was added."""
-        found = [*self._points, *([_mean(self._held)] if self._held else [])]
-        found = _thinned(found, math.ceil(len(found) / most)) if len(found) > most else found
-        return found if self._newest is None else [*found[:-1], self._newest]
+    def points(self, limit: int = 2 * CURVE_POINTS) -> list[tuple[float, float]]:
+        """Return at most ``limit`` points. The last one is the newest point, not an average."""
+        points = [*self._points, *([_mean(self._pending)] if self._pending else [])]
+        points = _downsample(points, math.ceil(len(points) / limit)) if len(points) > limit else points
+        return points if self._newest is None else [*points[:-1], self._newest]
 
 
-def _thinned(points: list[tuple[float, float]], each: int) -> list[tuple[float, float]]:
-    return [_mean(points[at : at + each]) for at in range(0, len(points), each)]
+def _downsample(points: list[tuple[float, float]], stride: int) -> list[tuple[float, float]]:
+    return [_mean(points[at : at + stride]) for at in range(0, len(points), stride)]
 
 
 def _mean(points: list[tuple[float, float]]) -> tuple[float, float]:
-    """Their mean value, where the last of them lies: a line ends where the run stands."""
+    """Return the mean value at the last point's x, so that a curve ends at the current step."""
     return points[-1][0], sum(value for _, value in points) / len(points)
 
 
-MOST = 1000
-"""Phases of one replica, exchanges of all and quorums that are kept."""
-
-PHASES = {
-    State.STARTING: "starting",
-    State.TRAINING: "training",
-    State.HEALING: "healing",
-    State.BEHIND: "healing",
-    State.WAITING: "finished",
-    State.FINISHED: "finished",
-    State.READY: "ready",
-    State.RESPAWNING: "away",
-    State.REALLOCATING: "away",
-    State.LOST: "away",
-    State.LEFT: "gone",
-    State.STOPPED: "gone",
-}
-
-WORTH = ("away", "healing", "starting", "training", "ready", "finished", "gone")
-"""Which phase is shown where there is no room for all, first the one that nobody must miss."""
-
-
 @dataclass(slots=True)
-class Members:
-    """Who has come together in a quorum."""
+class QuorumMembers:
+    """The members of a quorum."""
 
     begin: float
     replicas: set[int] = field(default_factory=set)
-    of: int = 0
-    """How many replicas it has; some tell of it later."""
+    size: int = 0
+    """Size of the quorum. Some members may not have reported it yet."""
 
 
 class Timeline:
-    """Folds events into phases; times are epoch seconds. Called with each event after the summary was."""
+    """Folds events into phases; times are epoch seconds. The summary must receive each event first."""
 
     def __init__(self) -> None:
         self.phases: dict[str, list[tuple[float, str]]] = defaultdict(list)
-        """Name of a replica or spare -> since when it does what, in order."""
-        self.exchanges: deque[tuple[float, events.OuterStep]] = deque(maxlen=MOST)
-        """When outer steps began; the newest."""
-        self.quorums: dict[int, Members] = {}
-        """The newest, by their id."""
+        """Name of a replica or spare -> start time and name of each phase, in order."""
+        self.exchanges: deque[tuple[float, events.OuterStep]] = deque(maxlen=MAX_TIMELINE_ENTRIES)
+        """Recent outer steps with their start times."""
+        self.quorums: dict[int, QuorumMembers] = {}
+        """Recent quorums by id."""
 
     def __call__(self, event: events.Event, summary: RunSummary) -> None:
-        """Add one event."""
         match event:
             case events.OuterStep():
                 self.exchanges.append((event.time - event.seconds, event))
             case events.Quorum():
-                members = self.quorums.setdefault(event.quorum_id, Members(event.time))
+                members = self.quorums.setdefault(event.quorum_id, QuorumMembers(event.time))
                 members.replicas.add(event.replica)
-                members.of = max(members.of, event.participants)
-                if len(self.quorums) > MOST:
+                members.size = max(members.size, event.participants)
+                if len(self.quorums) > MAX_TIMELINE_ENTRIES:
                     del self.quorums[next(iter(self.quorums))]
             case events.Step() | events.Metrics() | events.ReplicaState():
-                if event.replica in summary.replicas:  # the event that is by far the most frequent
+                if event.replica in summary.replicas:  # fast path for the most frequent events
                     self._note(f"replica {event.replica}", event.time, summary.replicas[event.replica].state)
                 return
         for number, replica in summary.replicas.items():
@@ -322,15 +312,15 @@ class Timeline:
         if changes and changes[-1][1] == phase:
             return
         changes.append((time, phase))
-        if len(changes) > MOST:
+        if len(changes) > MAX_TIMELINE_ENTRIES:
             self.phases[name] = _coarser(changes)
 
 
 def _coarser(changes: list[tuple[float, str]]) -> list[tuple[float, str]]:
-    """Half as many phases: of two in a row, the one that is worth more."""
-    made: list[tuple[float, str]] = []
+    """Halve the number of phases, keeping the higher priority of each pair."""
+    merged: list[tuple[float, str]] = []
     for at in range(0, len(changes), 2):
-        phase = min((phase for _, phase in changes[at : at + 2]), key=WORTH.index)
-        if not made or made[-1][1] != phase:
-            made.append((changes[at][0], phase))
-    return made
+        phase = min((phase for _, phase in changes[at : at + 2]), key=PHASE_PRIORITY.index)
+        if not merged or merged[-1][1] != phase:
+            merged.append((changes[at][0], phase))
+    return merged

@@ -1,7 +1,4 @@
-"""A run on another terminal than its own, or on another machine that sees its folder.
-
-What all ranks of a run have printed, in the order of time, each line with who has printed it and at which step.
-"""
+"""Follows a run from any host that sees its folder: the live view, or the logs of all ranks merged by time."""
 
 from __future__ import annotations
 
@@ -25,14 +22,17 @@ from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
 
-LOOK_SECONDS = 0.25
+POLL_SECONDS = 0.25
+
+TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
+"""Timestamp in TorchTitan's log, in the time zone of its host."""
 
 
 def follow(run_dir: Path, console: Console, lives: Callable[[], bool]) -> None:
-    """Show a run as its own terminal does until it ends, then its report; of one that is over, the report alone.
+    """Show a run's live view until it ends, then its report. A finished run gets only the report.
 
     Args:
-        lives: whether the run goes on.
+        lives: returns whether the run is still running.
     """
     view = TerminalView(console)
     with contextlib.closing(EventFile(run_dir / "events.jsonl")) as file:
@@ -46,79 +46,75 @@ def follow(run_dir: Path, console: Console, lives: Callable[[], bool]) -> None:
                         continue
                     if not lives():
                         break  # its controller was killed
-                    time.sleep(LOOK_SECONDS)
+                    time.sleep(POLL_SECONDS)
     print_report(console, view.summary, run_dir)
 
 
-TIME = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}")
-"""As TorchTitan's log has it, in the time zone of its host."""
-
-TELLS_STEP = re.compile(r'"event": "(run_started|resumed|replica_started|step|outer_step)"')
-
-
 @dataclass(frozen=True, slots=True)
-class Line:
-    """One of a rank's log."""
+class LogLine:
+    """One line of a rank's log."""
 
     time: float
-    """Of itself, or of the last line before it that has one."""
+    """Timestamp of the line, or of the last earlier line that has one."""
     replica: int
     rank: int
     text: str
 
 
-def lines(run_dir: Path, chosen: str, goes_on: Callable[[], bool]) -> Iterator[str]:
-    """Those of all ranks that are chosen.
+def lines(run_dir: Path, pattern: str, keep_following: Callable[[], bool]) -> Iterator[str]:
+    """Yield log lines in time order, each prefixed with its replica, rank and step.
 
     Args:
-        chosen: pattern of their logs, such as ``replica_1/rank_*.log``.
-        goes_on: whether to wait for more.
+        pattern: glob of the logs, such as ``replica_1/rank_*.log``.
+        keep_following: returns whether to wait for more lines.
     """
     logs: dict[Path, _Log] = {}
-    steps = _Steps(run_dir / "events.jsonl")
-    while True:
-        more = goes_on()  # asked first: what is written last is read, too
-        for path in run_dir.glob(chosen):
-            if path not in logs:
-                logs[path] = _Log(path)
-        steps.read()
-        for line in heapq.merge(*(log.read() for log in logs.values()), key=lambda line: line.time):
-            yield f"replica {line.replica} rank {line.rank} step {steps.at(line)}: {line.text}"
-        if not more:
-            return
-        time.sleep(LOOK_SECONDS)
+    steps = _Steps()
+    with contextlib.closing(EventFile(run_dir / "events.jsonl", merge_steps=False)) as file:
+        while True:
+            more = keep_following()  # checked before reading, so that the last lines are not missed
+            for path in run_dir.glob(pattern):
+                if path not in logs:
+                    logs[path] = _Log(path)
+            for event in file.new():
+                steps(event)
+            for line in heapq.merge(*(log.read() for log in logs.values()), key=lambda line: line.time):
+                yield f"replica {line.replica} rank {line.rank} step {steps.at(line)}: {line.text}"
+            if not more:
+                return
+            time.sleep(POLL_SECONDS)
 
 
 class _Log:
-    """A log that may still be written, from its oldest part on."""
+    """Reads a growing log, starting at its oldest rotated file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._file = _parts(path)[0].open(encoding="utf-8", errors="replace")
         self._replica, self._rank = (int(name.rpartition("_")[2]) for name in (path.parent.name, path.stem))
-        self._time, self._begun = 0.0, ""
+        self._time, self._partial_line = 0.0, ""
 
-    def read(self) -> Iterator[Line]:
-        """The lines that are new and whole."""
+    def read(self) -> Iterator[LogLine]:
+        """Yield the complete lines written since the last call."""
         while text := self._file.readline() or self._next_part():
-            self._begun += text
+            self._partial_line += text
             if not text.endswith("\n"):
                 return
-            whole, self._begun = COLOURS.sub("", self._begun).rstrip(), ""
-            if stamp := TIME.search(whole):
+            line, self._partial_line = COLOURS.sub("", self._partial_line).rstrip(), ""
+            if stamp := TIMESTAMP.search(line):
                 self._time = max(self._time, datetime.strptime(stamp[0], "%Y-%m-%d %H:%M:%S,%f").timestamp())
-            yield Line(self._time, self._replica, self._rank, whole)
+            yield LogLine(self._time, self._replica, self._rank, line)
 
     def _next_part(self) -> str:
-        """The first line of the part that follows; empty if there is none yet."""
-        own = os.fstat(self._file.fileno())
+        """Switch to the next newer file and return its first line; empty if there is none yet."""
+        current = os.fstat(self._file.fileno())
         try:
             parts = _parts(self._path)
-            place = next((place for place, part in enumerate(parts) if os.path.samestat(part.stat(), own)), -1)
-            if place == len(parts) - 1:
+            index = next((index for index, part in enumerate(parts) if os.path.samestat(part.stat(), current)), -1)
+            if index == len(parts) - 1:
                 return ""
-            following = parts[place + 1].open(encoding="utf-8", errors="replace")
-        except FileNotFoundError:  # they are being renamed
+            following = parts[index + 1].open(encoding="utf-8", errors="replace")
+        except FileNotFoundError:  # the log is being rotated
             return ""
         self._file.close()
         self._file = following
@@ -126,42 +122,32 @@ class _Log:
 
 
 def _parts(log: Path) -> list[Path]:
-    """Those of a log that was begun anew, the oldest first."""
+    """Return the files of a rotated log, oldest first."""
     older = [older_part(log, age) for age in range(Log.OLDER, 0, -1)]
     return [part for part in (*older, log) if part.exists()]
 
 
 class _Steps:
-    """Which step each replica was at when: a process that has just begun at the first one, until it has a state."""
+    """Maps times to each replica's step. A restarted replica is at the run's initial step until it has healed."""
 
-    def __init__(self, path: Path) -> None:
-        self._file = path.open(encoding="utf-8")
+    def __init__(self) -> None:
         self._ended: dict[int, list[tuple[float, int]]] = defaultdict(list)
-        self._begun = ""
         self._first = 0
-        """Of this run, or of the one that it goes on with."""
+        """The step that the run started or continued from."""
 
-    def read(self) -> None:
-        """Take in what is new."""
-        while text := self._file.readline():
-            self._begun += text
-            if not text.endswith("\n"):
-                return
-            whole, self._begun = self._begun, ""
-            if not TELLS_STEP.search(whole):
-                continue
-            match event := events.from_json(whole):
-                case events.RunStarted():
-                    self._first = 0
-                case events.Resumed():
-                    self._first = event.step
-                case events.ReplicaStarted():
-                    self._ended[event.replica].append((event.time, self._first))
-                case events.Step() | events.OuterStep(committed=True):
-                    self._ended[event.replica].append((event.time, event.step))
+    def __call__(self, event: events.Event) -> None:
+        match event:
+            case events.RunStarted():
+                self._first = 0
+            case events.Resumed():
+                self._first = event.step
+            case events.ReplicaStarted():
+                self._ended[event.replica].append((event.time, self._first))
+            case events.Step() | events.OuterStep(committed=True):
+                self._ended[event.replica].append((event.time, event.step))
 
-    def at(self, line: Line) -> int:
-        """The last step that the rank's replica had ended by then."""
+    def at(self, line: LogLine) -> int:
+        """Return the last step that the replica had completed when the line was written."""
         ended = self._ended[line.replica]
-        place = bisect.bisect_right(ended, line.time, key=lambda pair: pair[0])
-        return ended[place - 1][1] if place else 0
+        index = bisect.bisect_right(ended, line.time, key=lambda pair: pair[0])
+        return ended[index - 1][1] if index else 0

@@ -1,7 +1,4 @@
-"""Which observers a configuration asks for: the only place that knows all of them.
-
-The part of callbacks that is called on the controller.
-"""
+"""Builds the event observers that a configuration enables, including callbacks that run on the controller."""
 
 from __future__ import annotations
 
@@ -14,13 +11,14 @@ from monarch_titan.control.events import Event, ReplicaFailed, Scaled
 from monarch_titan.training.callbacks import Callback, build_callbacks, call, load_callback
 
 if TYPE_CHECKING:
-    from monarch_titan.control.events import Event
     from monarch_titan.options.sections import Monarch
     from monarch_titan.training.trainer import MonarchTrainer
 
+CONTROLLER_HOOKS = ("on_failure", "on_replicas")
+
 
 def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
-    """Those of a run that writes to ``folder``. Raises ConfigError where one cannot do its work."""
+    """Build the observers of a run that writes to ``folder``. Raises ConfigError if one cannot start."""
     observers: list[Callable[[Event], None]] = []
     telemetry, facts = config.monarch.telemetry, titan.facts(config)
     if telemetry.prometheus:
@@ -35,20 +33,17 @@ def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event]
         from monarch_titan.monitor.trackers import Tracker
 
         observers.append(Tracker(config, folder))
-    if called := reacting(config.monarch):
-        observers.append(called)
+    if callbacks := reacting(config.monarch):
+        observers.append(callbacks)
     return observers
 
 
-REACTIONS = ("on_failure", "on_replicas")
-
-
 def reacting(config: Monarch) -> Callable[[Event], None] | None:
-    """Shows events to those callbacks of a run that react to any; None where there is none."""
+    """Return an observer that calls the callbacks' controller hooks, or None if no callback overrides one."""
     paths = [
         path
         for path in config.callbacks
-        if any(getattr(load_callback(path), name) is not getattr(Callback, name) for name in REACTIONS)
+        if any(getattr(load_callback(path), name) is not getattr(Callback, name) for name in CONTROLLER_HOOKS)
     ]
     callbacks = build_callbacks(config, paths)
 

@@ -1,4 +1,4 @@
-"""A run as a trace of OpenTelemetry, sent by its official SDK."""
+"""Exports a run as an OpenTelemetry trace, using the official SDK."""
 
 from __future__ import annotations
 
@@ -21,49 +21,53 @@ from monarch_titan.monitor.summary import Failure, RunSummary, first_line
 logger = logging.getLogger(__name__)
 
 LAST_SPANS_SECONDS = 3.0
-"""How long the end of a run waits for them to be sent."""
+"""Maximum wait at the end of a run for the remaining spans to be sent."""
 
-COMPLAINS_EVERY = 3600.0
-"""Seconds between two lines about an endpoint that does not answer."""
+WARNING_INTERVAL_SECONDS = 3600.0
+"""Minimum interval between warnings about an unreachable endpoint."""
+
+EXPORT_LOGGERS = (
+    __name__,
+    "opentelemetry.exporter.otlp.proto.http.trace_exporter",
+    "opentelemetry.sdk._shared_internal",
+)
+"""Loggers that report failed exports."""
 
 
-class _Seldom(logging.Filter):
-    """Lets a record pass if none has for long: the exporter has several for each batch that it cannot send."""
+class _RateLimit(logging.Filter):
+    """Rate-limits log records: the exporter logs several for each batch that it cannot send."""
 
     next = 0.0
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.created < self.next:
             return False
-        self.next = record.created + COMPLAINS_EVERY
+        self.next = record.created + WARNING_INTERVAL_SECONDS
         return True
 
 
-_seldom = _Seldom()
-
-COMPLAIN = (__name__, "opentelemetry.exporter.otlp.proto.http.trace_exporter", "opentelemetry.sdk._shared_internal")
-"""Loggers that tell of spans which cannot be sent."""
+_rate_limit = _RateLimit()
 
 
 class Spans:
     """Sends a span for each outer step of each replica and for each recovery, all in the trace of the run.
 
     Args:
-        exporter: where they go; by default to where the variables ``OTEL_EXPORTER_OTLP_*`` say.
+        exporter: destination of the spans; by default configured by the ``OTEL_EXPORTER_OTLP_*`` variables.
 
-    Raises ConfigError where the SDK refuses such a variable.
+    Raises ConfigError if the SDK rejects one of these variables.
     """
 
     def __init__(self, exporter: SpanExporter | None = None) -> None:
-        _seldom.next = 0.0
-        for name in COMPLAIN:
-            logging.getLogger(name).addFilter(_seldom)
+        _rate_limit.next = 0.0
+        for name in EXPORT_LOGGERS:
+            logging.getLogger(name).addFilter(_rate_limit)
         resource = Resource.create({SERVICE_NAME: "monarch_titan"}).merge(OTELResourceDetector().detect())
         self._provider = TracerProvider(resource=resource, shutdown_on_exit=False)
         try:
             self._provider.add_span_processor(BatchSpanProcessor(exporter or OTLPSpanExporter()))
         except ValueError as error:
-            rule = "have OTEL_* variables that its SDK takes"
+            rule = "have OTEL_* variables that its SDK accepts"
             raise ConfigError(f"monarch.telemetry.opentelemetry must {rule}, got: {error}") from error
         self._tracer = self._provider.get_tracer("monarch_titan")
         self._summary = RunSummary()
@@ -71,7 +75,7 @@ class Spans:
         self._context = Context()
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event; the last one returns when all spans are sent, or cannot be in a few seconds."""
+        """Handle one event. The last event of a run blocks for up to a few seconds to flush the spans."""
         self._summary(event)
         match event:
             case events.RunStarted():
@@ -92,7 +96,7 @@ class Spans:
             **{f"version.{package}": version for package, version in event.versions.items()},
         }
         self._run = self._tracer.start_span(
-            "run", Context(), attributes=_named(attributes), start_time=_nanoseconds(event.time)
+            "run", Context(), attributes=_prefixed(attributes), start_time=_nanoseconds(event.time)
         )
         self._context = set_span_in_context(self._run)
 
@@ -129,7 +133,7 @@ class Spans:
         self, name: str, begin: float, end: float, attributes: Mapping[str, AttributeValue], error: str | None
     ) -> None:
         span = self._tracer.start_span(
-            name, self._context, attributes=_named(attributes), start_time=_nanoseconds(begin)
+            name, self._context, attributes=_prefixed(attributes), start_time=_nanoseconds(begin)
         )
         if error is not None:
             span.set_status(Status(StatusCode.ERROR, first_line(error)))
@@ -152,7 +156,7 @@ class Spans:
             logger.warning("OpenTelemetry's endpoint does not answer: the last spans of the run are not sent.")
 
 
-def _named(attributes: Mapping[str, AttributeValue]) -> dict[str, AttributeValue]:
+def _prefixed(attributes: Mapping[str, AttributeValue]) -> dict[str, AttributeValue]:
     return {f"monarch_titan.{name}": value for name, value in attributes.items()}
 
 

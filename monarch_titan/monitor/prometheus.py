@@ -29,22 +29,25 @@ OUTER_STEP_SECONDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250)
 RECOVERY_SECONDS = (1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500)
 
 LAST_VALUES_SECONDS = 60.0
-"""How long the end of a run can still be read if the process lives on: Prometheus asks once a minute by default."""
+"""Time for which metrics stay available after a run, if the process lives. Prometheus scrapes every 60 s by default."""
 
 STATUSES = ("running", "ending", "succeeded", "failed", "interrupted")
 
 _idle: dict[int, Callable[[], None]] = {}
-"""Port -> stops the server of a run of this process that has ended, or never began."""
+"""Port -> function that stops this process's server for a run that has ended or never started."""
+
+Values = Mapping[tuple[str, ...], float]
+"""Label values -> sample value."""
 
 
 class Prometheus:
-    """Serves the metrics of the run whose events it is called with at ``HOST:PORT``.
+    """An observer that serves a run's metrics at ``HOST:PORT``.
 
-    ``:PORT`` is that port of all interfaces. Raises ConfigError where nothing can be served.
+    ``:PORT`` listens on all interfaces. Raises ConfigError if the server cannot start.
     """
 
     def __init__(self, address: str) -> None:
-        host, port = _parsed(address)
+        host, port = _parse_address(address)
         try:
             from prometheus_client import CollectorRegistry, start_http_server
         except ImportError as error:
@@ -58,9 +61,9 @@ class Prometheus:
         registry.register(self)
         try:
             self._server, _ = start_http_server(port, host, registry)
-        except (OSError, UnicodeError) as error:  # the latter of a name that no host can have
+        except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             value = f"{json.dumps(address)}: {error.strerror if isinstance(error, OSError) else error}"
-            raise ConfigError(f"{OPTION} must be a free address of this machine, got {value}.") from error
+            raise ConfigError(f"{OPTION} must be a free address on this host, got {value}.") from error
         _idle[port] = self._stop
 
     def __call__(self, event: events.Event) -> None:
@@ -75,7 +78,7 @@ class Prometheus:
             timer.start()
 
     def collect(self) -> list[Metric]:
-        """What the client asks for at each scrape."""
+        """Return the current metrics. The client calls this for each scrape."""
         with self._lock:
             return list(self._metrics.families())
 
@@ -84,15 +87,15 @@ class Prometheus:
         self._server.server_close()
 
 
-def _parsed(address: str) -> tuple[str, int]:
-    found = re.fullmatch(r"(?:\[([\da-fA-F:.]+(?:%\w+)?)\]|([^\s:\[\]/]*)):(\d{1,5})", address, re.ASCII)
-    host, port = (found[1] or found[2], int(found[3])) if found else ("", 0)
+def _parse_address(address: str) -> tuple[str, int]:
+    match = re.fullmatch(r"(?:\[([\da-fA-F:.]+(?:%\w+)?)\]|([^\s:\[\]/]*)):(\d{1,5})", address, re.ASCII)
+    host, port = (match[1] or match[2], int(match[3])) if match else ("", 0)
     require(0 < port < 2**16, OPTION, 'be HOST:PORT, such as "127.0.0.1:9400"', address)
     return host or ("::" if socket.has_dualstack_ipv6() else "0.0.0.0"), port
 
 
 class _Histogram:
-    """Counts of seconds below each bound."""
+    """A histogram of durations in seconds."""
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
         self._bounds = (*bounds, math.inf)
@@ -105,14 +108,14 @@ class _Histogram:
 
     @property
     def buckets(self) -> list[tuple[str, float]]:
-        """As the client wants them: each has those of the ones before it, too."""
+        """Cumulative counts, as the client expects them."""
         from prometheus_client.utils import floatToGoString
 
         return list(zip(map(floatToGoString, self._bounds), accumulate(self._counts), strict=True))
 
 
 class RunMetrics:
-    """Folds events into metrics; a new ``run_started`` begins anew, which Prometheus takes for a restart."""
+    """Folds events into metrics. ``run_started`` resets them, which Prometheus treats as a restart."""
 
     def __init__(self) -> None:
         self._run, self._committed = RunSummary(), CommittedTokens()
@@ -127,7 +130,6 @@ class RunMetrics:
         self._outer_steps, self._recoveries = _Histogram(OUTER_STEP_SECONDS), _Histogram(RECOVERY_SECONDS)
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event."""
         self._run(event)
         self._committed(event)
         match event:
@@ -137,7 +139,7 @@ class RunMetrics:
             case events.Scaled():
                 self._scale(event.to_replicas)
             case events.Step() if self._run.method == "none":
-                self._last_commit = event.time  # a replica alone has no outer steps
+                self._last_commit = event.time  # a single replica has no outer steps
             case events.OuterStep():
                 self._bytes[event.replica] += event.bytes
                 if event.committed:
@@ -152,7 +154,7 @@ class RunMetrics:
                 self._ending = True
 
     def _scale(self, replicas: int) -> None:
-        """Events tell only how many of the first number must live; a majority of it was one by default."""
+        """Update the counts. Events give only the initial minimum; if it was a majority, assume it stays one."""
         if self._needed == self._wanted // 2 + 1:
             self._needed = replicas // 2 + 1
         self._wanted = replicas
@@ -162,90 +164,86 @@ class RunMetrics:
         return "ending" if self._ending and not self._run.finished else self._run.status
 
     def families(self) -> Iterator[Metric]:
-        """All metrics with their values; none before the run has started."""
+        """Yield all metrics, or nothing before the run has started."""
         if self._run.started is not None:
-            yield from self._of_the_run(self._run.started)
-            yield from self._of_training()
-            yield from self._of_replicas()
+            yield from self._run_metrics(self._run.started)
+            yield from self._training_metrics()
+            yield from self._replica_metrics()
 
-    def _of_the_run(self, started: events.RunStarted) -> Iterator[Metric]:
+    def _run_metrics(self, started: events.RunStarted) -> Iterator[Metric]:
         run = self._run
-        yield _gauge("start_timestamp_seconds", "When the run began", started.time)
-        yield _gauge("run_status", "1 for the status that the run has", _one_of(STATUSES, self._status), "status")
-        yield _gauge("replicas_wanted", "Replicas that there are to be", self._wanted)
-        yield _gauge("replicas_needed", "Replicas that must live for the run to go on", self._needed)
+        yield _gauge("start_timestamp_seconds", "Start time of the run", started.time)
+        yield _gauge("run_status", "1 for the current status of the run", _one_hot(STATUSES, self._status), "status")
+        yield _gauge("replicas_wanted", "Target number of replicas", self._wanted)
+        yield _gauge("replicas_needed", "Minimum number of live replicas for the run to continue", self._needed)
         yield _gauge("replicas_in_quorum", "Replicas in the newest quorum", run.participants or 0)
-        yield _gauge("spares_wanted", "Hot spares that are kept", started.spares)
+        yield _gauge("spares_wanted", "Target number of hot spares", started.spares)
         ready = sum(state is State.READY for state in run.spares.values())
-        yield _gauge("spares_ready", "Hot spares that wait for the place of a replica", ready)
-        yield _counter("lighthouse_failures", "Times that the quorum server was gone", run.lighthouse_failures)
+        yield _gauge("spares_ready", "Hot spares ready to replace a replica", ready)
+        yield _counter("lighthouse_failures", "Failures of the quorum server", run.lighthouse_failures)
 
-    def _of_training(self) -> Iterator[Metric]:
+    def _training_metrics(self) -> Iterator[Metric]:
         from prometheus_client.core import HistogramMetricFamily
 
         run = self._run
         yield _gauge("step", "Furthest inner step of any replica", run.step)
-        yield _gauge("target_steps", "Inner steps that each replica is to take", run.steps)
+        yield _gauge("target_steps", "Target number of inner steps per replica", run.steps)
         yield _gauge("loss", "Mean loss of the replicas that train, at their newest common step", run.loss)
         yield _counter("committed_tokens", "Tokens that have reached the global parameters", self._committed.total)
-        yield _gauge("last_commit_timestamp_seconds", "When an outer step last committed", self._last_commit)
+        yield _gauge("last_commit_timestamp_seconds", "Time of the last committed outer step", self._last_commit)
         for name, text, histogram in (
             ("outer_step_seconds", "Duration of committed outer steps, seen by each replica", self._outer_steps),
-            ("recovery_seconds", "From a failure to the replica's next committed outer step", self._recoveries),
+            ("recovery_seconds", "Time from a failure to the replica's next committed outer step", self._recoveries),
         ):
             yield HistogramMetricFamily(f"monarch_titan_{name}", text, histogram.buckets, histogram.sum)
 
-    def _of_replicas(self) -> Iterator[Metric]:
+    def _replica_metrics(self) -> Iterator[Metric]:
         replicas = self._run.replicas
 
         def each(value: Callable[[ReplicaSummary], float]) -> Values:
             return {(str(number),): value(replica) for number, replica in replicas.items()}
 
-        names = [state.name.lower() for state in State if state is not State.READY]  # which is a spare's
+        names = [state.name.lower() for state in State if state is not State.READY]  # only spares are READY
         states: Values = {
             (str(number), *state): value
             for number, replica in replicas.items()
-            for state, value in _one_of(names, replica.state.name.lower()).items()
+            for state, value in _one_hot(names, replica.state.name.lower()).items()
         }
-        yield _gauge("replica_state", "1 for the state that a replica is in", states, "replica", "state")
-        yield _gauge("replica_step", "Inner step that a replica is at", each(lambda it: it.step), "replica")
+        yield _gauge("replica_state", "1 for the current state of a replica", states, "replica", "state")
+        yield _gauge("replica_step", "Current inner step of a replica", each(lambda it: it.step), "replica")
         losses: Values = {
             (str(number),): replica.loss for number, replica in replicas.items() if replica.loss is not None
         }
         yield _gauge("replica_loss", "Newest loss of a replica", losses, "replica")
         for name, text, values in (
-            ("trained_tokens", "Tokens trained, those that a failure threw away included", each(lambda it: it.tokens)),
+            ("trained_tokens", "Tokens trained, including tokens lost to failures", each(lambda it: it.tokens)),
             ("outer_steps_committed", "Outer steps that a replica has committed", each(lambda it: it.outer_steps)),
             ("outer_steps_not_committed", "Outer steps that did not commit", each(lambda it: it.outer_failures)),
             ("sent_bytes", "Payload of a replica in outer steps", each(lambda it: self._bytes[it.replica])),
-            ("replica_failures", "Times that a replica stopped before its end", each(lambda it: len(it.failures))),
-            ("replica_slow", "Times that its peers began to wait for it", each(lambda it: self._slow[it.replica])),
+            ("replica_failures", "Failures of a replica", each(lambda it: len(it.failures))),
+            ("replica_slow", "Times that a replica became a straggler", each(lambda it: self._slow[it.replica])),
         ):
             yield _counter(name, text, values, "replica")
 
 
-Values = Mapping[tuple[str, ...], float]
-"""Values of the labels -> value."""
-
-
-def _one_of(names: Iterable[str], present: str) -> Values:
+def _one_hot(names: Iterable[str], present: str) -> Values:
     return {(name,): float(name == present) for name in names}
 
 
 def _gauge(name: str, text: str, values: Values | float | None, *labels: str) -> Metric:
     from prometheus_client.core import GaugeMetricFamily
 
-    return _filled(GaugeMetricFamily(f"monarch_titan_{name}", text, labels=labels), values)
+    return _add_samples(GaugeMetricFamily(f"monarch_titan_{name}", text, labels=labels), values)
 
 
 def _counter(name: str, text: str, values: Values | float, *labels: str) -> Metric:
     from prometheus_client.core import CounterMetricFamily
 
-    return _filled(CounterMetricFamily(f"monarch_titan_{name}", text, labels=labels), values)
+    return _add_samples(CounterMetricFamily(f"monarch_titan_{name}", text, labels=labels), values)
 
 
-def _filled(family: GaugeMetricFamily | CounterMetricFamily, values: Values | float | None) -> Metric:
-    """With a sample for each value; None is one that is not known yet."""
+def _add_samples(family: GaugeMetricFamily | CounterMetricFamily, values: Values | float | None) -> Metric:
+    """Add a sample for each value, or no sample if ``values`` is None."""
     if values is not None:
         for labels, value in values.items() if isinstance(values, Mapping) else [((), values)]:
             family.add_metric(labels, value)

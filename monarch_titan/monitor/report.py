@@ -1,9 +1,4 @@
-"""The report at the end of a run: a row a replica, what failed, how it ended and where its files are.
-
-What became of each failure, a paragraph each: where, why, and what happened after it when.
-
-The command that continues a run from its newest checkpoint.
-"""
+"""The report at the end of a run: replicas, failures, outcome, files, and the command that continues it."""
 
 from __future__ import annotations
 
@@ -13,7 +8,7 @@ import sys
 import textwrap
 import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rich.console import Console
 from rich.padding import Padding
@@ -24,21 +19,21 @@ from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.monitor.summary import Failure, ReplicaSummary, RunSummary, first_line, loss_text, plural
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 
-if TYPE_CHECKING:
-    from monarch_titan.monitor.summary import RunSummary
-
 FILES = {
     "config.toml": "the configuration it ran with",
-    "events.jsonl": "everything above, one event a line",
-    "replica_<i>/rank_<r>.log": "what rank r of replica i printed",
-    "replica_<i>/checkpoint": "what it can be gone on from, a folder a step",
-    "replica_<i>/model": "the last model alone",
+    "events.jsonl": "all events, one per line",
+    "replica_<i>/rank_<r>.log": "output of rank r of replica i",
+    "replica_<i>/checkpoint": "checkpoints, one folder per step",
+    "replica_<i>/model": "the final weights",
     "tb": "for TensorBoard",
     "wandb": "for W&B",
-    "controller.log": "what the controller and the lighthouse printed",
+    "controller.log": "output of the controller and the lighthouse",
 }
 CAUSE_WIDTH = 50
 VERDICT_STYLES = {"succeeded": "bold green", "failed": "bold red"}
+
+MAX_FAILURES_SHOWN = 5
+"""Number of recent failures that the report describes."""
 
 
 def report(run_dir: Path, console: Console) -> int:
@@ -47,37 +42,37 @@ def report(run_dir: Path, console: Console) -> int:
     try:
         summary = RunSummary.read(path)
     except OSError as error:
-        return _mistake(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
+        return _usage_error(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
     if summary.started is None:
-        return _mistake(f"{path} holds no run: it has no run_started event.")
+        return _usage_error(f"{path} holds no run: it has no run_started event.")
     print_report(console, summary, run_dir)
     return 0
 
 
-def _mistake(message: str) -> int:
+def _usage_error(message: str) -> int:
     print(f"monarch-titan: error: {message}", file=sys.stderr)
     return 2
 
 
 def print_report(console: Console, summary: RunSummary, dump_folder: Path | str) -> None:
-    """Print what a run came to; fits the width of the console."""
+    """Print the report of a run, fitted to the width of the console."""
     console.print()
     if summary.started is not None:
         console.print(Text(headline(summary.started), style="bold"))
         console.print()
     console.print(_replicas(summary))
     console.print()
-    told = [note for note in summary.notes if note.kind != "info"]
+    notes = [note for note in summary.notes if note.kind != "info"]
     if summary.finished is not None:
-        told.pop()  # its last note is the verdict, which has a line of its own
-    if told:
+        notes.pop()  # the last note is the verdict, which is printed separately
+    if notes:
         console.print(Text("What happened", style="bold"))
-        for note in told:
+        for note in notes:
             console.print(note_line(note))
         console.print()
     print_failures(console, summary)
     console.print(_verdict(summary))
-    _print_going_on(console, summary, Path(dump_folder))
+    _print_continue_command(console, summary, Path(dump_folder))
     console.print()
     console.print(Text(f"Files in {dump_folder}", style="bold"), overflow="fold")
     console.print(_files(Path(dump_folder)))
@@ -95,9 +90,11 @@ def _replicas(summary: RunSummary) -> Table:
         causes: dict[str, list[Failure]] = {}
         for failure in replica.failures:
             causes.setdefault(failure.cause, []).append(failure)
-        told = [(_times(len(same), cause), _recovery(same, summary)) for cause, same in causes.items()] or [("-", "-")]
-        for place, (cause, recovery) in enumerate(told):
-            cells = [""] * 6 if place else _cells(replica)
+        rows = [(_cause_cell(len(same), cause), _recovery(same, summary)) for cause, same in causes.items()] or [
+            ("-", "-")
+        ]
+        for index, (cause, recovery) in enumerate(rows):
+            cells = [""] * 6 if index else _cells(replica)
             table.add_row(*cells, Text(cause), recovery)
     return table
 
@@ -113,8 +110,8 @@ def _cells(replica: ReplicaSummary) -> list[str | Text]:
     ]
 
 
-def _times(count: int, cause: str) -> str:
-    """A cause short enough for a cell; the whole of it is in the notes."""
+def _cause_cell(count: int, cause: str) -> str:
+    """Shorten a cause to fit a table cell. The notes have the full text."""
     return ("" if count == 1 else f"{count} x ") + textwrap.shorten(cause, CAUSE_WIDTH, placeholder=" ...")
 
 
@@ -138,11 +135,11 @@ def _verdict(summary: RunSummary) -> Text:
     figures = [
         f"step {summary.step} of {summary.steps}",
         plural(summary.outer_steps, "outer step") + since + (f" ({uncommitted} not committed)" if uncommitted else ""),
-        _failures(summary),
+        _failure_count(summary),
         f"{summary.tokens_per_second:,.0f} tokens/s overall",
     ]
     if summary.rows_left_out:
-        figures.append(f"{plural(summary.rows_left_out, 'unusable row')} of the data left out")
+        figures.append(f"{plural(summary.rows_left_out, 'unusable row')} of the data skipped")
     if summary.loss_phrase:
         figures.insert(1, summary.loss_phrase)
     if summary.validation is not None:
@@ -151,29 +148,29 @@ def _verdict(summary: RunSummary) -> Text:
     return Text.assemble(styled, f" after {seconds}" + (f": {reason}" if reason else ""), "\n", ", ".join(figures))
 
 
-def _failures(summary: RunSummary) -> str:
-    """How many there were in the whole run, or since the step from which on its events are known."""
-    every, first = plural(len(summary.all_failures), "failure"), summary.parts[0].resumed
+def _failure_count(summary: RunSummary) -> str:
+    """Describe the number of failures in the whole run, or since the first step with recorded events."""
+    total, first = plural(len(summary.all_failures), "failure"), summary.parts[0].resumed
     before = len(summary.all_failures) - len(summary.failures)
     since = f" since step {first}" if first else ""
-    return every + since + (f" ({before} before it continued from step {summary.resumed})" if before else "")
+    return total + since + (f" ({before} before it continued from step {summary.resumed})" if before else "")
 
 
-def _print_going_on(console: Console, summary: RunSummary, run_dir: Path) -> None:
-    """What was saved, and the command that goes on from it, which is one line to whoever copies it."""
+def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
+    """Print the last saved step and the command that continues from it, unwrapped so that it can be copied."""
     saved = saved_step(run_dir)
     if saved:
         if (command := continue_command(run_dir, saved, summary)) is None:
             more = ", with more training.steps" if saved >= summary.steps else ""
             console.print(f"Saved at step {saved}. To continue, start the same Python program again{more}")
         else:
-            console.print(f"Saved at step {saved}. To go on from there:")
+            console.print(f"Saved at step {saved}. To continue:")
             console.print(Text(command, style="bold"), soft_wrap=True)
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")
     else:
         console.print(
-            "No checkpoint was saved: training can only begin anew (see checkpoint.enable and checkpoint.interval)"
+            "No checkpoint was saved: training must start from scratch (see checkpoint.enable and checkpoint.interval)"
         )
 
 
@@ -185,81 +182,77 @@ def _files(run_dir: Path) -> Table:
     return table
 
 
-TOLD = 5
-"""Failures of which the report tells; the newest."""
-
-
 def print_failures(console: Console, summary: RunSummary) -> None:
-    """Print a paragraph for each of the newest failures, and how the log of each ended."""
+    """Print a paragraph and the last log lines for each recent failure."""
     failures = summary.all_failures
     if not failures:
         return
     console.print(Text("Failures", style="bold"))
-    if len(failures) > TOLD:
-        console.print(Text(f"The newest {TOLD} of {len(failures)}; all are in events.jsonl."))
-    for failure, part in failures[-TOLD:]:
+    if len(failures) > MAX_FAILURES_SHOWN:
+        console.print(Text(f"The newest {MAX_FAILURES_SHOWN} of {len(failures)}; all are in events.jsonl."))
+    for failure, part in failures[-MAX_FAILURES_SHOWN:]:
         console.print(Text(paragraph(failure, part, earlier=part is not summary)))
         if failure.event.last_lines:
-            console.print(Text(f"Its log, {failure.event.log}, then ended:"))
+            console.print(Text(f"Its log, {failure.event.log}, ended with:"))
             console.print(Padding(Text("\n".join(failure.event.last_lines), style="dim"), (0, 0, 0, 4)))
         console.print()
 
 
 def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -> str:
-    """Where a replica failed and why, what its peers did then, and when it was back, in sentences.
+    """Describe a failure in prose: its location and cause, the peers' next commit, and the recovery time.
 
     Args:
-        summary: of the part of the run with the failure.
+        summary: the part of the run in which the failure occurred.
         earlier: whether the run was continued after that part.
     """
     event = failure.event
-    who = f"Replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
+    subject = f"Replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
     when = f"{summary.seconds_at(event.time):.1f} s into {'an earlier part of the run' if earlier else 'the run'}"
-    told = [f"{who} failed {when}, at step {event.step}: {failure.cause}."]
+    sentences = [f"{subject} failed {when}, at step {event.step}: {failure.cause}."]
     if failure.injected:
-        told.append(f"That was a fault injected on purpose, {event.time - failure.since:.1f} s earlier.")
+        sentences.append(f"The fault was injected {event.time - failure.since:.1f} s earlier.")
     if failure.peers is not None:
         after = failure.peers.time - event.time
         peers = f"{failure.peers.participants} replicas" if failure.peers.participants > 1 else "one replica"
-        told.append(f"Outer step {failure.peers.outer_step} was committed {after:.1f} s later, by {peers}.")
+        sentences.append(f"Outer step {failure.peers.outer_step} was committed {after:.1f} s later, by {peers}.")
     elif len(summary.replicas) > 1:
-        told.append("No other replica committed an outer step after it.")
+        sentences.append("No other replica committed an outer step after it.")
     if failure.started is not None:
-        told.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
+        sentences.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
     if failure.back is not None:
-        told.append(f"It was back in the outer steps of the others after {failure.back - event.time:.1f} s.")
+        sentences.append(f"It rejoined the outer steps after {failure.back - event.time:.1f} s.")
     elif event.action == "give up":
-        told.append("It was given up.")
+        sentences.append("It was given up.")
     elif summary.finished is None and not earlier:
-        told.append("It is not back yet.")
+        sentences.append("It is not back yet.")
     else:
-        told.append("It was not back when the run ended.")
-    return " ".join(told)
+        sentences.append("It was not back when the run ended.")
+    return " ".join(sentences)
 
 
 def continue_command(run: Path, saved: int, summary: RunSummary) -> str | None:
-    """The command that continues a run, or None where only the Python program that started it can.
+    """Return the command that continues a run, or None if only the Python program that started it can.
 
-    ``config.toml`` has all options of the last start. Those that would begin somewhere else than at the newest
-    checkpoint, or end before it, are set anew.
+    ``config.toml`` holds all options of the last start. The command overrides options that would skip the newest
+    checkpoint or end the run before it.
 
     Args:
         run: the dump folder.
         saved: the step of the newest checkpoint.
-        summary: of the last start.
+        summary: the summary of the last start.
     """
     try:
         text = (run / "config.toml").read_text(encoding="utf-8")
         config = tomllib.loads(text)
     except (OSError, ValueError):
         text, config = "", {}
-    if text.startswith("#"):  # names what was made in Python and is not in the file
+    if text.startswith("#"):  # a leading comment lists Python objects that the file cannot express
         return None
-    words = ["monarch-titan", "train", str(run / "config.toml"), *_options(config, run, saved, summary)]
-    return " ".join(map(shlex.quote, words))
+    arguments = ["monarch-titan", "train", str(run / "config.toml"), *_continue_overrides(config, run, saved, summary)]
+    return " ".join(map(shlex.quote, arguments))
 
 
-def _options(config: dict[str, Any], run: Path, saved: int, summary: RunSummary) -> list[str]:
+def _continue_overrides(config: dict[str, Any], run: Path, saved: int, summary: RunSummary) -> list[str]:
     options = []
     if saved >= summary.steps:
         more = 2 * saved

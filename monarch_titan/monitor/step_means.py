@@ -1,19 +1,20 @@
-"""Means over replicas, each of one step, although replicas reach a step at different times."""
+"""Per-step means over replicas, which reach each step at different times."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from statistics import fmean
 
-MOST = 1000
-"""Steps that are kept while a replica lags behind."""
+MAX_STEPS = 1000
+"""Maximum number of steps buffered while a replica lags behind."""
 
 
 class StepMeans:
-    """The mean of a number that each replica reports with its steps.
+    """Averages a value that replicas report per step.
 
     Args:
-        from_all: whether every replica that trains reports it. If not, only those that did are waited for.
+        from_all: whether every training replica reports the value. If not, wait only for replicas that have reported it
+            before.
     """
 
     def __init__(self, *, from_all: bool = True) -> None:
@@ -23,11 +24,11 @@ class StepMeans:
         self._last: dict[int, int] = {}
         """Replica -> its newest step."""
         self._repeated = False
-        """Whether a replica has reported a second step: all that report the number should have done so by then."""
+        """Whether any replica has reported twice. By then every reporting replica should have reported once."""
         self._newest: tuple[int, float] | None = None
 
     def add(self, replica: int, step: int, value: float) -> None:
-        """Add the value of one replica. A replica that went back to an earlier step takes its later values back."""
+        """Add one replica's value. If the replica went back to an earlier step, drop its later values."""
         if step <= self._last.get(replica, -1):
             for later in [each for each in self._reported if each >= step]:
                 self._reported[later].pop(replica, None)
@@ -40,14 +41,14 @@ class StepMeans:
         if step not in self._reported and self._reported and step < next(reversed(self._reported)):
             self._reported = dict(sorted([*self._reported.items(), (step, {})]))
         self._reported.setdefault(step, {})[replica] = value
-        if len(self._reported) > MOST:
+        if len(self._reported) > MAX_STEPS:
             del self._reported[next(iter(self._reported))]
 
     def newest(self, training: Mapping[int, int]) -> tuple[int, float] | None:
-        """The newest step that all replicas have reported, and the mean of their values; None before there is one.
+        """Return the newest step that all replicas have reported and its mean, or None if there is none yet.
 
         Args:
-            training: replicas that train, each with the first step that has to have its value.
+            training: training replica -> first step for which its value is required.
         """
         if not self._from_all and self._repeated:
             training = {replica: since for replica, since in training.items() if replica in self._last}

@@ -1,7 +1,7 @@
 """The state of a run, folded from its events.
 
-The fold also writes the sentences a user must not miss (:class:`Note`), so that the terminal, the report and any
-other view tell the same story in the same words. It is a long file because each event has its place in that story.
+The fold also produces the messages for users (:class:`Note`), so that the terminal, the report and all other views use
+the same wording. This module is long because it handles every kind of event.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.step_means import StepMeans
 
 SMOOTHING = 0.5
-"""Weight of the newest step in the tokens a second of a replica."""
+"""Weight of the newest step in a replica's moving average of tokens/s."""
 
 FAULT_WINDOW = 60.0
-"""Seconds within which a failure is put down to the fault injected before it."""
+"""A failure within this many seconds of an injected fault is attributed to that fault."""
 
-TOLD_ROWS = 10
-"""That were left out of the data, each in a note of its own; of more, the number is enough."""
+MAX_ROW_NOTES = 10
+"""Number of skipped rows that get their own note. Further rows are only counted."""
 
-MANY_TOKENS = 1024
-"""Of a step for a rank, which take a CPU some seconds even with the smallest models."""
+SLOW_CPU_TOKENS = 1024
+"""Tokens per step and rank that take seconds on a CPU, even with the smallest models."""
 
 Kind = Literal["bad", "warning", "good", "info"]
 
 
 class State(Enum):
-    """What a replica is doing; the value is the word to show."""
+    """The state of a replica or spare. The value is the text shown to users."""
 
     STARTING = "starting"
     TRAINING = "training"
@@ -57,7 +57,7 @@ AFTER_FAILURE = {"respawn": State.RESPAWNING, "reallocate": State.REALLOCATING, 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Note:
-    """One sentence worth keeping, ``seconds`` after the start of the run."""
+    """A message for the user, ``seconds`` after the start of the run."""
 
     seconds: float
     kind: Kind
@@ -66,7 +66,7 @@ class Note:
 
 @dataclass(kw_only=True, slots=True)
 class Failure:
-    """One failure of a replica, and when the replica was back."""
+    """One failure of a replica and its recovery."""
 
     event: events.ReplicaFailed
     since: float
@@ -91,7 +91,7 @@ class Failure:
 
 @dataclass(kw_only=True, slots=True)
 class ReplicaSummary:
-    """Where one replica stands."""
+    """The status of one replica."""
 
     replica: int
     state: State = State.STARTING
@@ -99,11 +99,11 @@ class ReplicaSummary:
     step: int = 0
     loss: float | None = None
     loss_step: int = 0
-    """The step that ``loss`` is of."""
+    """The step at which ``loss`` was measured."""
     reports_from: int = 0
-    """The first step that it trained on the state of its peers, since it last copied that."""
+    """The first step trained since the replica last healed."""
     tokens: int = 0
-    """Tokens trained in all attempts, those that a failure threw away included."""
+    """Tokens trained in all attempts, including tokens lost to failures."""
     outer_step: int = 0
     """Number of the last outer step it committed."""
     outer_steps: int = 0
@@ -114,20 +114,20 @@ class ReplicaSummary:
     healed: bool = False
     """Whether the state came from a peer since the last committed outer step."""
     faults: list[events.FaultInjected] = field(default_factory=list)
-    """Faults that no failure has answered yet."""
+    """Injected faults not yet matched to a failure."""
     recent_tokens: float = 0.0
     recent_seconds: float = 0.0
     hosts: list[str] = field(default_factory=list)
-    """Of each rank."""
+    """Host of each rank."""
 
     @property
     def tokens_per_second(self) -> float | None:
-        """Over the last few steps of this attempt; None before the first."""
+        """Throughput over the last few steps of this attempt; None before the first step."""
         return self.recent_tokens / self.recent_seconds if self.recent_seconds > 0 else None
 
 
 class RunSummary:
-    """The state of the run whose events it was called with; a new ``run_started`` begins anew.
+    """The state of a run, updated by calling it with each event. ``run_started`` resets it.
 
     ``replicas`` maps a replica's number to its :class:`ReplicaSummary`; ``notes`` are in the order of arrival.
     """
@@ -142,7 +142,7 @@ class RunSummary:
         self.finished: events.RunFinished | None = None
         self.replicas = {r: ReplicaSummary(replica=r) for r in range(started.num_replicas if started else 0)}
         self.spares = dict.fromkeys(range(started.spares if started else 0), State.STARTING)
-        """Number of each hot spare -> what it is doing."""
+        """Number of each hot spare -> its state."""
         self.step = 0
         """Furthest inner step of any replica."""
         self.participants: int | None = None
@@ -150,11 +150,11 @@ class RunSummary:
         self._losses, self._validations = StepMeans(), StepMeans()
         self._trained_at_end: dict[int, int] | None = None
         self.resumed = 0
-        """The step at which it goes on with another run; 0 for a run of its own."""
+        """The step that the run continued from; 0 if it started from scratch."""
         self._continued: RunSummary | None = None
         """The run that this one continues, if its events are known."""
         self._outer_steps_before = 0
-        """Committed by the run that this one goes on with."""
+        """Outer steps committed before the checkpoint that this run continued from."""
         self._rows_left_out: set[int] = set()
         self._more_left_out = 0
         self.lighthouse_failures = 0
@@ -162,12 +162,12 @@ class RunSummary:
         self._start = started.time if started else None
         self._last = started.time if started else 0.0
         self._first_step: tuple[float, int] | None = None
-        self._unanswered: list[Failure] = []
-        """Those after which no other replica has committed an outer step yet."""
+        self._awaiting_peer_commit: list[Failure] = []
+        """Failures after which no peer has committed an outer step yet."""
 
     @classmethod
     def read(cls, path: Path) -> RunSummary:
-        """The summary of the last run in an ``events.jsonl``; lines this version cannot read are left out.
+        """Summarize the last run in an ``events.jsonl``, skipping lines that this version cannot parse.
 
         Raises FileNotFoundError when there is no such file.
         """
@@ -183,7 +183,7 @@ class RunSummary:
 
     @property
     def steps(self) -> int:
-        """Inner steps that each replica is to take."""
+        """Target number of inner steps per replica."""
         return self.started.steps if self.started else 0
 
     @property
@@ -204,16 +204,16 @@ class RunSummary:
     @property
     def failures(self) -> list[Failure]:
         """Failures of all replicas, oldest first."""
-        every = (failure for replica in self.replicas.values() for failure in replica.failures)
-        return sorted(every, key=lambda failure: failure.event.time)
+        failures = (failure for replica in self.replicas.values() for failure in replica.failures)
+        return sorted(failures, key=lambda failure: failure.event.time)
 
     @property
     def parts(self) -> list[RunSummary]:
-        """The runs that this one continues, as far as their events are known, oldest first, and itself."""
-        found: list[RunSummary] = [self]
-        while (before := found[0]._continued) is not None:
-            found.insert(0, before)
-        return found
+        """The recorded runs that this one continues, oldest first, followed by this run."""
+        parts: list[RunSummary] = [self]
+        while (before := parts[0]._continued) is not None:
+            parts.insert(0, before)
+        return parts
 
     @property
     def all_failures(self) -> list[tuple[Failure, RunSummary]]:
@@ -222,16 +222,16 @@ class RunSummary:
 
     @property
     def outer_steps(self) -> int:
-        """Outer steps the run has committed: the furthest of any replica, less those of runs that it goes on with."""
+        """Outer steps committed by the furthest replica since the run started or continued."""
         furthest = max((replica.outer_step for replica in self.replicas.values()), default=0)
         return max(0, furthest - self._outer_steps_before)
 
     @property
     def training(self) -> dict[int, int]:
-        """Replicas that train on the common state, or did when the run ended -> the first step that each reports."""
+        """Replica that trains on the shared state, or did when the run ended -> first step whose loss counts."""
         if self._trained_at_end is not None:
             return self._trained_at_end
-        # Replicas that start together are waited for, those that come later are not.
+        # Wait for the replicas of the initial launch, but not for replicas that start later.
         first = self.outer_steps == 0
         return {
             number: replica.reports_from
@@ -241,7 +241,7 @@ class RunSummary:
 
     @property
     def mean_loss(self) -> tuple[int, float] | None:
-        """The newest step that all replicas that train have reported, and their mean loss there."""
+        """The newest step that all training replicas have reported, and their mean loss at that step."""
         return self._losses.newest(self.training)
 
     @property
@@ -256,33 +256,33 @@ class RunSummary:
 
     @property
     def mean_validation(self) -> tuple[int, float] | None:
-        """As ``mean_loss``, on the data held out."""
+        """The newest step that all training replicas have validated, and their mean validation loss."""
         return self._validations.newest(self.training)
 
     @property
     def validation(self) -> str | None:
-        """``mean_validation`` in a phrase."""
-        found = self.mean_validation
-        return None if found is None else f"validation loss {loss_text(found[1])} at step {found[0]}"
+        """``mean_validation`` as text."""
+        mean = self.mean_validation
+        return None if mean is None else f"validation loss {loss_text(mean[1])} at step {mean[0]}"
 
     @property
     def tokens_per_second(self) -> float:
-        """Tokens a second of all replicas over the whole run, launches and recoveries included."""
+        """Throughput of all replicas over the whole run, including startup and recovery."""
         return sum(replica.tokens for replica in self.replicas.values()) / self.elapsed if self.elapsed > 0 else 0.0
 
     def seconds_at(self, time: float) -> float:
-        """Seconds since the start of the run at an epoch time; 0 when a host's clock runs behind."""
+        """Convert an epoch time to seconds since the start of the run; never negative, even if a host's clock lags."""
         return 0.0 if self._start is None else max(0.0, time - self._start)
 
     def remaining_seconds(self, now: float) -> float | None:
-        """Seconds to the last step at the run's mean pace so far; None before there is one."""
+        """Estimate the remaining time from the mean pace so far; None until the pace is known."""
         if self._first_step is None or self.step <= self._first_step[1]:
             return None
         since, first = self._first_step
         return max(0.0, now - since) / (self.step - first) * max(0, self.steps - self.step)
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event. Those that change nothing a user sees are let pass."""
+        """Apply one event. Events that change nothing visible are ignored."""
         if isinstance(event, events.RunStarted):
             if self.started is not None:
                 self._previous = copy.copy(self)
@@ -313,7 +313,7 @@ class RunSummary:
                 for failure in replica.failures:
                     failure.started = failure.started or event.time
                 if event.spare is not None:
-                    self.spares[event.spare] = State.STARTING  # the next of its number
+                    self.spares[event.spare] = State.STARTING  # a new spare reuses the number
                     self._note(event, "good", f"spare {event.spare} takes the place of replica {event.replica}")
             case events.ReplicaBehind():
                 self._replica(event.replica).state = State.BEHIND
@@ -323,15 +323,15 @@ class RunSummary:
                 self.spares[event.spare] = State.READY
             case events.SpareFailed():
                 self.spares[event.spare] = AFTER_FAILURE.get(event.action, State.RESPAWNING)
-                then = "giving it up" if event.action == "give up" else "starting another"
+                action = "giving it up" if event.action == "give up" else "starting another"
                 log = f", log: {event.log}" if event.log else ""
-                self._note(event, "bad", f"spare {event.spare} failed: {first_line(event.cause)}; {then}{log}")
+                self._note(event, "bad", f"spare {event.spare} failed: {first_line(event.cause)}; {action}{log}")
             case events.HostsAwaited():
                 job = f" (job {event.number})" if event.number else ""
                 self._note(event, "info", f"{event.job} waits for hosts{job}: {event.reason}")
             case events.HostsLeftOut():
-                which = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
-                self._note(event, "bad", f"{which} left out from now on: {event.reason}")
+                hosts = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
+                self._note(event, "bad", f"{hosts} excluded from now on: {event.reason}")
             case events.ReplicaFailed():
                 self._add_failure(event)
             case events.ReplicaLost():
@@ -340,7 +340,7 @@ class RunSummary:
                 self._note(event, "bad", f"replica {event.replica} lost after {after}")
             case events.ReplicaLeft():
                 self._replica(event.replica).state = State.LEFT
-                why = ": the time of its hosts is nearly up, and it moves to others" if event.moves else ""
+                why = ": its hosts are near their time limit, so it moves to others" if event.moves else ""
                 self._note(event, "good", f"replica {event.replica} has left{why}")
             case events.Scaled():
                 self._scale(event)
@@ -354,32 +354,31 @@ class RunSummary:
                 target = f"the lighthouse (pid {event.pid})"
                 if event.replica is not None:
                     self._replica(event.replica).faults.append(event)
-                    who = "actor" if event.rank is None else f"rank {event.rank}"
-                    target = f"replica {event.replica} {who} (pid {event.pid})"
+                    process = "actor" if event.rank is None else f"rank {event.rank}"
+                    target = f"replica {event.replica} {process} (pid {event.pid})"
                 self._note(event, "warning", f"fault injected: {event.signal} to {target} at step {event.step}")
             case events.ReplicaSlow():
-                peers = f"its peers wait, who trained {event.others:.1f} s for outer step {event.outer_step}"
-                took = f"while it took {event.seconds:.1f} s"
-                self._note(event, "warning", f"replica {event.replica} is slow: {peers}, {took}")
+                times = f"{event.seconds:.1f} s for outer step {event.outer_step}, the others {event.others:.1f} s"
+                self._note(event, "warning", f"replica {event.replica} is slow: {times}")
             case events.WriteFailed():
-                what, then = "events.jsonl", "training goes on, its events are kept in memory"
+                subject, action = "events.jsonl", "training continues, its events are kept in memory"
                 if event.replica is not None:
                     part, it = (f"checkpoint of step {event.step}", "it") if event.step else ("metrics", "them")
-                    then = "it is tried again" if event.again else f"training goes on without {it}"
-                    what = f"replica {event.replica}'s {part}"
-                self._note(event, "bad", f"{what} could not be written: {event.error}; {then}")
+                    action = "retrying" if event.again else f"training continues without {it}"
+                    subject = f"replica {event.replica}'s {part}"
+                self._note(event, "bad", f"{subject} could not be written: {event.error}; {action}")
             case events.LighthouseFailed():
                 self.lighthouse_failures += 1
-                self._note(event, "bad", f"lighthouse failed: {first_line(event.cause)}; starting it again")
+                self._note(event, "bad", f"lighthouse failed: {first_line(event.cause)}; restarting it")
             case events.LighthouseStarted() if self.lighthouse_failures:
-                self._note(event, "good", f"lighthouse answers again at {event.address}")
+                self._note(event, "good", f"lighthouse is back at {event.address}")
             case events.Resumed():
                 self._add_resumed(event)
             case events.ObserverFailed():
-                self._note(event, "bad", f"{event.observer} is shown no more events: {event.error}; training goes on")
+                self._note(event, "bad", f"{event.observer} receives no more events: {event.error}; training continues")
             case events.RunEnding():
-                then = "all replicas save and end after their next outer step; once more stops them now"
-                self._note(event, "warning", f"{event.reason}: {then}")
+                action = "all replicas save and end after their next outer step; a second signal stops them now"
+                self._note(event, "warning", f"{event.reason}: {action}")
             case events.RunFinished():
                 self._end(event)
 
@@ -390,12 +389,12 @@ class RunSummary:
         self.notes.append(Note(seconds=self.seconds_at(event.time), kind=kind, text=text))
 
     def _announce_steps(self, event: events.ReplicaStarted) -> None:
-        """Say how much there is to do before the first step is reported, which may take minutes."""
+        """Announce the size of the first step, which may take minutes to complete."""
         if self.started is None or not (tokens := self.started.rank_tokens):
             return
-        slow = self.started.device == "cpu" and tokens >= MANY_TOKENS
-        less = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
-        self._note(event, "info", f"the first step begins, with {tokens:,} tokens for each rank{less}")
+        slow = self.started.device == "cpu" and tokens >= SLOW_CPU_TOKENS
+        hint = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
+        self._note(event, "info", f"the first step begins, with {tokens:,} tokens for each rank{hint}")
 
     def _scale(self, event: events.Scaled) -> None:
         change = f"from {event.from_replicas} to {event.to_replicas} replicas"
@@ -404,7 +403,7 @@ class RunSummary:
             if (replica := self._replica(number)).state in (State.LEFT, State.LOST):
                 replica.state = State.STARTING
         for number, replica in self.replicas.items():
-            # What still runs leaves by itself.
+            # Running replicas report their own ReplicaLeft.
             if number >= event.to_replicas and replica.state in (State.RESPAWNING, State.REALLOCATING, State.LOST):
                 replica.state = State.LEFT
 
@@ -412,16 +411,16 @@ class RunSummary:
         for line in event.ignored:
             self._note(event, "warning", f"checkpoint not used: {line}")
         if not event.step:
-            self._note(event, "warning", "no checkpoint can be used, training begins anew")
+            self._note(event, "warning", "no checkpoint can be used, training starts from scratch")
             return
         self._continued = self._previous
         while self._continued is not None and self._continued.step < event.step:
-            self._continued = self._continued._previous  # that one began anew, and left the checkpoints alone
+            self._continued = self._continued._previous  # that run started from scratch and kept the checkpoints
         self.step = self.resumed = event.step
         self._outer_steps_before = event.outer_step
         self._note(event, "info", f"resumed from the checkpoints of step {event.step}, outer step {event.outer_step}")
         for replica in sorted(set(self.replicas) - set(event.replicas)):
-            self._note(event, "warning", f"replica {replica} has no part of it and heals from its peers")
+            self._note(event, "warning", f"replica {replica} has no checkpoint of that step and heals from its peers")
         for line in event.notes:
             self._note(event, "warning", line)
 
@@ -431,14 +430,14 @@ class RunSummary:
             self._note(event, "bad", f"replica {event.replica} loss is {event.loss} at step {event.step}")
         replica.step, replica.loss, replica.loss_step = event.step, event.loss, event.step
         replica.tokens += event.tokens
-        # Means of tokens and of seconds, not of their ratio: a slow step weighs as long as it lasted.
+        # Average tokens and seconds rather than their ratio, so that each step is weighted by its duration.
         replica.recent_tokens += SMOOTHING * (event.tokens - replica.recent_tokens)
         replica.recent_seconds += SMOOTHING * (event.seconds - replica.recent_seconds)
         self.step = max(self.step, event.step)
         if self._first_step is None:
             self._first_step = event.time, event.step
         if replica.state is State.STARTING:
-            # A relaunched replica trains for nobody until its peers' state has replaced its own.
+            # A restarted replica's steps do not count until it has healed.
             heals = replica.attempts > 1 and len(self.replicas) > 1 and self.method != "none"
             replica.state = State.HEALING if heals else State.TRAINING
         elif replica.state is State.HEALING and self.method == "none":
@@ -448,21 +447,21 @@ class RunSummary:
 
     def _add_left_out(self, event: events.RowsLeftOut) -> None:
         new = [why for row, why in zip(event.rows, event.why, strict=False) if row not in self._rows_left_out]
-        for why in new[: max(0, TOLD_ROWS - self.rows_left_out)]:
-            self._note(event, "warning", f"left out of the data: {why}")
+        for why in new[: max(0, MAX_ROW_NOTES - self.rows_left_out)]:
+            self._note(event, "warning", f"skipped in the data: {why}")
         self._rows_left_out.update(event.rows)
         self._more_left_out += event.more
 
     @property
     def rows_left_out(self) -> int:
-        """Documents that nothing could be learned from."""
+        """Number of unusable documents skipped."""
         return len(self._rows_left_out) + self._more_left_out
 
     def _add_quorum(self, event: events.Quorum) -> None:
         replica = self._replica(event.replica)
         self.participants = event.participants
         replica.healed = replica.healed or event.healing
-        # A finished replica still attends quorums for peers that are not, and stays a finished one.
+        # A finished replica still joins quorums for unfinished peers, which does not change its state.
         if replica.state in ALIVE:
             replica.state = State.HEALING if event.healing else State.TRAINING
 
@@ -471,33 +470,33 @@ class RunSummary:
         if not event.committed:
             replica.outer_failures += 1
             why = f": {first_line(event.error)}" if event.error else ""
-            what = f"outer step {event.outer_step + 1} at step {event.step}"
-            self._note(event, "warning", f"replica {event.replica} did not commit {what}{why}")
+            subject = f"outer step {event.outer_step + 1} at step {event.step}"
+            self._note(event, "warning", f"replica {event.replica} did not commit {subject}{why}")
             return
-        for failure in self._unanswered:
+        for failure in self._awaiting_peer_commit:
             if failure.event.replica != event.replica:
                 failure.peers = event
-        self._unanswered = [failure for failure in self._unanswered if failure.peers is None]
+        self._awaiting_peer_commit = [failure for failure in self._awaiting_peer_commit if failure.peers is None]
         replica.outer_steps += 1
         replica.outer_step, replica.step = event.outer_step, event.step
         if not event.contributed:
-            replica.loss = None  # it has healed: its last loss is of another step and of what is gone
+            replica.loss = None  # it has healed, so its last loss belongs to a discarded state
         if not event.contributed or replica.state in (State.HEALING, State.BEHIND):
             replica.reports_from = event.step + 1
         self.step = max(self.step, event.step)
         if replica.state in ALIVE:
             replica.state = State.TRAINING
-            self._back(event, replica)
+            self._mark_recovered(event, replica)
 
-    def _back(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
-        """Settle the failures that this outer step ends."""
-        settled = [failure for failure in replica.failures if failure.back is None]
-        for failure in settled:
+    def _mark_recovered(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
+        """Mark the replica's open failures as recovered at this outer step."""
+        recovered = [failure for failure in replica.failures if failure.back is None]
+        for failure in recovered:
             failure.back = event.time
         how = "healed from its peers" if replica.healed else "commits again"
-        if settled:
-            what = "the fault" if settled[0].injected else "its failure"
-            after = f", back {settled[0].recovery_seconds:.1f} s after {what}"
+        if recovered:
+            subject = "the fault" if recovered[0].injected else "its failure"
+            after = f", back {recovered[0].recovery_seconds:.1f} s after {subject}"
             self._note(event, "good", f"replica {event.replica} {how} at step {event.step}{after}")
         elif replica.healed:
             self._note(event, "good", f"replica {event.replica} {how} at step {event.step}")
@@ -508,17 +507,17 @@ class RunSummary:
         faults = [fault for fault in replica.faults if 0 <= event.time - fault.time <= FAULT_WINDOW]
         since = min((fault.time for fault in faults), default=event.time)
         replica.failures.append(Failure(event=event, since=since, injected=bool(faults)))
-        self._unanswered.append(replica.failures[-1])
+        self._awaiting_peer_commit.append(replica.failures[-1])
         replica.faults.clear()
         replica.state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
         replica.recent_tokens = replica.recent_seconds = 0.0
-        who = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
+        process = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
         if event.rank is not None and len({host for each in self.replicas.values() for host in each.hosts}) > 1:
-            who += f" on {replica.hosts[event.rank]}"
-        then = "giving it up" if replica.state is State.LOST else replica.state.value
+            process += f" on {replica.hosts[event.rank]}"
+        action = "giving it up" if replica.state is State.LOST else replica.state.value
         cause = first_line(event.cause)
         log = f", log: {event.log}" if event.log else ""
-        self._note(event, "bad", f"{who} failed at step {event.step}: {cause}; {then}{log}")
+        self._note(event, "bad", f"{process} failed at step {event.step}: {cause}; {action}{log}")
 
     def _end(self, event: events.RunFinished) -> None:
         self._trained_at_end = self.training
@@ -535,19 +534,19 @@ class RunSummary:
 
 
 def first_line(text: str) -> str:
-    """The line of a cause that says most: the last of a traceback, else the first; empty if there is none."""
+    """Return the most informative line of a cause: the last of a traceback, else the first; empty if there is none."""
     lines = [line.strip() for line in text.splitlines() if line.strip()] or [""]
     return lines[-1] if lines[0].startswith("Traceback") else lines[0]
 
 
 def loss_text(loss: float) -> str:
-    """Four decimals, or a power of ten for what would not fit the column."""
+    """Format a loss with four decimals, or in scientific notation if it would not fit the column."""
     return f"{loss:.4f}" if abs(loss) < 1000 or not math.isfinite(loss) else f"{loss:.2e}"
 
 
-def loss_at(of: int, loss: float, step: int) -> str:
-    """``loss 5.0000``, with the step that it is ``of`` if that is another than ``step``."""
-    return f"loss {loss_text(loss)}" + ("" if of == step else f" at step {of}")
+def loss_at(loss_step: int, loss: float, step: int) -> str:
+    """Format a loss as ``loss 5.0000``, adding ``loss_step`` if that differs from ``step``."""
+    return f"loss {loss_text(loss)}" + ("" if loss_step == step else f" at step {loss_step}")
 
 
 def plural(count: int, noun: str) -> str:

@@ -1,4 +1,4 @@
-"""A run in the terminal while it goes on: live on a terminal, plain lines anywhere else."""
+"""Shows a run's progress: a live table on a terminal, plain lines elsewhere."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ REFRESHES_PER_SECOND = 4
 PAST_NOTES = 10
 
 FRAME_LINES = 7
-"""Lines of the live view that are not a replica's."""
+"""Lines of the live view other than the replica rows."""
 
 
 def terminal(descriptor: int = 1) -> TextIO:
-    """A way to where this process prints that stays when its standard output goes elsewhere."""
-    # Python's own choice for this terminal: the locale alone does not tell, because UTF-8 mode overrides it.
+    """Open a duplicate of an output descriptor, which later redirections do not affect."""
+    # Use Python's encoding for this terminal rather than the locale's, which UTF-8 mode overrides.
     encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
     return lossy(os.dup(descriptor), closes=True, encoding=encoding)
 
 
 def messages() -> contextlib.AbstractContextManager[TextIO]:
-    """A way to where a program's ``sys.stderr`` leads, be it a notebook's cell. It stays when that goes elsewhere."""
+    """Open a stream to the current ``sys.stderr``, which may be a notebook cell, unaffected by later redirections."""
     if sys.stderr is not None and sys.stderr is sys.__stderr__:
         return terminal(2)
     return contextlib.nullcontext(sys.stderr or io.StringIO())
@@ -66,7 +66,7 @@ def messages() -> contextlib.AbstractContextManager[TextIO]:
 
 @contextlib.contextmanager
 def shown(console: Console, print_end: Callable[[Console, RunSummary], None]) -> Generator[TerminalView]:
-    """A view for a run. Once that has begun, ``print_end`` follows however it ends."""
+    """Provide a view for a run. If the run starts, call ``print_end`` afterwards, whatever its outcome."""
     view = TerminalView(console)
     try:
         with view:
@@ -83,8 +83,8 @@ class TerminalView:
     ``plain=True``, every note and every outer step is one line without escape codes, flushed at once and never
     wrapped. ``summary`` holds the state of the run, for a report afterwards. Events may come from one thread only.
 
-    What else the process prints is left alone and would tear the live view: send it to a file, and give the view a
-    console on a copy of the terminal's descriptor, ``Console(file=terminal())``.
+    Other output of the process is not captured and would garble the live view. Redirect it to a file, and give the view
+    a console on a duplicate of the terminal's descriptor: ``Console(file=terminal())``.
     """
 
     def __init__(self, console: Console, *, plain: bool | None = None, clock: Callable[[], float] = time.time) -> None:
@@ -93,9 +93,9 @@ class TerminalView:
         self._plain = not console.is_terminal or console.is_dumb_terminal if plain is None else plain
         self._clock = clock
         self._lock = threading.Lock()
-        self._noted = 0
+        self._notes_shown = 0
         self._stepped = False
-        """Whether a first step has been told."""
+        """Whether the first step has been printed."""
         self._windows: dict[int, int] = {}
         self._live = Live(
             console=console,
@@ -117,33 +117,33 @@ class TerminalView:
         self._live.stop()
 
     def __call__(self, event: events.Event) -> None:
-        """Show one event, with every note it gave rise to."""
+        """Show one event and the notes that it produced."""
         # The lock keeps the refresh thread from seeing half an event. It is not held while printing, because
         # printing waits for the refresh thread.
         with self._lock:
             self.summary(event)
             if isinstance(event, events.RunStarted):
-                self._noted = 0
+                self._notes_shown = 0
                 self._windows.clear()
                 self._stepped = False
-            notes = self.summary.notes[self._noted :]
-            self._noted += len(notes)
+            notes = self.summary.notes[self._notes_shown :]
+            self._notes_shown += len(notes)
         if not self._plain:
             for note in notes:
                 self._console.print(note_line(note))
             return
         lines = [(note.seconds, note.text) for note in notes]
         if (line := self._progress(event)) is not None:
-            place = 0 if isinstance(event, events.RunStarted | events.ReplicaStarted) else len(lines)
-            lines.insert(place, (self.summary.seconds_at(event.time), line))
+            index = 0 if isinstance(event, events.RunStarted | events.ReplicaStarted) else len(lines)
+            lines.insert(index, (self.summary.seconds_at(event.time), line))
         for seconds, text in lines:
             self._write(seconds, text)
 
     def catch_up(self, past: Iterable[events.Event]) -> None:
-        """Take what has happened before anybody looked, and show the last of its notes."""
+        """Apply past events and show their most recent notes."""
         for event in past:
             self.summary(event)
-        self._noted = len(self.summary.notes)
+        self._notes_shown = len(self.summary.notes)
         for note in self.summary.notes[-PAST_NOTES:]:
             self._console.print(note_line(note))
 
@@ -151,7 +151,7 @@ class TerminalView:
         self._console.out(f"{stamp(seconds)} {text}", highlight=False)
 
     def _progress(self, event: events.Event) -> str | None:
-        """The plain line of an event that is no note: at most one a replica and outer step."""
+        """Return the plain progress line for an event: at most one per replica and outer step."""
         match event:
             case events.RunStarted():
                 return f"{headline(event)}, {event.steps} steps, files in {event.dump_folder}"
@@ -162,7 +162,7 @@ class TerminalView:
                 return f"spare {event.spare} is ready"
             case events.Validation():
                 return f"replica {event.replica} step {event.step}, validation loss {loss_text(event.loss)}"
-            case events.Metrics() if event.step % self._every == 0:
+            case events.Metrics() if event.step % self._print_interval == 0:
                 values = ", ".join(f"{name} {value:.4g}" for name, value in event.values.items())
                 return f"replica {event.replica} step {event.step}, {values}"
             case events.OuterStep(committed=True) if self.summary.method != "none":
@@ -170,18 +170,18 @@ class TerminalView:
                 outer = f"outer step {event.outer_step} with {peers} in {event.seconds:.2f} s"
                 return f"{self._position(event.replica, event.step)}, {outer}"
             case events.Step() if not self._stepped:
-                self._stepped = True  # or nobody would know for a whole window that it trains
+                self._stepped = True  # otherwise there would be no output for the whole first window
                 return self._position(event.replica, event.step)
             case events.Step() if self.summary.method == "none":
-                # Without outer steps, a line every sync_steps steps is as many.
-                before, now = self._windows.get(event.replica), event.step // self._every
+                # Without outer steps, print at the same rate: every sync_steps steps.
+                before, now = self._windows.get(event.replica), event.step // self._print_interval
                 self._windows[event.replica] = now
                 return self._position(event.replica, event.step) if now != before else None
         return None
 
     @property
-    def _every(self) -> int:
-        """Steps between two lines of what each step has."""
+    def _print_interval(self) -> int:
+        """Steps between two lines of per-step output."""
         return max(1, self.summary.started.sync_steps if self.summary.started else 1)
 
     def _position(self, number: int, step: int) -> str:
@@ -196,9 +196,9 @@ class TerminalView:
 
 
 def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
-    """The live view at one moment: what trains, a line a replica, the progress of the run.
+    """Render the live view: the headline, one row per replica and the progress bar.
 
-    Takes at most ``height`` lines: of many replicas it shows those that are not simply training first.
+    Uses at most ``height`` lines. If not all replicas fit, replicas that are not training come first.
     """
     if summary.started is None:
         return Text("starting ...\n")
@@ -216,7 +216,7 @@ def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
         *more,
         *validation,
         _progress(summary, now),
-        # Where the terminal echoes ^C: at the end of a full line it would wrap, and the frame leave a line behind.
+        # Room for the echo of ^C. After a full line it would wrap, and the frame would leave a stale line behind.
         Text(),
     )
 
@@ -271,7 +271,7 @@ def _progress(summary: RunSummary, now: float) -> Table:
 
 
 def note_line(note: Note) -> Table:
-    """A note with its time; what does not fit on the line continues below its own beginning."""
+    """Render a note with its time. Long text wraps with a hanging indent."""
     line = Table.grid(padding=(0, 1, 0, 0))
     line.add_column(no_wrap=True)
     line.add_column(overflow="fold")
@@ -280,19 +280,19 @@ def note_line(note: Note) -> Table:
 
 
 def headline(started: events.RunStarted) -> str:
-    """What trains, in a few words: ``3 replicas x 2 ranks, diloco every 20 steps, cpu``."""
-    who = f"{plural(started.num_replicas, 'replica')} x {plural(started.ranks_per_replica, 'rank')}"
+    """Describe a run briefly: ``3 replicas x 2 ranks, diloco every 20 steps, cpu``."""
+    text = f"{plural(started.num_replicas, 'replica')} x {plural(started.ranks_per_replica, 'rank')}"
     if started.spares:
-        who += f", {plural(started.spares, 'spare')}"
+        text += f", {plural(started.spares, 'spare')}"
     if started.method != "none":
-        who += f", {started.method} every {started.sync_steps} steps"
+        text += f", {started.method} every {started.sync_steps} steps"
     elif started.num_replicas > 1:
-        who += ", gradients joined every step"
-    return f"{who}, {started.device}"
+        text += ", gradients averaged every step"
+    return f"{text}, {started.device}"
 
 
 def stamp(seconds: float) -> str:
-    """Seconds since the start of the run, as every line begins."""
+    """Format seconds since the start of the run as a line prefix."""
     return f"[{seconds:7.1f} s]"
 
 

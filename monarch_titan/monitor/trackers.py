@@ -1,7 +1,7 @@
-"""The whole job as one run of TensorBoard and W&B, through its failures and restarts.
+"""Logs the whole job as one TensorBoard or W&B run, across failures and restarts.
 
-W&B has a process of its own, this module run as a program: it takes seconds to import, waits for the network, asks for
-passwords and waits once more at the exit, none of which a controller has time for.
+W&B runs in a subprocess that executes this module. It takes seconds to import, waits for the network, prompts for
+passwords and blocks at exit, and none of that may stall the controller.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from monarch_titan.monitor.summary import SHARING, RunSummary, State
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-EVERY = 1.0
-"""Seconds between two points of a figure, at least; the last one is always written."""
+MIN_INTERVAL_SECONDS = 1.0
+"""Minimum interval between two points of a metric. The last point is always written."""
 
 LOSS, VALIDATION = "loss/train", "loss/validation"
 FROM_ALL = (LOSS, VALIDATION)
-"""What every replica reports. Numbers of a trainer of one's own may come from some of them only."""
+"""Metrics that every replica reports. Custom metrics may come from only some replicas."""
 
 TRAINED = "tokens/trained"
-"""Committed ones and those of windows that go on: a smooth axis, where those committed stand still for a window."""
+"""Committed tokens plus the tokens of open windows: a smooth axis, whereas committed tokens jump once per window."""
 
 WANDB = {"WANDB_CONSOLE": "off", "WANDB_INIT_TIMEOUT": "30", "WANDB_FINISH_TIMEOUT": "30"}
-"""Unless the user says otherwise. The seconds are those that W&B may take to begin a run, and to send the rest of it at
-the end; then it is left on the disk."""
+"""Default environment for W&B. The timeouts, in seconds, limit starting a run and the final upload; after a timeout the
+run stays on disk."""
 
-ENDS_SECONDS = 4.0
-"""How long a run that ends waits for that: less than it waits for an observer."""
+FINISH_SECONDS = 4.0
+"""Wait for W&B's final upload. Must be shorter than the event log's wait for an observer."""
 
 
 class Tracker:
-    """Writes the figures of a run where ``config.metrics`` says. Not for a second run."""
+    """Writes the metrics of a single run to the trackers that the configuration enables."""
 
     def __init__(self, config: MonarchTrainer.Config, folder: Path) -> None:
         self._config, self._folder = config, folder
@@ -55,15 +55,15 @@ class Tracker:
         self._past = _Past()
         self._resumed = 0
         self._windows: dict[int, int] = {}
-        self._figures: dict[str, _Figure] = {}
+        self._metrics: dict[str, _Metric] = {}
         self._writers: list[_TensorBoard | _WandB] | None = None
         self._now = 0.0
         self._goodput: float | None = None
         self._since = 0.0, 0
-        self._told: dict[str, float] = {}
+        self._job_values: dict[str, float] = {}
 
     def __call__(self, event: events.Event) -> None:
-        """Add one event; what follows from it is written at the latest with the last one."""
+        """Handle one event. Pending values are written with the run's last event at the latest."""
         before = self._committed.total
         self._summary(event)
         self._committed(event)
@@ -90,59 +90,59 @@ class Tracker:
                 self._end(event)
 
     def _heals(self, replica: int) -> bool:
-        """Whether it trains what its peers' state is about to replace."""
-        known = self._summary.replicas
-        return replica in known and known[replica].state is State.HEALING
+        """Whether the replica trains on a state that healing is about to replace."""
+        replicas = self._summary.replicas
+        return replica in replicas and replicas[replica].state is State.HEALING
 
     def _add(self, name: str, event: events.Step | events.Validation | events.Metrics, value: float) -> None:
         if self._writers is None:
             self._writers = self._open()
         if self._heals(event.replica):
             return
-        figure = self._figures.setdefault(name, _Figure(means=StepMeans(from_all=name in FROM_ALL)))
-        figure.means.add(event.replica, event.step, value)
-        figure.time = self._now
-        self._show(name, figure)
+        metric = self._metrics.setdefault(name, _Metric(means=StepMeans(from_all=name in FROM_ALL)))
+        metric.means.add(event.replica, event.step, value)
+        metric.time = self._now
+        self._write_mean(name, metric)
 
-    def _show(self, name: str, figure: _Figure, last: bool = False) -> None:
-        """Write the newest mean, unless that was written or it is too soon."""
-        found = figure.means.newest(self._summary.training)
-        if found is not None and found[0] > figure.step and (last or self._now - figure.written >= EVERY):
-            figure.step, figure.written = found[0], self._now
-            self._write({name: found[1]} | (self._job() if name == LOSS else {}), found[0], figure.time)
+    def _write_mean(self, name: str, metric: _Metric, last: bool = False) -> None:
+        """Write the newest mean, unless it was already written or the previous write is too recent."""
+        mean = metric.means.newest(self._summary.training)
+        if mean is not None and mean[0] > metric.step and (last or self._now - metric.written >= MIN_INTERVAL_SECONDS):
+            metric.step, metric.written = mean[0], self._now
+            self._write({name: mean[1]} | (self._job_metrics() if name == LOSS else {}), mean[0], metric.time)
 
-    def _job(self) -> dict[str, float]:
-        """What no replica knows alone."""
+    def _job_metrics(self) -> dict[str, float]:
+        """Return the job-wide metrics."""
         sharing = (each for each in self._summary.replicas.values() if each.state in SHARING)
         since, before = self._since
         committed = self._past.tokens + self._committed.total
-        # Tokens are committed a window at a time: their rate is known when there are more, not in between.
-        if committed > before and self._now - since >= EVERY:
+        # Tokens are committed one window at a time, so update their rate only when the count grows.
+        if committed > before and self._now - since >= MIN_INTERVAL_SECONDS:
             self._goodput, self._since = (committed - before) / (self._now - since), (self._now, committed)
-        self._told = {
+        self._job_values = {
             "tokens/committed": committed,
             "tokens/trained_per_second": sum(each.tokens_per_second or 0.0 for each in sharing),
             "replicas/failures": self._past.failures + len(self._summary.failures),
             "replicas/recoveries": self._past.recoveries + _recoveries(self._summary),
         }
         if self._goodput is not None:
-            self._told["tokens/committed_per_second"] = self._goodput
+            self._job_values["tokens/committed_per_second"] = self._goodput
         if self._summary.participants is not None:
-            self._told["replicas/in_quorum"] = self._summary.participants
-        return self._told
+            self._job_values["replicas/in_quorum"] = self._summary.participants
+        return self._job_values
 
     def _write(self, values: dict[str, float], step: int, time: float) -> None:
         values = values | {TRAINED: self._past.tokens + self._committed.total + sum(self._windows.values())}
         for writer in list(self._writers or ()):
             try:
                 writer.write(values, step, time)
-            except OSError:  # W&B's process has ended, and has said why in controller.log
+            except OSError:  # W&B's process has exited; the reason is in controller.log
                 self._writers = [other for other in self._writers or () if other is not writer]
                 if not self._writers:
                     raise
 
     def _open(self) -> list[_TensorBoard | _WandB]:
-        """Begin where the run stands: one that fails before its first step leaves nothing behind."""
+        """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
         facts, writers = titan.facts(self._config), []
         self._past = _past(self._folder / "events.jsonl", self._past.began, self._resumed)
         self._since = self._summary.started.time if self._summary.started else self._now, self._past.tokens
@@ -153,24 +153,24 @@ class Tracker:
         return writers
 
     def _end(self, event: events.RunFinished) -> None:
-        for name, figure in self._figures.items():
-            self._show(name, figure, last=True)
-        told = self._told
-        if self._job() != told:
-            self._write(self._told, self._summary.step, self._now)
+        for name, metric in self._metrics.items():
+            self._write_mean(name, metric, last=True)
+        previous = self._job_values
+        if self._job_metrics() != previous:
+            self._write(self._job_values, self._summary.step, self._now)
         for writer in self._writers or ():
             writer.close(event.status)
 
 
 @dataclass(slots=True)
-class _Figure:
-    """A number that replicas report; the job's is their mean at one step."""
+class _Metric:
+    """A metric that replicas report. The job's value is their mean at one step."""
 
     means: StepMeans
     step: int = 0
-    """That was written last."""
+    """The last step written."""
     time: float = 0.0
-    """When a replica reported last."""
+    """Time of the latest report from any replica."""
     written: float = -math.inf
 
 
@@ -179,29 +179,29 @@ class _Figure:
 
 @dataclass(slots=True)
 class _Past:
-    """What the training has behind it that a run goes on with."""
+    """Totals of the earlier runs that this run continues."""
 
     began: float = 0.0
-    """Epoch seconds at which its first run started."""
+    """Start time of the first run, in epoch seconds."""
     tokens: int = 0
-    """Committed at the step that the run goes on from."""
+    """Tokens committed up to the step that this run continues from."""
     failures: int = 0
     recoveries: int = 0
 
 
 @dataclass(slots=True)
 class _Run:
-    """One run of a folder, as far as later ones need to know."""
+    """An earlier run in the same folder."""
 
     resumed: int = 0
-    """The step that it went on from."""
+    """The step that it continued from."""
     tokens: Counter[int] = field(default_factory=Counter)
     """Step -> tokens that were committed there."""
     summary: RunSummary = field(default_factory=RunSummary)
 
 
 def _past(path: Path, began: float, step: int) -> _Past:
-    """Follow the run that began then at ``step`` back to where its training began, from checkpoint to checkpoint."""
+    """Sum up the runs before the one that started at time ``began`` from ``step``, following checkpoints backwards."""
     past = _Past(began=round(began, 3))
     for run in reversed(_runs(path, past.began) if step else []):
         past.tokens += sum(tokens for at, tokens in run.tokens.items() if at <= step)
@@ -215,7 +215,7 @@ def _past(path: Path, began: float, step: int) -> _Past:
 
 
 def _runs(path: Path, until: float) -> list[_Run]:
-    """All runs in a file of events that began before a time."""
+    """Return the runs in an event file that started before ``until``."""
     runs: list[_Run] = []
     committed = CommittedTokens()
     with contextlib.closing(EventFile(path)) as file:
@@ -244,11 +244,11 @@ def _recoveries(summary: RunSummary) -> int:
 
 
 class _TensorBoard:
-    """One curve in one folder, over steps. What earlier runs have written of steps from ``begins`` on is replaced."""
+    """Writes curves over steps to one folder, replacing earlier runs' points from ``first_step`` on."""
 
-    def __init__(self, folder: Path, begins: int) -> None:
+    def __init__(self, folder: Path, first_step: int) -> None:
         self._folder = folder
-        self._begins: int | None = begins
+        self._first_step: int | None = first_step
         self._file: Any = None
 
     def write(self, values: dict[str, float], step: int, time: float) -> None:
@@ -256,12 +256,12 @@ class _TensorBoard:
 
         try:
             if self._file is None:
-                self._file = SummaryWriter(str(self._folder), purge_step=self._begins)
-                self._begins = None
+                self._file = SummaryWriter(str(self._folder), purge_step=self._first_step)
+                self._first_step = None
             for name, value in values.items():
                 self._file.add_scalar(name, value, step, time)
             self._file.flush()
-        except OSError:  # the disk is full, and this file takes nothing more: another one goes on when there is room
+        except OSError:  # a full disk breaks this writer for good; the next write opens a new file
             self._file = None
 
     def close(self, status: str) -> None:
@@ -271,7 +271,7 @@ class _TensorBoard:
 
 
 class _WandB:
-    """This end of W&B's process: a line for each call of its run's methods."""
+    """Client of the W&B subprocess. Sends one JSON line per method call on the run."""
 
     def __init__(self, config: MonarchTrainer.Config, folder: Path, began: float) -> None:
         with (folder / "controller.log").open("ab") as log:
@@ -281,13 +281,13 @@ class _WandB:
                 stdout=log,
                 stderr=log,
                 env=WANDB | os.environ,
-                start_new_session=True,  # Ctrl-C is for the controller, and the last figures come after it
+                start_new_session=True,  # Ctrl-C must reach only the controller, which then sends the last metrics
             )
         self._send(_wandb_run(folder, began, config.monarch.tracker.replicas) | {"config": config.to_dict()})
 
-    def _send(self, what: Any) -> None:
+    def _send(self, message: Any) -> None:
         assert self._process.stdin is not None
-        self._process.stdin.write(json.dumps(what, default=str).encode() + b"\n")
+        self._process.stdin.write(json.dumps(message, default=str).encode() + b"\n")
         self._process.stdin.flush()
 
     def write(self, values: dict[str, float], step: int, time: float) -> None:
@@ -296,41 +296,41 @@ class _WandB:
     def close(self, status: str) -> None:
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
             self._send(["finish", {"exit_code": int(status == "failed")}])
-            self._process.communicate(timeout=ENDS_SECONDS)
+            self._process.communicate(timeout=FINISH_SECONDS)
 
 
 def _wandb_run(folder: Path, began: float, grouped: bool) -> dict[str, Any]:
-    """What W&B is to call the run: the user's variables, by TorchTitan's names or, where these are None, by its own."""
-    given = os.environ.get
-    name = given("WANDB_RUN_NAME") or given("WANDB_NAME") or folder.name
-    tags = given("WANDB_RUN_TAGS")
+    """Return the arguments of ``wandb.init`` from TorchTitan's environment variables. For None, W&B reads its own."""
+    getenv = os.environ.get
+    name = getenv("WANDB_RUN_NAME") or getenv("WANDB_NAME") or folder.name
+    tags = getenv("WANDB_RUN_TAGS")
     training = f"{folder}{folder.stat().st_ino}{began}"
     return {
-        "id": given("WANDB_RUN_ID") or hashlib.sha256(training.encode()).hexdigest()[:12],
+        "id": getenv("WANDB_RUN_ID") or hashlib.sha256(training.encode()).hexdigest()[:12],
         "resume": "allow",
         "name": name,
-        "project": given("WANDB_PROJECT") or "torchtitan",
-        "entity": given("WANDB_TEAM"),
-        "notes": given("WANDB_RUN_NOTES"),
+        "project": getenv("WANDB_PROJECT") or "torchtitan",
+        "entity": getenv("WANDB_TEAM"),
+        "notes": getenv("WANDB_RUN_NOTES"),
         "tags": tags.split(",") if tags else None,
-        "group": given("WANDB_RUN_GROUP") or (name if grouped else None),
-        "job_type": given("WANDB_RUN_JOB_TYPE"),
-        "dir": given("WANDB_DIR") or str(folder),
+        "group": getenv("WANDB_RUN_GROUP") or (name if grouped else None),
+        "job_type": getenv("WANDB_RUN_JOB_TYPE"),
+        "dir": getenv("WANDB_DIR") or str(folder),
     }
 
 
 def _serve_wandb() -> None:
-    """W&B's process. Without a network, or where nobody is logged in, the run is written to be sent later."""
+    """Run the W&B subprocess. Without a network or a login, log offline for a later sync."""
     lines = map(json.loads, sys.stdin)
-    named = next(lines)
+    init_arguments = next(lines)
     import wandb
 
     try:
-        run = wandb.init(**named)
+        run = wandb.init(**init_arguments)
     except wandb.Error as error:
-        print(f"W&B: {error} This sends the run later: wandb sync {named['dir']}/wandb", flush=True)
+        print(f"W&B: {error} To upload the run later: wandb sync {init_arguments['dir']}/wandb", flush=True)
         wandb.teardown()  # else the run's id is still in use
-        run = wandb.init(**named, mode="offline")
+        run = wandb.init(**init_arguments, mode="offline")
     run.define_metric(TRAINED)
     run.define_metric("*", step_metric=TRAINED)
     for method, arguments in lines:

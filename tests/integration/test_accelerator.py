@@ -166,7 +166,7 @@ def test_host_with_a_broken_device_is_left_out_before_anything_trains_there(
     (left_out,) = run.events(HostsLeftOut)
     assert (left_out.hosts, left_out.reason) == (["ill"], "GPU 0 computes wrongly")
     assert {(*event.hosts, *event.devices) for event in run.events(HostsLent)} == {("n1", "1 x sim"), ("n2", "1 x sim")}
-    assert "ill is left out from now on: GPU 0 computes wrongly" in run.terminal()
+    assert "ill is excluded from now on: GPU 0 computes wrongly" in run.terminal()
     assert {event.hosts[0] for event in run.events(ReplicaStarted)} == {"n1", "n2"}
 
 

@@ -32,7 +32,7 @@ FAULTS = {
     "hang at allreduce 1": r"it hung: no sign of life for (\d+) s",
     "raise at batch 7": "ValueError: this batch cannot be read",
     "actor at batch 7": "its replica actor died: .+",
-    "corrupt at batch 7": r"its state after outer step \d+ is not that of replicas 0, 2",
+    "corrupt at batch 7": r"its state after outer step \d+ differs from that of replicas 0, 2",
 }
 # The last life goes on after it.
 LIGHTHOUSE = "lighthouse at batch 7"

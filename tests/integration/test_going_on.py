@@ -24,12 +24,12 @@ PAIR = ("monarch.num_replicas=2", "dataloader.batch_seconds=0.1")
 def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *PAIR, "training.steps=15") as run:
         assert run.finish() == 0, run.terminal()
-        assert "Saved at step 15. To go on from there: monarch-titan train " in " ".join(run.terminal().split())
+        assert "Saved at step 15. To continue: monarch-titan train " in " ".join(run.terminal().split())
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         run.wait_for(Step, lambda event: event.step == 20)
         os.kill(run.process.pid, signal.SIGINT)
         assert run.finish(60) == 130
-        assert "Saved at step 25. To go on from there: monarch-titan train " in " ".join(run.terminal().split())
+        assert "Saved at step 25. To continue: monarch-titan train " in " ".join(run.terminal().split())
         assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by SIGINT"
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         assert run.finish() == 0, run.terminal()
@@ -52,8 +52,8 @@ def test_a_replica_that_ends_early_has_its_peers_end_with_it_whatever_is_in_the_
     with TrainingRun(tmp_path, *PAIR, *options) as run:
         assert run.finish() == 0, run.terminal()
         told = " ".join(run.terminal().split())
-        assert "6 unusable rows of the data left out" in told
-        assert "b.jsonl' line 8 is no JSON: '{\"text\": \"cut'" in told
+        assert "6 unusable rows of the data skipped" in told
+        assert "b.jsonl' line 8 is not JSON: '{\"text\": \"cut'" in told
         assert {event.step for event in run.events(OuterStep) if event.committed} == {10, 20}
         assert len(models := run.last_models()) == 2 and len(set(models)) == 1
 

@@ -115,7 +115,7 @@ def _failures(cluster: Cluster) -> Iterator[str]:
     forced_failure = {
         (event.replica, event.attempt)
         for event in _events(cluster, ReplicaFailed)
-        if any(f"its state after outer step {step} is not" in event.cause for step in cluster.world.forks)
+        if any(f"its state after outer step {step} differs" in event.cause for step in cluster.world.forks)
     }
     if told - died - forced_failure:
         yield f"failures of replicas that did not fail: {sorted(told - died - forced_failure)}"

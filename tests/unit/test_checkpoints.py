@@ -155,7 +155,7 @@ def test_damaged_file_makes_an_older_step_the_newest(folders, name, damage):
             path.unlink()
     found = newest(folders)
     assert (found.step, found.replicas) == (10, [0, 1])
-    why = "cannot be read (No such file or directory)" if damage == "lose" else "is not as it was written"
+    why = "cannot be read (No such file or directory)" if damage == "lose" else "has changed since it was written"
     assert found.ignored == [f"replica_0/checkpoint/step-20: {name} {why}"]
 
 
@@ -212,7 +212,7 @@ def test_parts_of_different_runs_are_not_taken_for_one(folders):
         save(folder, 20, state=state, replicas=3)
     found = newest(three)
     assert (found.step, found.replicas) == (20, [1, 2])
-    assert found.ignored == ["replica_0/checkpoint/step-20: not of the same run as the others"]
+    assert found.ignored == ["replica_0/checkpoint/step-20: from a different run than the other parts"]
 
 
 def test_data_goes_on_where_whoever_read_it_has_saved_last(folders):

@@ -167,4 +167,4 @@ def test_damaged_part_is_left_for_another_replicas(run):
     path.write_bytes(path.read_bytes()[:-1] + b"x")  # as long as before
     part, ignored = newest_part(folders)
     assert part == step_folder(folders[1], 8)
-    assert ignored == ["replica_0/checkpoint/step-8: __0_0.distcp is not as it was written"]
+    assert ignored == ["replica_0/checkpoint/step-8: __0_0.distcp has changed since it was written"]

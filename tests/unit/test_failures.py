@@ -8,7 +8,7 @@ import io
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted, RunFinished
-from monarch_titan.monitor.report import TOLD, paragraph, print_failures
+from monarch_titan.monitor.report import MAX_FAILURES_SHOWN, paragraph, print_failures
 from tests.unit.test_summary import START, STARTED, failed, fold, outer
 
 KILLED = failed(40, replica=1)
@@ -29,10 +29,10 @@ def test_everything_that_is_known_is_told_in_order():
     text = told(fault, KILLED, commit(41.5, 0, 3, 2), commit(41.6, 2, 3, 2), again, commit(55.5, 1, 4, 3))
     assert text == (
         f"Replica 1 rank {KILLED.rank} failed 40.0 s into the run, at step {KILLED.step}: {KILLED.cause}. "
-        "That was a fault injected on purpose, 0.1 s earlier. "
+        "The fault was injected 0.1 s earlier. "
         "Outer step 3 was committed 1.5 s later, by 2 replicas. "
         "Its processes were up again after 3.0 s. "
-        "It was back in the outer steps of the others after 15.5 s."
+        "It rejoined the outer steps after 15.5 s."
     )
 
 
@@ -58,12 +58,12 @@ def print_all(*events: object) -> str:
 def test_end_of_the_log_is_shown():
     with_log = dataclasses.replace(KILLED, last_lines=["Traceback", "ValueError: bad"])
     text = print_all(with_log)
-    assert f"Its log, {KILLED.log}, then ended:\n    Traceback\n    ValueError: bad" in text
+    assert f"Its log, {KILLED.log}, ended with:\n    Traceback\n    ValueError: bad" in text
     assert "Its log" not in print_all(KILLED)
 
 
 def test_newest_failures_are_told_and_the_others_counted():
-    text = print_all(*(failed(40 + number, replica=1) for number in range(TOLD + 2)))
-    assert text.count("failed 4") == TOLD
-    assert f"The newest {TOLD} of {TOLD + 2}" in text
+    text = print_all(*(failed(40 + number, replica=1) for number in range(MAX_FAILURES_SHOWN + 2)))
+    assert text.count("failed 4") == MAX_FAILURES_SHOWN
+    assert f"The newest {MAX_FAILURES_SHOWN} of {MAX_FAILURES_SHOWN + 2}" in text
     assert print_all() == ""

@@ -66,7 +66,7 @@ def test_validation_and_own_numbers_are_means_too():
     alone = [Metrics(time=START + 9, replica=1, step=at, values={"only here": at}) for at in (3, 6)]
     curves = page(begun(), step(0, 1, 1.0), step(1, 1, 1.0), *validations, *own, *alone)["curves"]
     assert curves["validation"] == [(9, 0.5)]
-    assert curves["own"] == {"hours": [(9, 0.5)], "only here": [(6, 6.0)]}
+    assert curves["custom"] == {"hours": [(9, 0.5)], "only here": [(6, 6.0)]}
 
 
 def test_continued_run_has_its_earlier_failures_and_curves_once():
@@ -85,8 +85,8 @@ def test_continued_run_has_its_earlier_failures_and_curves_once():
 
 def test_long_file_has_the_same_mean(tmp_path, monkeypatch):
     """Steps of a replica are read together there, and must end at the same step for all replicas."""
-    monkeypatch.setattr(event_file, "MANY", 0)
-    monkeypatch.setattr(event_file, "TOGETHER", 8)
+    monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
+    monkeypatch.setattr(event_file, "MAX_MERGED_STEPS", 8)
     start = begun()
     lagging = [step(replica, number - replica, number - replica) for number in range(1, 202) for replica in range(2)]
     events = [start, *(event for event in lagging if 1 <= event.step <= 200)]

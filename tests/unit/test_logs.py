@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import ReplicaStarted, to_json
-from monarch_titan.monitor import logs
+from monarch_titan.monitor import event_file, logs
 from tests.unit.test_terminal import START, run_with_a_fault
 
 
@@ -61,6 +61,21 @@ def test_steps_are_those_that_the_replica_had_ended(run):
     folder, _ = run
     found = [int(line.split()[5].rstrip(":")) for line in logs.lines(folder, "replica_0/*.log", lambda: False)]
     assert found[0] <= found[1] and found[1] > 0
+
+
+def test_steps_stay_exact_in_a_long_event_file(run, monkeypatch):
+    folder, _ = run
+    exact = [*logs.lines(folder, "replica_*/*.log", lambda: False)]
+    monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
+    assert [*logs.lines(folder, "replica_*/*.log", lambda: False)] == exact
+
+
+def test_event_truncated_by_a_full_disk_is_skipped(run):
+    folder, _ = run
+    intact = [*logs.lines(folder, "replica_*/*.log", lambda: False)]
+    path = folder / "events.jsonl"
+    path.write_text('{"time": 1.0, "event": "step", "repl\n' + path.read_text())
+    assert [*logs.lines(folder, "replica_*/*.log", lambda: False)] == intact
 
 
 def test_replica_that_was_started_again_has_ended_no_step_yet(run):

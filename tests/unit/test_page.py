@@ -49,7 +49,7 @@ def test_what_a_replica_prints_stays_text(tmp_path, page, serve):
         page.get_by_text("Replica 1 after").click()
         expect(page.locator("pre")).to_have_text(evil)
         assert "evil" not in page.title()
-    page.get_by_text("The end of its log now").click()
+    page.get_by_text("Current end of its log").click()
     expect(page.locator("body")).to_have_text(evil)
 
 

@@ -31,7 +31,7 @@ def folded(events):
 
 @pytest.fixture
 def long(monkeypatch):
-    monkeypatch.setattr(event_file, "MANY", 0)
+    monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
 
 
 def test_long_file_has_fewer_steps_and_the_same_story(tmp_path, long):

@@ -201,7 +201,7 @@ def test_report_names_the_files_that_are_there_and_how_to_go_on(tmp_path):
         part = tmp_path / "replica_1" / "checkpoint" / f"step-{step}"
         part.mkdir(parents=True)
         (part / "seal-0.json").touch()
-        assert f"Saved at step {step}. To go on from there:\n{command}{more}\n" in "\n".join(lines())
+        assert f"Saved at step {step}. To continue:\n{command}{more}\n" in "\n".join(lines())
 
 
 def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[str]:
@@ -228,7 +228,7 @@ def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[st
 def test_the_suggested_command_changes_what_would_keep_it_from_continuing(tmp_path, config, more):
     lines = continuing(tmp_path, 40, config)
     assert lines[:2] == [
-        "Saved at step 40. To go on from there:",
+        "Saved at step 40. To continue:",
         f"monarch-titan train {tmp_path}/config.toml{more}",
     ]
 

@@ -254,9 +254,9 @@ def test_what_training_goes_on_without_is_noted():
     checkpoint = WriteFailed(time=START + 6, replica=2, step=40, error=full)
     log = WriteFailed(time=START + 7, replica=None, step=0, error=full)
     assert [(note.kind, note.text) for note in fold(STARTED, slow, checkpoint, log).notes] == [
-        ("warning", "replica 1 is slow: its peers wait, who trained 2.1 s for outer step 4, while it took 21.3 s"),
-        ("bad", f"replica 2's checkpoint of step 40 could not be written: {full}; training goes on without it"),
-        ("bad", f"events.jsonl could not be written: {full}; training goes on, its events are kept in memory"),
+        ("warning", "replica 1 is slow: 21.3 s for outer step 4, the others 2.1 s"),
+        ("bad", f"replica 2's checkpoint of step 40 could not be written: {full}; training continues without it"),
+        ("bad", f"events.jsonl could not be written: {full}; training continues, its events are kept in memory"),
     ]
 
 
@@ -266,8 +266,8 @@ def test_a_lighthouse_that_fails_and_returns_is_noted():
     again = LighthouseStarted(time=START + 6, address="http://host:1", attempt=1, pid=8)
     notes = fold(STARTED, first, gone, again).notes
     assert [(note.seconds, note.text) for note in notes] == [
-        (5.0, "lighthouse failed: exit code 1; starting it again"),
-        (6.0, "lighthouse answers again at http://host:1"),
+        (5.0, "lighthouse failed: exit code 1; restarting it"),
+        (6.0, "lighthouse is back at http://host:1"),
     ]
 
 
@@ -277,7 +277,7 @@ def test_a_resumed_run_is_noted_with_what_it_could_not_use():
     assert [note.text for note in summary.notes] == [
         "checkpoint not used: replica_1/checkpoint/step-40: cut",
         "resumed from the checkpoints of step 20, outer step 2",
-        "replica 1 has no part of it and heals from its peers",
+        "replica 1 has no checkpoint of that step and heals from its peers",
     ]
     assert summary.step == 20
 
@@ -286,7 +286,7 @@ def test_a_run_without_a_usable_checkpoint_says_that_it_begins_anew():
     notes = fold(STARTED, Resumed(time=START, step=0, outer_step=0, replicas=[], ignored=["cut"])).notes
     assert [note.text for note in notes] == [
         "checkpoint not used: cut",
-        "no checkpoint can be used, training begins anew",
+        "no checkpoint can be used, training starts from scratch",
     ]
 
 

@@ -216,7 +216,7 @@ def test_a_port_in_use_is_refused(port):
     with pytest.raises(ConfigError) as error:
         Prometheus(address)
     running(RunFinished(status="succeeded", seconds=1.0))
-    rule = "must be a free address of this machine"
+    rule = "must be a free address on this host"
     assert str(error.value) == f'monarch.telemetry.prometheus {rule}, got "{address}": Address already in use.'
 
 

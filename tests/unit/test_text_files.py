@@ -108,7 +108,7 @@ def test_carriage_returns_alone_end_lines_too(tmp_path, encoding):
     check_dataset_path(str(file))
     assert texts(file, epoch=1) == texts(same, epoch=1)
     assert texts(file) == documents
-    assert str(Corpus(str(file)).why_unusable(0)) == f"{str(file)!r} line 1 is no JSON: 'no JSON'"
+    assert str(Corpus(str(file)).why_unusable(0)) == f"{str(file)!r} line 1 is not JSON: 'no JSON'"
 
 
 @pytest.mark.parametrize(
@@ -277,10 +277,10 @@ def test_files_without_a_document_are_refused(tmp_path):
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        ('{"txt": "a"}', 'is no JSON object with a field "text"'),
-        ('["text"]', 'is no JSON object with a field "text"'),
-        ("{text}", "is no JSON"),
-        ('{"text": ' + 5000 * "7" + "}", "is no JSON"),
+        ('{"txt": "a"}', 'is not a JSON object with a field "text"'),
+        ('["text"]', 'is not a JSON object with a field "text"'),
+        ("{text}", "is not JSON"),
+        ('{"text": ' + 5000 * "7" + "}", "is not JSON"),
         ('{"text": null}', 'has no string in "text" but null'),
         ('{"text": " "}', "is empty"),
     ],
@@ -289,7 +289,7 @@ def test_jsonl_of_which_no_line_is_a_document_is_refused(tmp_path, line, why):
     (tmp_path / "a.jsonl").write_text(f"\n{line}\n")
     with pytest.raises(ValueError) as refused:
         check_dataset_path(str(tmp_path))
-    rule = 'dataloader.dataset_path must hold JSON objects with a string field "text", one a line'
+    rule = 'dataloader.dataset_path must hold JSON objects with a string field "text", one per line'
     assert str(refused.value).startswith(f"{rule}, got '{tmp_path}/a.jsonl' line 2 {why}")
 
 
@@ -304,7 +304,7 @@ def test_unusable_documents_are_left_out_and_told(tmp_path):
         read = list(corpus.read(epoch=epoch, leave_out=left_out.__setitem__))
         assert sorted(text for _, _, text in read) == ["a"] * 1500 + ["b", "c"]
         assert {row: str(why) for row, why in left_out.items()} == {
-            1500: f"'{file}' line 1502 is no JSON object with a field \"text\": '7'",
+            1500: f"'{file}' line 1502 is not a JSON object with a field \"text\": '7'",
             1502: f"'{tmp_path}/b.parquet' row 2 has no string in \"text\" but null",
             1503: f"'{tmp_path}/b.parquet' row 3 is empty",
         }

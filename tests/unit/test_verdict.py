@@ -115,7 +115,7 @@ def test_figures_are_printed(capsys):
         "Verdict: sound",
         "outer steps committed              3",
         "failures                           1, of 0 injected faults",
-        "goodput                            100.0% of what 2 replicas commit undisturbed (10.0 s an outer step, the "
+        "goodput                            100.0% of what 2 replicas commit undisturbed (10.0 s per outer step, the "
         "median of 2)",
         "batches lost                       0",
         "batches repeated                   0",

@@ -21,7 +21,7 @@ def _frozen():
 @pytest.fixture(autouse=True)
 def _at_once(monkeypatch):
     """Nothing in these tests happens by time alone: changes are looked at one by one."""
-    monkeypatch.setattr(tasks, "TOGETHER_SECONDS", 0.0)
+    monkeypatch.setattr(tasks, "COALESCE_SECONDS", 0.0)
 
 
 @pytest.fixture

@@ -38,7 +38,7 @@ def test_replica_that_differs_from_the_others_after_an_outer_step_heals(what, or
     assert run.reason is None
     (failed,) = run.events(ReplicaFailed)
     assert (failed.replica, failed.rank, failed.action) == (2, 1, "respawn")
-    assert failed.cause == "its state after outer step 1 is not that of replicas 0, 1"
+    assert failed.cause == "its state after outer step 1 differs from that of replicas 0, 1"
     assert [replica.launch.attempt for replica in run.replicas if replica.launch.replica == 2] == [0, 1]
 
 
@@ -54,7 +54,7 @@ def test_replica_that_alone_took_an_outer_step_heals_without_its_parameters_bein
     run = train(scenario)
     assert run.reason is None
     assert [(event.replica, event.cause) for event in run.events(ReplicaFailed)] == [
-        (0, "its state after outer step 1 is not that of replica 1")
+        (0, "its state after outer step 1 differs from that of replica 1")
     ]
 
 
@@ -142,7 +142,7 @@ def test_memory_of_the_comparison_does_not_grow_with_the_run():
                 run.controller.receive(state(replica, outer_step))
 
     agreement = train(scenario).controller._agreement
-    assert len(agreement._lineages._said) == len(agreement._states._said) == 2
+    assert len(agreement._lineages._reports) == len(agreement._states._reports) == 2
 
 
 def test_replica_that_repeats_outer_steps_is_not_compared_with_itself():

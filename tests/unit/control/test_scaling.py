@@ -67,7 +67,7 @@ def test_run_that_ends_early_is_not_scaled():
     async def scenario(run):
         run[0].step(1)
         assert run.controller.end("a test")
-        with pytest.raises(Refused, match="at its end"):
+        with pytest.raises(Refused, match="already ending"):
             run.controller.scale(2, "a test")
 
     train(scenario)
