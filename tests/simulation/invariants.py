@@ -33,6 +33,11 @@ def broken(schedule: Schedule) -> list[str]:
         story = play(schedule)
     except AssertionError as error:
         return [f"assertion: {error}"]
+    return violations(story)
+
+
+def violations(story: Story) -> list[str]:
+    """Return one sentence for each invariant that a played schedule has violated."""
     checks = (
         *(_nothing_left, _order, _failures, _spares, _relaunches, _giving_up, _end_in_time),
         *(_never_back, _no_divergence, _success),

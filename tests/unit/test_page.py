@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import subprocess
 import sys
 import time
@@ -55,9 +56,11 @@ def test_what_a_replica_prints_stays_text(tmp_path, page, serve):
 
 def test_page_of_a_long_run_is_there_at_once(tmp_path, page, serve):
     start, steps = next(run_with_a_fault()), 100_000
-    each = {"replica": 0, "loss": 3, "tokens": 9, "seconds": 1}
-    told = (Step(time=start.time + step, step=step, **each) for step in range(1, steps + 1))
-    write(tmp_path, [dataclasses.replace(start, steps=steps), *told])
+    write(tmp_path, [dataclasses.replace(start, steps=steps)])
+    line = json.loads(to_json(Step(replica=0, step=0, loss=3, tokens=9, seconds=1)))  # to_json is slow for so many
+    with (tmp_path / "events.jsonl").open("a") as file:
+        for step in range(1, steps + 1):
+            file.write(json.dumps(line | {"time": start.time + step, "step": step}) + "\n")
     address, began = serve(tmp_path), time.monotonic()
     page.goto(address)
     expect(page.get_by_role("heading", level=1)).to_have_text(tmp_path.name)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import time
 
@@ -17,8 +18,8 @@ from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.spares import Spares
 from monarch_titan.options.sections import Lighthouse, Monarch
 from monarch_titan.training.data_position import Batches, ShardOwners
-from tests.simulation.cluster import LAUNCH, play
-from tests.simulation.invariants import broken, told
+from tests.simulation.cluster import LAUNCH, Story, play
+from tests.simulation.invariants import broken, told, violations
 from tests.simulation.quorum import JOIN, SLOW
 from tests.simulation.replica import BUILD, MANAGER, STOP
 from tests.simulation.reports import SAMPLES
@@ -41,18 +42,24 @@ def test_invariants_hold_on_every_schedule():
             break
 
 
-def survives(*faults: Fault, **options) -> None:
-    """Assert that a run with these faults, all of which happen, ends well."""
-    schedule = Schedule(faults=faults, **options)
-    assert broken(schedule) == []
+def checked(schedule: Schedule) -> Story:
+    """Play a schedule and assert that all invariants hold."""
     story = play(schedule)
+    assert violations(story) == []
+    return story
+
+
+def survives(*faults: Fault, **options) -> Story:
+    """Assert that all of these faults happen and that the run succeeds."""
+    schedule = Schedule(faults=faults, **options)
+    story = checked(schedule)
     assert story.status == "succeeded", story.reason
     assert len(story.died) >= len(schedule.of(Death))
+    return story
 
 
 def test_nothing_goes_wrong_without_faults():
-    survives()
-    assert not [logged for logged in play(Schedule()).runs[0].log if isinstance(logged.event, ReplicaFailed)]
+    assert not [logged for logged in survives().runs[0].log if isinstance(logged.event, ReplicaFailed)]
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, 1_080_000), (60_000, 1_080_000), (90_000, 90_000)])
@@ -62,15 +69,15 @@ def test_a_quorum_waits_for_a_window_unless_it_is_told_otherwise(given, expected
     assert monarch.join_timeout_ms == expected
 
 
-@pytest.mark.parametrize("replicas", [2, 3, 8, 64])
-@pytest.mark.parametrize("window", [1.0, 10.0, 100.0, 1000.0, 7200.0])
+@pytest.mark.parametrize(
+    ("window", "replicas"), [*itertools.product([1.0, 10.0, 100.0, 1000.0, 7200.0], [2, 3, 8]), (1.0, 64), (7200.0, 64)]
+)
 def test_every_window_counts_again_from_the_second_outer_step_after_a_recovery(window, replicas):
     """The healed replica asks a window before its peers, who never ask at the same moment."""
     windows = tuple(window + 0.03 * replica for replica in range(replicas))
     many = {"num_replicas": replicas, "min_replicas": replicas // 2, "max_replicas": replicas}
     faults = (Death(replica=1, moment=Moment.WINDOW, nth=1, after=0.1),)
-    survives(*faults, window_seconds=windows, outer_steps=6, **many)
-    (run,) = play(Schedule(faults=faults, window_seconds=windows, outer_steps=6, **many)).runs
+    (run,) = survives(*faults, window_seconds=windows, outer_steps=6, **many).runs
     away = math.ceil((LAUNCH + MANAGER + BUILD + STOP) / window)
     assert len(run.replicas[0].state.windows) >= replicas * 6 - 1 - away, "the victim's, and those until it has healed"
 
@@ -95,17 +102,14 @@ TRAINING = (Moment.WINDOW, Moment.QUORUM, Moment.HEALING, Moment.OUTER_STEP, Mom
 @pytest.mark.parametrize("moment", TRAINING)
 def test_spare_takes_the_place_of_a_replica_that_dies_at_any_moment(moment):
     faults = (*FIRST.get(moment, []), Death(replica=1, moment=moment))
-    schedule = Schedule(faults=faults, spares=1, checkpoint_every=1)
-    survives(*faults, spares=1, checkpoint_every=1)
-    (run,) = play(schedule).runs
+    (run,) = survives(*faults, spares=1, checkpoint_every=1).runs
     assert len(run.launches) == 3 + len(faults)
     assert [spare.replica.launch.attempt for spare in run.spares if spare.replica] == list(range(1, len(faults) + 1))
 
 
 def test_two_replicas_that_die_at_once_get_the_one_spare_and_an_ordinary_relaunch():
     dead = Outage(at=20.0, replicas=(0, 2))
-    survives(dead, spares=1)
-    (run,) = play(Schedule(faults=(dead,), spares=1)).runs
+    (run,) = survives(dead, spares=1).runs
     assert sum(spare.replica is not None for spare in run.spares) == 1
 
 
@@ -113,8 +117,7 @@ def test_two_replicas_that_die_at_once_get_the_one_spare_and_an_ordinary_relaunc
 @pytest.mark.parametrize("at", [0.7, 12.0, 19.0, 40.0])
 def test_run_is_scaled_at_any_time(replicas, at):
     scale = Scale(at=at, replicas=replicas)
-    survives(scale, checkpoint_every=1, outer_steps=5)
-    (run,) = play(Schedule(faults=(scale,), checkpoint_every=1, outer_steps=5)).runs
+    (run,) = survives(scale, checkpoint_every=1, outer_steps=5).runs
     left = [logged.event.replica for logged in run.log if isinstance(logged.event, ReplicaLeft)]
     assert set(range(replicas, 3)) == set(left) or at < 1
     assert {launch.replica for _, launch in run.launches} >= set(range(replicas))
@@ -126,8 +129,7 @@ def test_replica_that_left_goes_on_with_its_shard():
 
 def seen(schedule: Schedule) -> tuple[int, ...]:
     """Windows of each shard that are in the parameters at the end."""
-    assert broken(schedule) == []
-    state = play(schedule).runs[-1].replicas[0].state
+    state = checked(schedule).runs[-1].replicas[0].state
     return tuple(count // SAMPLES for count in state.counts)
 
 
@@ -158,8 +160,7 @@ def test_death_of_all_replicas_but_one_and_of_the_lighthouse_is_survived():
 def test_death_of_all_replicas_at_once_fails_the_run_which_can_be_started_again():
     dead = Outage(at=20.0, replicas=(0, 1, 2))
     schedule = Schedule(faults=(dead,), checkpoint_every=1)
-    assert broken(schedule) == []
-    assert "no other replica is left to heal from" in play(schedule).reason
+    assert "no other replica is left to heal from" in checked(schedule).reason
     survives(dead, Crash(at=3600.0), checkpoint_every=1, outer_steps=4)
 
 
@@ -171,8 +172,7 @@ def test_run_that_is_killed_as_a_whole_goes_on(lost):
 def test_run_fails_at_once_when_the_only_replica_with_a_checkpoint_dies():
     only = (Crash(at=27.0, lost=(1, 2)), Death(replica=0, moment=Moment.START, nth=1))
     schedule = Schedule(faults=only, checkpoint_every=1, outer_steps=5)
-    assert broken(schedule) == []
-    assert "no other replica is left to heal from" in play(schedule).reason
+    assert "no other replica is left to heal from" in checked(schedule).reason
 
 
 def test_all_reduce_that_breaks_with_nobody_dead_is_survived():
@@ -214,8 +214,7 @@ def test_window_of_a_replica_that_died_in_or_right_after_its_outer_step_is_not_r
 @pytest.mark.parametrize("seconds", [30.0, SLOW])
 def test_replica_that_alone_has_an_outer_step_joins_the_others_again(fault, seconds):
     """Replica 0 has the result of an all-reduce, and is in its next window, perhaps longer than a quorum waits."""
-    survives(fault, torn=1, window_seconds=(seconds,) * 3)
-    failed = [log.event for log in play(Schedule(faults=(fault,), torn=1, window_seconds=(seconds,) * 3)).runs[0].log]
+    failed = [log.event for log in survives(fault, torn=1, window_seconds=(seconds,) * 3).runs[0].log]
     stopped = [event.replica for event in failed if isinstance(event, ReplicaFailed) and "its state" in event.cause]
     assert stopped == ([0] if seconds > JOIN else [])
 

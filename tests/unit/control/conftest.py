@@ -11,8 +11,7 @@ from monarch_titan.control import end_of_run, tasks
 
 @pytest.fixture(scope="module", autouse=True)
 def _frozen():
-    """Garbage is collected in every test: leave out what was there before."""
-    gc.collect()
+    """Every test collects garbage. Exclude older objects, garbage or not: one pass over them takes half a second."""
     gc.freeze()
     yield
     gc.unfreeze()
