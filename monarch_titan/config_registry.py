@@ -1,6 +1,6 @@
-"""Configurations to start from: TorchTitan's ``--module monarch_titan --config NAME`` finds its functions here.
+"""Base configurations for TorchTitan's ``--module monarch_titan --config NAME``.
 
-Debug models that train on a CPU in seconds, on real text, with a tokenizer that needs no download.
+These debug models train on a CPU in seconds, on real text, with a tokenizer that needs no download.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ def _debug(module: str) -> MonarchTrainer.Config:
 
 
 class TitanRun:
-    """What ``MonarchTrainer.Config.build()`` gives outside of a trainer process: TorchTitan's main trains it."""
+    """A whole run with a trainer's interface, which ``Config.build()`` returns to TorchTitan's main."""
 
     def __init__(self, config: MonarchTrainer.Config) -> None:
         self.config = config
 
     def train(self) -> None:
-        """Train with a view on the terminal; exits with the code that ``monarch-titan train`` would."""
+        """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""
         if code := run_and_report(self.config):
             sys.exit(code)
 
     def close(self) -> None:
-        """Nothing is left open after train()."""
+        """Do nothing: ``train`` leaves nothing open."""
 
 
 MonarchTrainer.Config.launcher = TitanRun

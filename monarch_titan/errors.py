@@ -5,11 +5,11 @@ from collections.abc import Iterable
 
 
 class ConfigError(ValueError):
-    """What the user asked for cannot be run; the message names the option, the rule and the value."""
+    """The configuration cannot be run. The message names the option, the rule and the value."""
 
 
 class RunFailed(RuntimeError):
-    """The run cannot go on or did not end well; the message says why."""
+    """The run cannot continue or did not succeed. The message gives the reason."""
 
 
 def one_line(error: BaseException) -> str:

@@ -1,4 +1,4 @@
-"""One run: the place where configuration, controller, actors and job meet."""
+"""The entry point of a run: checks the configuration, then connects controller, actors and scheduler."""
 
 from __future__ import annotations
 
@@ -48,20 +48,20 @@ def train(
     observers: Iterable[Callable[[Event], None]] = (),
     quiet: bool = False,
 ) -> RunSummary:
-    """Train with all replicas to the end and return what happened.
+    """Train with all replicas to the end and return a summary of the run.
 
-    Without observers, ``sys.stderr`` shows the lines that ``monarch-titan train`` shows on its terminal.
+    Without observers, ``sys.stderr`` shows the same output as ``monarch-titan train``.
 
     Args:
         config: from ``load()`` or a configuration function; it is checked first.
-        observers: called with every event, in order, each from a thread of its own. One that raises or does not keep up
-            is shown nothing more and named in an event; training goes on.
-        quiet: whether to show nothing even without observers.
+        observers: called with every event, in order, each on its own thread. An observer that raises or falls behind is
+            dropped and named in an event, and training continues.
+        quiet: show nothing, even without observers.
 
     Raises:
         ConfigError: the configuration cannot be run; nothing was started.
-        RunFailed: the run could not go on.
-        Interrupted: SIGINT, SIGTERM or SIGHUP; everything was stopped, after a last checkpoint unless one came twice.
+        RunFailed: the run could not continue.
+        Interrupted: SIGINT, SIGTERM or SIGHUP stopped the run, after a final checkpoint unless a second signal came.
     """
     observers = list(observers)
     if observers or quiet:
@@ -79,8 +79,8 @@ def train(
 def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], None]]) -> RunSummary:
     facts = titan.facts(config)
     if facts.seed is None:
-        facts.seed = 0  # replicas start equal by starting from one seed; TorchTitan would draw one for each
-    resolved = to_toml(config)  # before it is adapted to the machine at hand: another may train it again
+        facts.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
+    resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
     if config.monarch.scheduler == "local":
         titan.adapt_to_device(config)
     check(config)
@@ -89,18 +89,18 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     check_memory(config)
     folder = Path(config.dump_folder).absolute()
     folder.mkdir(parents=True, exist_ok=True)
-    with terminable(), _occupied(folder):
+    with terminable(), _lock_folder(folder):
         checkpoint = resume_point(config, folder)
         if checkpoint.step:
             saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
             titan.check_continued(config, step_folder(saved, checkpoint.step))
         observers = [*chosen(config, folder), *observers]
         _write_config(resolved, folder / "config.toml")
-        return _recorded(config, folder, checkpoint, observers)
+        return _run_with_event_log(config, folder, checkpoint, observers)
 
 
 def planned(config: MonarchTrainer.Config) -> list[str]:
-    """What ``train`` would submit to the scheduler, as a person would type it. Raises ConfigError."""
+    """Return the commands that ``train`` would submit to the scheduler. Raises ConfigError."""
     from monarch_titan.launch import launcher
 
     check(config)
@@ -109,7 +109,7 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
 
 
 def kubernetes_manifests(config: MonarchTrainer.Config) -> str:
-    """Manifests of a run whose controller is in Kubernetes, too. Raises ConfigError."""
+    """Return the manifests of a run whose controller also runs in Kubernetes. Raises ConfigError."""
     from monarch_titan.launch.kubernetes import render
 
     config.monarch.scheduler = "kubernetes"
@@ -118,7 +118,7 @@ def kubernetes_manifests(config: MonarchTrainer.Config) -> str:
 
 
 def _write_config(text: str, path: Path) -> None:
-    """Replace the configuration of the last run, which may be the file that this one was given."""
+    """Atomically replace the previous run's configuration, which may be this run's input file."""
     try:
         write_whole(path, text)
     except OSError as error:
@@ -128,8 +128,8 @@ def _write_config(text: str, path: Path) -> None:
 
 
 @contextlib.contextmanager
-def _occupied(folder: Path) -> Generator[None]:
-    """Keep another run out of the folder, and have commands know that this one lives."""
+def _lock_folder(folder: Path) -> Generator[None]:
+    """Lock the folder against other runs. The lock also shows commands that this run is alive."""
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(requests.occupied(folder))
@@ -139,13 +139,13 @@ def _occupied(folder: Path) -> Generator[None]:
         yield
 
 
-def _recorded(
+def _run_with_event_log(
     config: MonarchTrainer.Config,
     folder: Path,
     checkpoint: ResumePoint,
     observers: Iterable[Callable[[Event], None]],
 ) -> RunSummary:
-    """Train with every event written down, the last one however it ends."""
+    """Train and log every event, ending with RunFinished whatever the outcome."""
     summary = RunSummary()
     events = EventLog(folder / "events.jsonl")
     events.react(summary)
@@ -215,9 +215,9 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
     from monarch_titan.actors.cluster import MonarchCluster
 
     alone = monarch.num_replicas == 1 and checkpoints
-    began = (folder / "config.toml").stat().st_mtime  # by the clock of whoever keeps the checkpoints
+    began = (folder / "config.toml").stat().st_mtime  # by the clock of the checkpoints' file system
     async with (
-        launcher(monarch, folder, _needs(config), events) as hosts,
+        launcher(monarch, folder, _host_requirements(config), events) as hosts,
         MonarchCluster(config, folder, hosts, events, forks=forks) as cluster,
     ):
         injector = Injector(monarch.faults, events, hosts.signal)
@@ -237,46 +237,46 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             max_replicas=monarch.shards,
             ledger=_ledger(config, folder, checkpoint),
         )
-        beside = [
-            asyncio.create_task(requests.serve(folder, functools.partial(_obey, controller))),
+        background = [
+            asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller))),
             asyncio.create_task(injector.inject_at_random()),
         ]
         try:
             run = alongside(controller.run(), cluster.hand_on(controller.receive))
-            # Where there are checkpoints, a first signal has training saved before it ends.
+            # With checkpoints enabled, the first signal saves one before training ends.
             await interruptible(run, lambda number: checkpoints and controller.end(number.name))
         finally:
-            for task in beside:
+            for task in background:
                 task.cancel()
 
 
-def _needs(config: MonarchTrainer.Config) -> dict[str, Any]:
-    """What other machines must have to train it."""
+def _host_requirements(config: MonarchTrainer.Config) -> dict[str, Any]:
+    """Return the files and package versions that remote hosts need."""
     facts = titan.facts(config)
-    given = [facts.data.path, facts.tokenizer_folder, titan.first_weights(config)]
-    return {"files": [str(Path(path).absolute()) for path in given if path], "versions": _versions()}
+    paths = [facts.data.path, facts.tokenizer_folder, titan.first_weights(config)]
+    return {"files": [str(Path(path).absolute()) for path in paths if path], "versions": _versions()}
 
 
 def _versions() -> dict[str, str]:
     return {name: importlib.metadata.version(name) for name in PACKAGES}
 
 
-def _obey(controller: Controller, question: dict[str, Any]) -> str:
-    """Do what a command asks of this run; what follows, in a line."""
-    if question.get("stop"):
+def _handle_request(controller: Controller, request: dict[str, Any]) -> str:
+    """Execute a ``stop`` or ``scale`` request and return a one-line reply."""
+    if request.get("stop"):
         os.kill(os.getpid(), signal.SIGTERM)
-        return "it is told to end; once more stops it at once"
-    return controller.scale(question["replicas"], reason="monarch-titan scale")
+        return "the run is stopping; repeat the command to stop it immediately"
+    return controller.scale(request["replicas"], reason="monarch-titan scale")
 
 
 async def _newest_checkpoint(config: MonarchTrainer.Config, folder: Path, began: float) -> int | None:
-    """Its step. Every file of it is read."""
-    found = await on_a_thread(functools.partial(checkpoint_to_resume, config, folder, began))
-    return found.step or None
+    """Return the step of the newest valid checkpoint, if any. This reads all of its files."""
+    checkpoint = await on_a_thread(functools.partial(checkpoint_to_resume, config, folder, began))
+    return checkpoint.step or None
 
 
 def _ledger(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint) -> DataLedger:
-    """Where the data stands: at the checkpoint that the run goes on from, if there is one."""
+    """Return the data positions of the checkpoint that the run continues from, or an empty ledger."""
     if not checkpoint.step or not titan.facts(config).loads_data_position:
         return DataLedger()
     return ledger(checkpoint_folders(config, folder), checkpoint.step)

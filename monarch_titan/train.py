@@ -1,7 +1,6 @@
-"""TorchTitan's own main with the CPU device in place: ``torchrun -m monarch_titan.train``.
+"""TorchTitan's main with CPU support: ``torchrun -m monarch_titan.train``.
 
-For debugging one replica under torchrun on a machine without an accelerator; ``torchrun -m torchtitan.train`` does the
-same where there is one.
+Use it to debug one replica on a host without GPUs. With GPUs, ``torchrun -m torchtitan.train`` does the same.
 """
 
 from monarch_titan import titan

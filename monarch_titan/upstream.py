@@ -1,7 +1,7 @@
-"""The only place that touches private or version-pinned APIs of the libraries underneath.
+"""Private and version-pinned APIs of Monarch, TorchFT, torch and datasets. Those of TorchTitan are in ``titan``.
 
-Each says why it is here and until when; a contract test, mostly in ``tests/unit/test_upstream.py``, fails when it is no
-longer needed. It is a long file because there is no other one for this.
+Each entry gives its reason and the affected version. A contract test, usually in ``tests/unit/test_upstream.py``, fails
+when it is no longer needed. The file is long so that they all stay in one place.
 """
 
 from __future__ import annotations
@@ -32,31 +32,31 @@ if TYPE_CHECKING:
 M = TypeVar("M", bound="torchft.Manager")
 
 MONARCH_POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
-ORPHANED, UNWATCHED = "HYPERACTOR_MESH_ORPHAN_TIMEOUT", "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT"
+ORPHAN_TIMEOUT, WATCHDOG_TIMEOUT = "HYPERACTOR_MESH_ORPHAN_TIMEOUT", "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT"
 FORKED_POLL = "60s"
-"""Where fork servers say at once how a process ended, Monarch asks only for the sake of frozen actors. Version 0.7
-keeps 10 kB a replica each time: with the interval below, gigabytes a day."""
+"""Polling interval with fork servers, which report exits immediately, so that polling only has to find frozen actors.
+Monarch 0.7 leaks 10 kB per replica and poll: gigabytes a day at the interval below."""
 
 MONARCH_ENVIRONMENT = {
-    # How often Monarch asks whether its processes live and how they ended, for an eighth of a core with four replicas.
-    # 10 s by default: most of a recovery would be waiting.
+    # Interval at which Monarch polls its processes; costs an eighth of a core with four replicas. The default of 10 s
+    # would dominate the recovery time.
     MONARCH_POLL: "500ms",
-    # How long a process may take to answer. Whoever does not is taken for dead: with 1 s, 32 trainers on two cores made
-    # Monarch give up processes that were merely busy. Deaths on the host of the one who watches are seen at once anyway
-    # (actors/watch.py); this is for other hosts and for frozen processes.
+    # Time after which an unresponsive process counts as failed. With 1 s, Monarch gives up on busy processes (32
+    # trainers on two cores). Local exits are seen immediately (actors/process_exit.py), so this matters only for other
+    # hosts and frozen processes.
     "HYPERACTOR_MESH_GET_PROC_STATE_MAX_IDLE": "10s",
     "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "10s",
-    # How long a process that is told to stop may take before it is killed. 10 s by default.
+    # Grace period before a stopping process is killed. The default is 10 s.
     "HYPERACTOR_PROCESS_EXIT_TIMEOUT": "2s",
-    # An actor that nobody has asked for so long takes itself for an orphan and ends. By default it is 60 s, as often as
-    # FORKED_POLL has it asked: the first question that was a moment late ended a replica that was sound.
-    ORPHANED: "10m",
-    # A mesh of which nothing was heard for so long is taken for lost. 2 minutes by default: two questions.
-    UNWATCHED: "5m",
+    # An actor that is not polled for this long exits as an orphan. The default of 60 s equals FORKED_POLL, so a
+    # slightly late poll would end a healthy replica.
+    ORPHAN_TIMEOUT: "10m",
+    # A mesh that is silent for this long counts as lost. The default of 2 minutes is only two polls.
+    WATCHDOG_TIMEOUT: "5m",
 }
 
 
-STARTING_HERE = dict.fromkeys(
+LOCAL_START_TIMEOUTS = dict.fromkeys(
     (
         "HYPERACTOR_HOST_SPAWN_READY_TIMEOUT",
         "HYPERACTOR_MESH_PROC_SPAWN_MAX_IDLE",
@@ -64,8 +64,8 @@ STARTING_HERE = dict.fromkeys(
     ),
     "5m",
 )
-"""How long processes may take to start where all are on this machine. With Monarch's 30 s, a run with many ranks on few
-cores never began. A process that dies while it starts is noticed at once in any case; a host that dies is not."""
+"""Startup timeouts when all processes are on this host. Monarch's 30 s is too short for many ranks on few cores. Remote
+hosts keep the default: a process that fails during startup is noticed immediately, but a failed host is not."""
 
 TORCHFT_ENVIRONMENT = (
     "TORCHFT_MANAGER_PORT",
@@ -74,53 +74,52 @@ TORCHFT_ENVIRONMENT = (
     "TORCHFT_CONNECT_TIMEOUT_SEC",
     "TORCHFT_QUORUM_RETRIES",
 )
-"""Variables that win over what TorchFT 0.2 is told. With one port for all replicas of a host, as TorchFT's examples
-export it, only one of them starts."""
+"""Variables that override the arguments of TorchFT 0.2. TorchFT's examples export a fixed port, with which only one
+replica per host can start."""
 
 LOOPBACK, LOOPBACK_INTERFACE = "127.0.0.1", "lo" if sys.platform == "linux" else "lo0"
 
-WORKERS_LOOK_SECONDS = 1.0
-"""How often a dataloader's worker that waits looks whether its trainer still lives: a replica may be relaunched within
-torch's own 5 s."""
+WORKER_POLL_SECONDS = 1.0
+"""Interval at which an idle dataloader worker checks that its trainer is alive. A replica can restart in less than
+torch's default of 5 s."""
 
 CONTEXT_PARALLEL_BLOCK = 128
-"""Tokens: torch 2.14 makes masks for context parallelism only where each rank's share of a sequence is whole blocks."""
+"""Block size in tokens. Torch 2.14 builds context-parallel masks only if each rank gets whole blocks of a sequence."""
+
+TLS = "HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA"
+"""Variables that name the certificate files for Monarch 0.7's ``tls`` addresses."""
 
 
 def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
-    """Set Monarch's supervision knobs, unless the user has, and leave TorchFT's to the configuration.
+    """Set defaults for Monarch's supervision, and remove TorchFT's variables so that the configuration applies.
 
-    Monarch 0.7 reads them once, when it is imported, and children inherit them: call this before the first import.
+    Monarch 0.7 reads its variables once, on import, and children inherit them: call this before the first import.
 
     Args:
         forks: whether a fork server starts all processes.
-        here: whether all processes are on this machine.
+        here: whether all processes are on this host.
     """
     for name in TORCHFT_ENVIRONMENT:
         os.environ.pop(name, None)
-    # Else torch looks for NVIDIA's devices by a call after which no fork can use them, the fork server's trainers too.
+    # Torch's default check for NVIDIA GPUs makes them unusable in forks, including the fork server's trainers.
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-    # TorchFT's servers end at a line that they cannot print, as on a full disk, and no quorum forms any more.
+    # TorchFT's servers exit if they cannot write a log line, as on a full disk, and then no quorum can form.
     os.environ.setdefault("RUST_LOG", "error")
-    # Where Monarch makes the sockets of processes. Systemd removes the user's own folder when they log out, and no
-    # replica would come back any more.
+    # Monarch creates its sockets here. Systemd removes the default folder at logout, after which no replica could
+    # restart.
     os.environ["XDG_RUNTIME_DIR"] = socket_folder()
     if "monarch" in sys.modules:
         return
-    chosen = ({MONARCH_POLL: FORKED_POLL} if forks else {}) | (STARTING_HERE if here else {})
-    for name, value in (MONARCH_ENVIRONMENT | chosen).items():
+    overrides = ({MONARCH_POLL: FORKED_POLL} if forks else {}) | (LOCAL_START_TIMEOUTS if here else {})
+    for name, value in (MONARCH_ENVIRONMENT | overrides).items():
         os.environ.setdefault(name, value)
-
-
-TLS = "HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA"
-"""Variables with the files that Monarch 0.7 encrypts with, where its addresses say so."""
 
 
 @functools.cache
 def socket_folder() -> str:
-    """A folder for sockets, for as long as this process lives, mode 0700: who can connect to one can run code.
+    """Return a folder for sockets that is removed at exit. Its mode is 0700, because a client can run code.
 
-    Linux takes 107 bytes for a socket's path, more than the scratch folder of many a job leaves.
+    Linux limits socket paths to 107 bytes, and the scratch folder of a job is often too long for that.
     """
     folder = tempfile.mkdtemp(prefix="monarch-titan-")
     if len(os.fsencode(folder)) > 70:
@@ -131,7 +130,7 @@ def socket_folder() -> str:
 
 
 def monarch_scheme(environment: Mapping[str, str]) -> str:
-    """How addresses of Monarch's workers begin for processes with these variables."""
+    """Return the address scheme of Monarch workers that run with this environment."""
     return "tls" if TLS[0] in environment else "tcp"
 
 
@@ -147,17 +146,17 @@ def monarch_bootstrap_main() -> None:
 
 
 def read_process_report(report: str) -> tuple[int | None, int | None]:
-    """Rank and exit code out of what Monarch reports of a dead process; None for what the report does not say.
+    """Parse the rank and exit code from Monarch's report of a failed process. Missing values are None.
 
-    Monarch 0.7 has no structured form of it.
+    Monarch 0.7 provides the report only as text.
     """
-    place = re.search(r"\{(?:'hosts': (\d+)/\d+, )?'gpus': (\d+)/(\d+)\}", report)
+    point = re.search(r"\{(?:'hosts': (\d+)/\d+, )?'gpus': (\d+)/(\d+)\}", report)
     code = 0 if "process exited cleanly" in report else None
     if killed := re.search(r"Killed\(sig=(\d+)", report):
         code = -int(killed[1])
     elif stopped := re.search(r"(?:Stopped\(exit(?:_code)?=|non-zero code )(-?\d+)", report):
         code = int(stopped[1])
-    return int(place[1] or 0) * int(place[3]) + int(place[2]) if place else None, code
+    return int(point[1] or 0) * int(point[3]) + int(point[2]) if point else None, code
 
 
 def describe_exit(code: int) -> str:
@@ -169,17 +168,17 @@ def describe_exit(code: int) -> str:
 
 
 def accelerator() -> str | None:
-    """The accelerator's device type as torch names it (``cuda`` also for ROCm), or None on a CPU machine."""
+    """Return torch's device type for the GPU (``cuda`` also for ROCm), or None on a host without one."""
     import torch
 
-    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
-    return found.type if found is not None else None
+    device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    return device.type if device is not None else None
 
 
 def can_be_forked() -> bool:
-    """Whether a fork of this process can use its accelerator, whose driver must not have been touched before.
+    """Return whether a fork of this process can use the GPU, which requires an uninitialised driver.
 
-    torch knows it in the child only, and says it by a private name.
+    Torch exposes this only in the child, through a private function.
     """
     import torch
 
@@ -192,12 +191,12 @@ def can_be_forked() -> bool:
 
 
 def hide_accelerators() -> None:
-    """Have this process and all that it starts train on the CPU. Call it before torch is imported."""
+    """Make this process and its children train on the CPU. Call it before torch is imported."""
     os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["HIP_VISIBLE_DEVICES"] = "-1"
 
 
 def nccl_is_rewritten() -> bool:
-    """Whether torch has the NCCL backend of version 2.15, of which no abort was tried between replicas on GPUs."""
+    """Return whether torch has the NCCL backend of 2.15, whose abort across replicas is untested on GPUs."""
     import torch
     from packaging.version import Version
 
@@ -206,25 +205,25 @@ def nccl_is_rewritten() -> bool:
 
 @contextlib.contextmanager
 def without_remarks() -> Generator[None]:
-    """Keep a program that has not set up logging from printing what libraries remark on configurations.
+    """Suppress the libraries' log messages about configurations in a program that has not set up logging.
 
-    TorchTitan 0.3 logs to the root logger, and warns of a default of its own for each configuration that is made.
+    TorchTitan 0.3 logs to the root logger, and warns about one of its own defaults for every new configuration.
     """
-    root, pytree, nowhere = logging.getLogger(), logging.getLogger("torch.utils._pytree"), logging.NullHandler()
+    root, pytree, null_handler = logging.getLogger(), logging.getLogger("torch.utils._pytree"), logging.NullHandler()
     level = pytree.level
 
     def worth_reading(record: logging.LogRecord) -> bool:
         return not str(record.msg).startswith("initial_load_model_only=True has no effect")
 
-    root.addHandler(nowhere)
+    root.addHandler(null_handler)
     root.addFilter(worth_reading)
-    pytree.setLevel(logging.ERROR)  # torchao on torch 2.13 is warned about at import
+    pytree.setLevel(logging.ERROR)  # importing torchao on torch 2.13 logs a warning
     try:
         yield
     finally:
         pytree.setLevel(level)
         root.removeFilter(worth_reading)
-        root.removeHandler(nowhere)
+        root.removeHandler(null_handler)
 
 
 class QuorumClient:
@@ -236,8 +235,8 @@ class QuorumClient:
     that all ranks of all replicas shift the ids of the same quorum by the same amount.
 
     Args:
-        formed: called with the names of a quorum's replicas before the manager connects with them; the manager keeps
-            them to itself.
+        formed: called with the names of a quorum's replicas before the manager connects to them. The manager does
+            not expose them.
     """
 
     IDS_PER_LIGHTHOUSE = 1_000_000
@@ -255,10 +254,10 @@ class QuorumClient:
         result = self._client._quorum(**request)
         names = [name for name in dir(result) if not name.startswith("_")]
         quorum = types.SimpleNamespace(**{name: getattr(result, name) for name in names})
-        # After the answer: the lighthouse may have been restarted while we waited for it.
+        # Read the attempt only now: the lighthouse may have restarted during the request.
         quorum.quorum_id += self._attempt() * self.IDS_PER_LIGHTHOUSE
         self.quorum_id, self.heal = quorum.quorum_id, quorum.heal
-        # TorchFT makes each name unique with a suffix of its own.
+        # TorchFT appends a unique suffix to each name.
         self._formed([replica_id.partition(":")[0] for replica_id in quorum.replica_ids])
         return quorum
 
@@ -267,9 +266,9 @@ class QuorumClient:
 
 
 def traces_are_optional(manager: type[M]) -> type[M]:
-    """Have a class of TorchFT's managers do without a folder for PyTorch's traces that cannot be made.
+    """Make a TorchFT manager class ignore failures to create the folder for PyTorch's traces.
 
-    TorchFT 0.2 makes one for each quorum, while it joins it: on a full disk none would ever commit.
+    TorchFT 0.2 creates one while joining each quorum, so nothing would commit on a full disk.
     """
     make_folder = manager._update_fr_path
 
@@ -282,35 +281,37 @@ def traces_are_optional(manager: type[M]) -> type[M]:
 
 
 def root_of(error: BaseException) -> BaseException:
-    """What went wrong on the first rank, where a checkpoint was not written or read: torch's own error, which is no
-    Exception, names the ranks."""
+    """Return the first failed rank's error from a CheckpointException, or any other error unchanged.
+
+    Torch's CheckpointException only names the ranks, and is not an ``Exception``.
+    """
     cause, _ = next(iter(getattr(error, "failures", {}).values()), (error, None))
     return cause
 
 
 def install_loaded_positions() -> None:
-    """Have a streamed dataset that was told where to go on from say that it is there.
+    """Make a streaming dataset report the position that was just loaded into it.
 
-    Until it is read from, datasets 4.7 says where it was before, or its beginning. TorchTitan saves that, and a replica
-    that heals, or whose shard others have read, is to go on from it.
+    Until the next read, datasets 4.7 reports the previous position or the start. TorchTitan would save that, and a
+    replica that heals or gets its shard back would continue from there.
     """
     from datasets import IterableDataset
 
-    told = IterableDataset.load_state_dict
-    if told.__module__ == __name__:
+    original = IterableDataset.load_state_dict
+    if original.__module__ == __name__:
         return
 
     def load_state_dict(self: IterableDataset, state_dict: dict[str, Any]) -> None:
-        told(self, state_dict)
+        original(self, state_dict)
         self._state_dict = copy.deepcopy(state_dict)
 
     IterableDataset.load_state_dict = load_state_dict
 
 
-def end_timers_with_what_they_time() -> None:
-    """Have a timer of TorchFT's do nothing once what it is for has ended.
+def disarm_stale_timers() -> None:
+    """Disarm TorchFT's timers when the operation that they guard has ended.
 
-    TorchFT 0.2 leaves it running where a collective fails, and then it aborts the next group, which is sound.
+    TorchFT 0.2 leaves the timer of a failed collective running, and it then aborts the next, healthy group.
     """
     from torchft import futures
 
@@ -321,22 +322,22 @@ def end_timers_with_what_they_time() -> None:
 
     @contextlib.contextmanager
     def context_timeout(callback: Callable[[], None], timeout: timedelta) -> Generator[None]:
-        runs = True
+        armed = True
         try:
-            with begin(lambda: callback() if runs else None, timeout):
+            with begin(lambda: callback() if armed else None, timeout):
                 yield
         finally:
-            runs = False
+            armed = False
 
     manager.context_timeout = context_timeout  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager
-def errors_are_ours() -> Generator[None]:
-    """Around the making of a group of NCCL's whose errors must not end the process.
+def nonfatal_nccl_errors() -> Generator[None]:
+    """Keep errors of NCCL groups created in this context from ending the process.
 
-    A group reads how it treats them from the environment when it is made. TorchTitan 0.3 asks for the end of the
-    process, which is right inside a replica: across replicas a peer's death is no reason to die.
+    A group reads its error handling from the environment when it is created. TorchTitan 0.3 makes errors fatal, which
+    is right within a replica, but a replica must survive the failure of a peer.
     """
     name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
     before = os.environ.get(name)
@@ -351,10 +352,10 @@ def errors_are_ours() -> Generator[None]:
 
 
 class FsdpGroup:
-    """The parameters of an FSDP module that travel in one message: one group a mesh, so two in a layer with experts.
+    """The parameters of an FSDP module that share a message: one group per mesh, so two in a layer with experts.
 
-    torch 2.13 and 2.14 let one set how a group communicates only through modules that have a single group, and have no
-    public word for what a message holds.
+    Torch 2.13 and 2.14 support custom collectives only for modules with a single group, and have no public API for the
+    contents of a message.
     """
 
     def __init__(self, group: Any) -> None:
@@ -362,39 +363,42 @@ class FsdpGroup:
 
     @staticmethod
     def of(module: Any) -> list[FsdpGroup]:
-        """The groups of an ``FSDPModule``, of which one without parameters of its own has none."""
+        """Return the groups of an ``FSDPModule``. A module without its own parameters has none."""
         return [FsdpGroup(group) for group in module._get_fsdp_state()._fsdp_param_groups]
 
     @property
     def ranks(self) -> int:
-        """Ranks that share the parameters out among themselves."""
+        """Number of ranks over which the parameters are sharded."""
         return getattr(self._group.mesh_info, "shard_mesh_size", 1)
 
     def parameters(self) -> list[tuple[torch.nn.Module, str, torch.nn.Parameter]]:
-        """Each parameter with the module that has it and its name there, in the order in which messages hold them."""
+        """Return (owning module, name, parameter) for each parameter, in message order."""
         infos = [(param._module_info, param.sharded_param) for param in self._group.fsdp_params]
         return [(info.module, info.param_name, parameter) for info, parameter in infos]
 
     def shard_numels(self) -> list[int]:
-        """Elements of each parameter that a rank's part of a message holds now, padding included.
+        """Return the current size of each parameter in a rank's part of a message, in elements, including padding.
 
-        Fewer in an all-gather after a forward pass that has resharded over fewer ranks. Other than messages hold where
-        :attr:`transforms` is true.
+        The sizes change for the all-gather after a forward pass that resharded over fewer ranks. They do not match the
+        message if :attr:`transforms` is true.
         """
         resharded = [getattr(param, "_sharded_post_forward_param_data", None) for param in self._group.fsdp_params]
         kept = [param._sharded_param_data for param in self._group.fsdp_params]
-        return [(ours if less is None else less).numel() for ours, less in zip(kept, resharded, strict=True)]
+        return [
+            (shard if post_forward is None else post_forward).numel()
+            for shard, post_forward in zip(kept, resharded, strict=True)
+        ]
 
     @property
     def transforms(self) -> bool:
-        """True where a parameter decides itself what is gathered of it, as torchao's do."""
+        """Whether a parameter customises its all-gather, as torchao's do."""
         return any(hasattr(param._sharded_local_tensor, "fsdp_pre_all_gather") for param in self._group.fsdp_params)
 
     def set_all_gather(self, all_gather: Callable[..., Any]) -> None:
         self._group._all_gather_comm = all_gather
 
     def set_reduce_scatter(self, reduce_scatter: Callable[..., Any]) -> None:
-        """Set it, and have gradients summed by it and divided by FSDP, so that it is asked for sums only."""
+        """Set the reduce-scatter. It only has to support sums, because FSDP is told to do the division."""
         self._group._reduce_scatter_comm = reduce_scatter
         self._group.force_sum_reduction_for_comms = True
 
@@ -402,10 +406,10 @@ class FsdpGroup:
 def all_to_all_rows(
     rows: torch.Tensor, output_sizes: list[int], input_sizes: list[int], group: torch.distributed.ProcessGroup
 ) -> torch.Tensor:
-    """Rows from each rank of a group, for as many of ours to each; not differentiable.
+    """Exchange rows with every rank of a group. Not differentiable.
 
-    The form of the collective that torch.compile can see and that TorchTitan's selective checkpointing keeps the result
-    of; torch has it, like TorchTitan itself uses it, only in a private module.
+    This uses the functional collective, which torch.compile can trace and whose result TorchTitan's selective
+    checkpointing saves. Torch has it only in a private module, which TorchTitan also uses.
     """
     from torch.distributed._functional_collectives import all_to_all_single, wait_tensor
 
@@ -413,38 +417,38 @@ def all_to_all_rows(
 
 
 def in_backward() -> bool:
-    """True while autograd computes gradients, where torch has a public word for this only in hooks of modules."""
+    """Return whether autograd is computing gradients. Torch's public API offers this only in module hooks."""
     import torch
 
     return torch._C._current_graph_task_id() != -1
 
 
 def end_workers_with_their_trainer() -> None:
-    """Have a dataloader's worker process see that its trainer is gone. Call it there, before torch's loop begins.
+    """Make a dataloader worker exit with its trainer. Call it in the worker, before torch's loop starts.
 
-    Torch 2.13 asks whether its parent is another one than before. Monarch has workers forked from a server, which stays
-    as long as they do: they would outlive every trainer.
+    Torch 2.13 checks whether the parent process has changed. Under Monarch, the parent is a fork server that lives as
+    long as the workers, so they would outlive the trainer.
     """
-    import torch.utils.data._utils.worker as of_torch
-    import torchdata.stateful_dataloader.worker as of_torchdata
+    import torch.utils.data._utils.worker as torch_worker
+    import torchdata.stateful_dataloader.worker as torchdata_worker
 
     def is_alive(_: object) -> bool:
         trainer = multiprocessing.parent_process()
         return trainer is not None and trainer.is_alive()
 
-    of_torch.ManagerWatchdog.is_alive = is_alive  # type: ignore[method-assign]
-    for module in (of_torch, of_torchdata):
-        module.MP_STATUS_CHECK_INTERVAL = WORKERS_LOOK_SECONDS
+    torch_worker.ManagerWatchdog.is_alive = is_alive  # type: ignore[method-assign]
+    for module in (torch_worker, torchdata_worker):
+        module.MP_STATUS_CHECK_INTERVAL = WORKER_POLL_SECONDS
 
 
 def stay_on_this_machine() -> None:
-    """Have what this process serves be reachable from this machine only, the stores and managers of all its libraries.
+    """Bind the stores, managers and process groups of this process to the loopback interface.
 
-    By default they listen on all interfaces, where anybody can end trainers and fetch the model.
+    By default they listen on all interfaces, which lets any host on the network kill trainers and fetch the model.
     """
     import torchft.manager as manager
 
-    rendezvous: Any = importlib.import_module("torch.distributed.rendezvous")  # a function has this name, too
+    rendezvous: Any = importlib.import_module("torch.distributed.rendezvous")  # a function shadows this module
 
     def store(*, port: int, is_master: bool = False, **options: Any) -> TCPStore:
         if is_master:

@@ -1,4 +1,4 @@
-"""What the worker processes of a trainer's dataloaders are forked with: the modules they need, and an eye on it."""
+"""The preload module of dataloader workers: imports their modules and makes them exit with their trainer."""
 
 from monarch_titan import upstream
 

@@ -1,6 +1,6 @@
-"""What a trainer imports, in the right order: the CPU device before TorchTitan.
+"""A trainer's imports, in the required order: the CPU device before TorchTitan.
 
-The fork server loads this module before it forks; a trainer that was not forked loads it when it starts.
+The fork server loads this module before it forks. A trainer that was not forked loads it at startup.
 """
 
 from monarch_titan import titan

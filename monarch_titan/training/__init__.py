@@ -1,1 +1,1 @@
-"""TorchTitan's Trainer with TorchFT fitted in, and what it needs: outer steps, healing, data, the CPU device."""
+"""The trainer of one rank: quorum, outer steps, healing, data positions, checkpoints and callbacks."""

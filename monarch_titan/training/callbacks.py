@@ -1,4 +1,4 @@
-"""A user's own code at the places of the training loop where it is wanted, without a trainer of one's own."""
+"""Callbacks, which run user code in the training loop without a custom trainer."""
 
 from __future__ import annotations
 
@@ -18,77 +18,78 @@ if TYPE_CHECKING:
 
 
 class Callback:
-    """Base of callbacks: override what you need. Each rank of each replica has one of its own.
+    """Base class of callbacks: override the methods you need. Each rank of each replica has its own instance.
 
-    What concerns all replicas is not to be changed by one alone: ``end_all``, ``save_all`` and ``set_lr_factor`` may be
-    called by any rank at any time, and all replicas do it together after their next outer step.
+    One replica must not change run-wide state alone. Any rank may call ``end_all``, ``save_all`` and ``set_lr_factor``
+    at any time, and all replicas apply the request together after their next outer step.
     """
 
     trainer: MonarchTrainer
-    """There before ``on_begin``; not on the controller."""
+    """Set before ``on_begin``. Not available on the controller."""
 
     def on_begin(self) -> None:
-        """Before the first step of each life of a replica; its checkpoint was loaded."""
+        """Called before the first step after each start or restart of a replica, once the checkpoint is loaded."""
 
     def on_step(self) -> None:
-        """After each inner step, on every rank."""
+        """Called on every rank after each inner step."""
 
     def on_log(self, metrics: Mapping[str, float]) -> None:
-        """Whenever TorchTitan logs, on the first rank that knows the loss: ``loss_metrics/global_avg_loss`` and others,
-        all of them the replica's own."""
+        """Called whenever TorchTitan logs, on the first rank that knows the loss.
+
+        The metrics, such as ``loss_metrics/global_avg_loss``, cover this replica only.
+        """
 
     def on_validation(self, loss: float) -> None:
-        """After a validation, on the same rank: the mean loss of what the replica has validated."""
+        """Called after a validation with this replica's mean loss, on the same rank as ``on_log``."""
 
     def on_outer_step(self, outer_step: int) -> None:
-        """After an outer step that committed, on every rank: parameters are now those of all replicas."""
+        """Called on every rank after an outer step has committed and synchronised the parameters."""
 
     def on_heal(self) -> None:
-        """After this replica has taken a peer's state, that of its callbacks included, on every rank."""
+        """Called on every rank after this replica has loaded a peer's state, including that of the callbacks."""
 
     def on_end(self) -> None:
-        """After the last step, on every rank."""
+        """Called on every rank after the last step."""
 
     def on_failure(self, failure: ReplicaFailed) -> None:
-        """On the controller, in a thread of its own: a replica has failed."""
+        """Called on the controller, in a separate thread, when a replica has failed."""
 
     def on_replicas(self, wanted: int) -> None:
-        """On the controller: another number of replicas is wanted from now on."""
+        """Called on the controller when the target number of replicas changes."""
 
     def state_dict(self) -> dict[str, Any]:
-        """What is saved with the replica's checkpoints and given to a peer that heals."""
+        """Return the state to save in checkpoints and to send to a healing peer."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take it back."""
+        """Restore the state that ``state_dict`` returned."""
 
     def log(self, **values: float) -> None:
-        """Have numbers of your own in events, on the page and in the trackers, under the present step."""
+        """Log custom metrics at the current step to the events, the run's page and the trackers."""
         self.trainer.log(**values)
 
     def end_all(self) -> None:
-        """End all replicas after the next outer step, with a last checkpoint."""
-        self.trainer.callbacks.ask(ends=True)
+        """End all replicas after the next outer step, with a final checkpoint."""
+        self.trainer.callbacks.request(ends=True)
 
     def save_all(self) -> None:
         """Write a checkpoint after the next outer step."""
-        self.trainer.callbacks.ask(saves=True)
+        self.trainer.callbacks.request(saves=True)
 
     def set_lr_factor(self, factor: float) -> None:
-        """Multiply the schedule of the learning rate by this from the next outer step on, instead of by what was set
-        before."""
+        """Scale the learning-rate schedule by ``factor`` from the next outer step on, replacing any earlier factor."""
         if not 0 < factor < float("inf"):
             raise ValueError(f"factor must be greater than 0, got {factor}")
-        self.trainer.callbacks.ask(lr_factor=float(factor))
+        self.trainer.callbacks.request(lr_factor=float(factor))
 
     @property
     def lr_factor(self) -> float:
-        """What the schedule is multiplied by now."""
+        """The current factor on the learning-rate schedule."""
         return self.trainer.callbacks.lr_factor
 
 
 def load_callback(path: str) -> type[Callback]:
-    """The class at an import path. Raises what importing it does, and TypeError where it is none."""
+    """Import a callback class. Raises any error of the import, or TypeError if it is not a ``Callback``."""
     callback = imported(path)
     if not (isinstance(callback, type) and issubclass(callback, Callback)):
         raise TypeError("it is not derived from monarch_titan.Callback")
@@ -96,21 +97,21 @@ def load_callback(path: str) -> type[Callback]:
 
 
 def build_callbacks(config: Monarch, paths: Iterable[str]) -> dict[str, Callback]:
-    """Callbacks of a run, by their import path."""
+    """Instantiate callbacks, keyed by import path."""
     return {path: load_callback(path)(**options(config, path)) for path in paths}
 
 
 def options(config: Monarch, path: str) -> dict[str, Any]:
-    """The keyword arguments of a callback."""
+    """Return the keyword arguments of a callback."""
     return config.callback_options.get(path.rpartition(".")[2], {})
 
 
 class CallbackFailed(RuntimeError):
-    """A callback has raised."""
+    """A callback raised an exception."""
 
 
 def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> None:
-    """Call a method of each, in order. Raises CallbackFailed, which names the one that raised."""
+    """Call a method of each callback in order. Raises CallbackFailed, which names the failing callback."""
     for path, callback in callbacks.items():
         try:
             getattr(callback, method)(*arguments)
@@ -119,36 +120,36 @@ def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> Non
 
 
 class Callbacks:
-    """Those of a trainer, and what they have asked for that is not decided yet."""
+    """A trainer's callbacks and their pending request to all replicas."""
 
     def __init__(self, trainer: MonarchTrainer) -> None:
         self._trainer = trainer
-        self._each = build_callbacks(trainer.config.monarch, trainer.config.monarch.callbacks)
-        for callback in self._each.values():
+        self._callbacks = build_callbacks(trainer.config.monarch, trainer.config.monarch.callbacks)
+        for callback in self._callbacks.values():
             callback.trainer = trainer
-        self._asked = self._told = GlobalRequest()
+        self._pending = self._submitted = GlobalRequest()
         self._healed = False
         self.lr_factor = 1.0
         self.ended = False
-        """Whether a trainer without peers is to end."""
+        """Whether a callback has ended training. Only used by a trainer without peers."""
 
     def begin(self) -> None:
-        """Before the first step of this life; one that heals has been in an outer step already."""
+        """Call ``on_begin``, then the hooks of the outer step that a healing replica has already taken."""
         self.call("on_begin")
-        self._tell_outer_step()
+        self._call_outer_step_hooks()
 
     def step(self) -> None:
-        """After an inner step, which may have ended with an outer one."""
-        if not self._each:
+        """Call the hooks of an inner step, and of the outer step if one followed."""
+        if not self._callbacks:
             return
         self.call("on_step")
-        self._tell_outer_step()
+        self._call_outer_step_hooks()
         if self._trainer.membership is None:
-            agreed = self.tell().on_all_ranks(self._trainer.device)
-            self.decided(agreed)
+            agreed = self.submit().on_all_ranks(self._trainer.device)
+            self.apply(agreed)
             self.ended = agreed.ends
 
-    def _tell_outer_step(self) -> None:
+    def _call_outer_step_hooks(self) -> None:
         healed, self._healed = self._healed, False
         if healed:
             self.call("on_heal")
@@ -156,29 +157,29 @@ class Callbacks:
             self.call("on_outer_step", membership.manager.current_step())
 
     def call(self, method: str, *arguments: Any) -> None:
-        """Call a method of each."""
-        call(self._each, method, *arguments)
+        """Call a method of each callback."""
+        call(self._callbacks, method, *arguments)
 
     def log(self, metrics: Mapping[str, Any]) -> None:
-        """Show them what TorchTitan logs; not what they log themselves."""
+        """Pass TorchTitan's metrics to the callbacks, but not the metrics that they log themselves."""
         if (loss := metrics.get("validation_metrics/loss")) is not None:
             self.call("on_validation", float(loss))
         elif "loss_metrics/global_avg_loss" in metrics:
             self.call("on_log", metrics)
 
-    def ask(self, **wishes: Any) -> None:
-        """Wish something of all replicas."""
-        self._asked = replace(self._asked, **wishes)
+    def request(self, **fields: Any) -> None:
+        """Set fields of the pending request."""
+        self._pending = replace(self._pending, **fields)
 
-    def tell(self) -> GlobalRequest:
-        """What has been asked for so far; it is remembered until it is agreed on."""
-        self._told = self._asked
-        return self._told
+    def submit(self) -> GlobalRequest:
+        """Return the pending request for an outer step. It stays pending until that step commits."""
+        self._submitted = self._pending
+        return self._submitted
 
-    def decided(self, agreed: GlobalRequest) -> None:
-        """Do what all have agreed on, in an outer step that committed, and forget what was told for it."""
-        if self._asked == self._told:
-            self._asked = GlobalRequest()
+    def apply(self, agreed: GlobalRequest) -> None:
+        """Apply the request of a committed outer step, and clear the pending one unless it has changed since."""
+        if self._pending == self._submitted:
+            self._pending = GlobalRequest()
         if agreed.lr_factor:
             self._set_lr_factor(agreed.lr_factor)
 
@@ -187,26 +188,26 @@ class Callbacks:
         titan.scale_learning_rate(self._trainer.lr_schedulers, factor)
 
     def state_dict(self) -> dict[str, Any]:
-        """For checkpoints and peers: bytes, because a callback's state may be anything."""
-        states = {path: callback.state_dict() for path, callback in self._each.items()}
+        """Return the state for checkpoints and peers. It is pickled, because a callback may store any object."""
+        states = {path: callback.state_dict() for path, callback in self._callbacks.items()}
         return {"lr_factor": self.lr_factor, "states": pickle.dumps(states)}
 
     def heal(self, state: dict[str, Any]) -> None:
-        """Take a peer's."""
+        """Load a peer's state and schedule ``on_heal``."""
         self.load_state_dict(state)
         self._healed = True
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take it; a callback that the run did not have then keeps its own."""
+        """Load the state. A callback that was added since it was saved keeps its initial state."""
         states = pickle.loads(state["states"])
-        for path, callback in self._each.items():
+        for path, callback in self._callbacks.items():
             if path in states:
                 callback.load_state_dict(states[path])
         self._set_lr_factor(state["lr_factor"])
 
 
 class CallbackLogger:
-    """A logger that shows callbacks what it is given."""
+    """A wrapper for TorchTitan's logger that also passes the metrics to the callbacks."""
 
     def __init__(self, logger: Any, callbacks: Callbacks) -> None:
         self._logger, self._callbacks = logger, callbacks

@@ -1,17 +1,17 @@
-"""Checkpoints of a replica from which a killed run goes on bit for bit.
+"""Checkpoints of a replica, from which a killed run continues bit for bit.
 
-TorchTitan's CheckpointManager writes them, with all of its options. Ours is what it does not know: the global
-parameters and the outer optimizer, the manager's count of outer steps, random number generators, and when: at the
-first inner step at or after a multiple of ``checkpoint.interval`` at which the replica commits with its peers. All
-replicas save there, so that the same step of every replica's folder makes up the whole run.
+TorchTitan's checkpointer writes them, with all of its options. This module adds the global parameters, the outer
+optimizer, the outer step count and the random number generators. It also decides when to save: at the first committed
+outer step at or after a multiple of ``checkpoint.interval``. All replicas save at that step, so their folders together
+hold the whole run.
 
-The last step is always saved so that a run can go on from it with more steps. The model alone, which TorchTitan would
-save in its place (``checkpoint.last_save_model_only``), has a folder of its own, ``model``.
+The last step always saves the full state, so that the run can be extended. The model-only checkpoint that TorchTitan
+would save instead (``checkpoint.last_save_model_only``) goes to a separate folder, ``model``.
 
-A checkpoint that cannot be written, because the disk is full, say, is reported and left out: training is worth more
-than it. Only the last one of a run has to be: there may be room for it within the hour.
+A checkpoint that cannot be written, for example on a full disk, is reported and skipped so that training continues.
+Only the final checkpoint is retried, for up to an hour.
 
-What of it is whole, and which step the run goes on from, is for ``control.checkpoints`` to say.
+``control.checkpoints`` decides which checkpoints are complete and which step the run continues from.
 """
 
 from __future__ import annotations
@@ -54,59 +54,58 @@ from monarch_titan.training.tensors import on_all_ranks
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-# The key of what is ours among TorchTitan's "train_state", "optimizer", "lr_scheduler" and "dataloader".
+# The key of our state, next to TorchTitan's "train_state", "optimizer", "lr_scheduler" and "dataloader".
 REPLICA = "replica"
 
+FINAL_SAVE_SECONDS, RETRY_SECONDS = 3600.0, 20.0
+"""Time limit for retrying the final checkpoint, and the pause between attempts."""
 
-LAST_SECONDS, AGAIN_SECONDS = 3600.0, 20.0
-"""How long the last checkpoint is tried, and how long between two times."""
-
-FULL = 2**16
-"""Bytes free on a disk that is full: a file system keeps a few."""
+MIN_FREE_BYTES = 2**16
+"""A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
 
 
 class ReplicaCheckpoints(titan.Checkpointer):
-    """Saves with the peers and seals what it saved; loads what the controller chose."""
+    """A checkpointer that saves in step with the peers, writes manifests, and loads the step the controller chose."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(titan.Checkpointer.Config):
         """TorchTitan's options."""
 
     trainer: MonarchTrainer
-    """Set by the trainer, which has a context, once it is built."""
+    """Set by the trainer once it is built and has a context."""
     _random: bytes | None = None
-    """Of the checkpoint, until data is iterated over."""
-    _iterates = False
-    _saving = 0
-    """Step of the newest checkpoint that was begun."""
+    """Random state from the checkpoint, kept until the first data iterator is created."""
+    _has_iterated = False
+    _saving_step = 0
+    """Step of the most recently started save."""
 
     def join(self) -> None:
-        """Load what only a member of the quorum has, after TorchTitan's own; have it saved from now on."""
+        """Load the replica's extra state after TorchTitan has loaded its own, and include it in later checkpoints."""
         if not self.enable:
             return
-        part = _Part(self.trainer)
+        extra = _ExtraState(self.trainer)
         if self._context.load_step:
-            self._load_from(step_folder(Path(self.folder), self._context.load_step), part)
-        self.states[REPLICA] = part
+            self._load_from(step_folder(Path(self.folder), self._context.load_step), extra)
+        self.states[REPLICA] = extra
         if (step := self._context.load_step) and step == titan.facts(self.trainer.config).steps and not self.load_only:
-            self._save_model(step)  # the run that trained it may not have asked for it
+            self._save_model(step)  # the run that trained this step may not have saved the model
 
     def resume_data(self) -> int:
-        """Batches of our shard that were drawn before the checkpoint, where TorchTitan has put the dataloader."""
+        """Return the number of batches of our shard before the dataloader position that TorchTitan has restored."""
         if not self.enable or not self._context.load_step or not self.loads_data_position:
             return 0
         return read_seal(step_folder(Path(self.folder), self._context.load_step), dist.get_rank()).batches
 
-    def _load_from(self, folder: Path, part: _Part) -> None:
-        membership, seal = self.trainer.membership, read_seal(folder, 0)
+    def _load_from(self, folder: Path, extra: _ExtraState) -> None:
+        membership, manifest = self.trainer.membership, read_seal(folder, 0)
         names = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
-        part.expect(seal, self.loads_data_position, names)
+        extra.expect(manifest, self.loads_data_position, names)
         with torch.no_grad():
-            dcp.load({REPLICA: part}, checkpoint_id=str(folder))
-        self._random = part.random
+            dcp.load({REPLICA: extra}, checkpoint_id=str(folder))
+        self._random = extra.random
         if membership is not None and self.loads_data_position:
-            # A replica that dies before its next outer step goes on from here.
-            membership.report_position(seal.outer_step, membership.batches.own.position())
+            # A replica that fails before its next outer step continues from here.
+            membership.report_position(manifest.outer_step, membership.batches.own.position())
             marks = read_positions(folder, dist.get_rank())
             for shard, positions in marks.items():
                 self._context.positions.learn({shard: {**self._context.positions.of(shard), **positions}})
@@ -122,23 +121,23 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Whether a peer's state will replace our own."""
         return self.trainer.manager is not None and self.trainer.manager.must_heal
 
-    def undrawn(self, data: Iterable[Any]) -> Iterable[Any]:
-        """``data`` without the random number that is drawn when an iterator over it is made, but for the very first.
+    def preserving_random_state(self, data: Iterable[Any]) -> Iterable[Any]:
+        """Wrap ``data`` so that only the run's first iterator over it changes the random state.
 
-        The one that is made when a run goes on from a checkpoint had been there before.
+        Creating an iterator draws a random number. An uninterrupted run creates none after a resume or a seek.
         """
-        return _Undrawn(data, self._iterator)
+        return _CustomIterable(data, self._iterator)
 
     def _iterator(self, data: Iterable[Any]) -> Iterator[Any]:
-        before = random_state() if self._iterates else None
-        iterator, self._iterates = iter(data), True
+        before = random_state() if self._has_iterated else None
+        iterator, self._has_iterated = iter(data), True
         if (state := self._random or before) is not None:
             set_random_state(state)
             self._random = None
         return iterator
 
     def _find_load_step(self, folder: str = "") -> int:
-        """None: without a step that the controller chose, training begins anew, whatever lies in the folder."""
+        """Ignore the folder's contents: unless the controller chose a step, training starts from scratch."""
         return -1
 
     def _load(self, step: int = -1) -> bool:
@@ -149,14 +148,14 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return super()._load()
         folder = step_folder(Path(self.folder), chosen)
         self.trainer.changed_options.stored = read_options(folder).get("optimizer", {})
-        if self._is_own(folder):
+        if self._is_from_this_run(folder):
             self.exclude_from_loading = []
         return super()._load(chosen)
 
-    def _is_own(self, folder: Path) -> bool:
-        """Whether a checkpoint was written since the run was started, which is to leave out parts of the one before."""
-        began = Path(self._context.dump_folder).with_name("config.toml")
-        return began.exists() and seal_path(folder, 0).stat().st_mtime >= began.stat().st_mtime
+    def _is_from_this_run(self, folder: Path) -> bool:
+        """Return whether this run wrote the checkpoint. ``exclude_from_loading`` applies only to older ones."""
+        config_file = Path(self._context.dump_folder).with_name("config.toml")
+        return config_file.exists() and seal_path(folder, 0).stat().st_mtime >= config_file.stat().st_mtime
 
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
         membership = self.trainer.membership
@@ -171,42 +170,44 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return False
         folder = step_folder(Path(self.folder), curr_step)
         seal_path(folder, dist.get_rank()).unlink(missing_ok=True)
-        seal = self._sealing(folder, curr_step)
+        write_manifest = self._manifest_writer(folder, curr_step)
         save = functools.partial(super()._save, curr_step, last_step)
         if not self._write(curr_step, save, folder, last=last_step):
             return False
-        self._saving = curr_step
+        self._saving_step = curr_step
         if self.save_future is None:
-            seal()
+            write_manifest()
         else:
-            self.save_future.add_done_callback(lambda saved: saved.exception() or seal())
+            self.save_future.add_done_callback(lambda saved: saved.exception() or write_manifest())
         if last_step:
             self._save_model(curr_step)
         return True
 
     def _write(self, step: int, write: Callable[[], object], folder: Path, *, last: bool) -> bool:
-        """Write what goes to a folder: once, or where it is the last of a run, until there is room. False if not."""
-        patience = time.monotonic() + LAST_SECONDS
+        """Call ``write`` and return whether it succeeded. With ``last``, retry, and raise OSError at the deadline."""
+        deadline = time.monotonic() + FINAL_SAVE_SECONDS
         while True:
             try:
                 write()
                 return True
             except CheckpointException as failure:
-                if last and not on_all_ranks(time.monotonic() < patience, self.trainer.device):
-                    raise OSError(f"the last checkpoint could not be written: {self._why(failure)}") from failure
+                if last and not on_all_ranks(time.monotonic() < deadline, self.trainer.device):
+                    raise OSError(
+                        f"the last checkpoint could not be written: {self._failure_reason(failure)}"
+                    ) from failure
                 self._abandon(step, failure, folder, again=last)
                 if not last:
                     return False
             with self._context.progress.waiting():
-                time.sleep(AGAIN_SECONDS)
+                time.sleep(RETRY_SECONDS)
 
     def _save_last_step(self, curr_step: int) -> None:
         self.save_full_state(step_folder(Path(self.folder), curr_step))
 
     def _save_model(self, step: int) -> None:
-        """Save the parameters of a checkpoint alone, in a folder of their own, where that is asked for.
+        """Save the parameters alone to a separate folder, if configured.
 
-        The checkpoint is whole by then: if this is interrupted, ``monarch-titan export`` can do it later.
+        The checkpoint is already complete, so ``monarch-titan export`` can finish the job after an interruption.
         """
         if not self.last_save_model_only:
             return
@@ -214,7 +215,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if self.last_save_in_hf:
             trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
             export = Export.of(trainer.config, checkpoint, step_folder(models, step), tokenizer=trainer.tokenizer)
-            with self._context.progress.waiting():  # however large the model is
+            with self._context.progress.waiting():  # no time limit: the model may be large
                 self._write(step, export.on_all_ranks, export.partial, last=True)
         else:
             states, self.folder = self.folder, str(models)
@@ -229,28 +230,28 @@ class ReplicaCheckpoints(titan.Checkpointer):
             super()._wait_for_saving()
         except CheckpointException as failure:
             self.save_future = None
-            self._abandon(self._saving, failure, step_folder(Path(self.folder), self._saving))
+            self._abandon(self._saving_step, failure, step_folder(Path(self.folder), self._saving_step))
 
     def _abandon(self, step: int, failure: CheckpointException, folder: Path, *, again: bool = False) -> None:
-        """Remove what could not be written; all ranks come here together."""
+        """Report a failed write and remove its files. All ranks call this together."""
         if dist.get_rank() == 0:
-            self._report_failed(step, self._why(failure), again=again)
-            shutil.rmtree(folder, ignore_errors=True)  # it may take the place of the next
+            self._report_failed(step, self._failure_reason(failure), again=again)
+            shutil.rmtree(folder, ignore_errors=True)  # free the space for the next checkpoint
 
-    def _report_failed(self, step: int, why: str, *, again: bool = False) -> None:
-        self._context.report(WriteFailed(replica=self._context.replica, step=step, error=why, again=again))
+    def _report_failed(self, step: int, reason: str, *, again: bool = False) -> None:
+        self._context.report(WriteFailed(replica=self._context.replica, step=step, error=reason, again=again))
 
-    def _why(self, failure: CheckpointException) -> str:
-        """The first rank's error, in one line. Where the disk is full, torch's own says something else."""
-        if os.path.isdir(self.folder) and shutil.disk_usage(self.folder).free < FULL:
+    def _failure_reason(self, failure: CheckpointException) -> str:
+        """Return the first failed rank's error in one line. Torch's message for a full disk is misleading."""
+        if os.path.isdir(self.folder) and shutil.disk_usage(self.folder).free < MIN_FREE_BYTES:
             return os.strerror(errno.ENOSPC)
         error = upstream.root_of(failure)
         if isinstance(error, OSError) and error.strerror:
             return error.strerror
         return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
-    def _sealing(self, folder: Path, step: int) -> Callable[[], None]:
-        """What seals this rank's files once they are written; says what was true when they were saved."""
+    def _manifest_writer(self, folder: Path, step: int) -> Callable[[], None]:
+        """Capture the current state, and return a function that writes this rank's manifest after the save."""
         membership, replicas = self.trainer.membership, self.trainer.config.monarch.shards
         rank, ranks = dist.get_rank(), dist.get_world_size()
         outer_step = membership.manager.current_step() if membership is not None else 0
@@ -259,42 +260,41 @@ class ReplicaCheckpoints(titan.Checkpointer):
         positions = membership.batches.marks() if membership is not None else {}
         members = membership.manager.num_participants() if membership is not None else 1
 
-        def seal() -> None:
+        def write_manifest() -> None:
             names = sorted(path.name for path in folder.glob(f"__{rank}_*")) + [".metadata"] * (rank == 0)
             names.append(write_positions(folder, rank, positions))
             if rank == 0:
                 names.append(write_options(folder, self.trainer.recorded_options))
-            seal = RankManifest.of(
+            manifest = RankManifest.of(
                 *(folder, names), rank=rank, ranks=ranks, replicas=replicas, outer_step=outer_step, state=state,
                 batches=batches, members=members,
             )  # fmt: skip
-            seal.write(folder)
+            manifest.write(folder)
 
-        def seal_or_report() -> None:
+        def write_or_report() -> None:
             try:
-                seal()
+                write_manifest()
             except OSError as error:
                 self._report_failed(step, error.strerror or str(error))
 
-        return seal_or_report
+        return write_or_report
 
 
-class _Part:
-    """What a replica's checkpoint holds besides TorchTitan's, as DCP takes it."""
+class _ExtraState:
+    """The state that a replica adds to TorchTitan's checkpoint, as a stateful object for DCP."""
 
     def __init__(self, trainer: MonarchTrainer) -> None:
         self._trainer = trainer
-        self._same_ranks = self._reads_on = True
+        self._same_ranks = self._with_data_position = True
         self._callbacks = bool(trainer.config.monarch.callbacks)
         self.random: bytes | None = None
-        """Of this rank, as loaded."""
+        """This rank's random state, as loaded."""
 
-    def expect(self, seal: RankManifest, reads_on: bool, names: Iterable[str]) -> None:
-        """Have ``state_dict`` give what that checkpoint has, by name, and is to be loaded: not the data's place, if not
-        so."""
-        self._reads_on = reads_on
-        # Random number generators are a rank's own: other ranks begin with fresh ones.
-        self._same_ranks = seal.ranks == dist.get_world_size()
+    def expect(self, manifest: RankManifest, with_data_position: bool, names: Iterable[str]) -> None:
+        """Limit ``state_dict`` to the entries to load from a checkpoint with this manifest and these keys."""
+        self._with_data_position = with_data_position
+        # Random state is per rank, so it is not restored if the number of ranks has changed.
+        self._same_ranks = manifest.ranks == dist.get_world_size()
         self._callbacks = any(name.startswith(f"{REPLICA}.callbacks") for name in names)
         if self._trainer.membership is not None:
             self._trainer.membership.sync.expect(names)
@@ -307,7 +307,7 @@ class _Part:
             state["callbacks"] = self._trainer.callbacks.state_dict()
         if (membership := self._trainer.membership) is not None:
             state |= {"manager": membership.manager.state_dict(), "sync": membership.sync.state_dict()}
-            if self._reads_on:
+            if self._with_data_position:
                 state["batches"] = membership.seen.state_dict()
         return state
 
@@ -316,18 +316,18 @@ class _Part:
             self.random = state["random"][f"rank_{dist.get_rank()}"]
         if self._callbacks:
             self._trainer.callbacks.load_state_dict(state["callbacks"])
-        # A learning rate that a callback has set stays, also for later starts without callbacks.
+        # A learning-rate factor from a callback persists, even if the run is resumed without callbacks.
         self._callbacks = bool(self._trainer.config.monarch.callbacks) or self._trainer.callbacks.lr_factor != 1.0
         if (membership := self._trainer.membership) is not None:
-            if self._reads_on:
+            if self._with_data_position:
                 membership.seen.load_state_dict(state["batches"])
             membership.manager.load_state_dict(state["manager"])
             membership.sync.load_state_dict(state["sync"])
-        self._same_ranks = self._reads_on = True  # for what is saved from now on
+        self._same_ranks = self._with_data_position = True  # later checkpoints hold everything
 
 
 @dataclass(frozen=True, slots=True)
-class _Undrawn:
+class _CustomIterable:
     data: Iterable[Any]
     make: Callable[[Iterable[Any]], Iterator[Any]]
 
@@ -336,7 +336,7 @@ class _Undrawn:
 
 
 def random_state() -> bytes:
-    """The state of every random number generator of this process."""
+    """Return the pickled state of every random number generator of this process."""
     state = {"torch": torch.get_rng_state(), "python": random.getstate(), "numpy": numpy.random.get_state()}
     if (accelerator := upstream.accelerator()) is not None:
         state["device"] = torch.get_device_module(accelerator).get_rng_state()
@@ -344,7 +344,7 @@ def random_state() -> bytes:
 
 
 def set_random_state(saved: bytes) -> None:
-    """Have all of them go on from there."""
+    """Restore the generators from the result of ``random_state``."""
     state = pickle.loads(saved)
     torch.set_rng_state(state["torch"])
     random.setstate(state["python"])

@@ -1,6 +1,6 @@
-"""What a trainer knows of the replica it belongs to; given by the TrainerActor, absent in plain torchrun.
+"""The state that a trainer shares with its TrainerActor: its replica, and its progress for hang detection.
 
-Whether a rank still gets on: what its training thread is doing, since when, and how long that may take.
+None of it exists under plain torchrun.
 """
 
 from __future__ import annotations
@@ -22,14 +22,23 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.data.local_text import LocalTextDataset
 from monarch_titan.training.process_groups import QuorumPeers
 
+T = TypeVar("T")
+
+# Number of recent steps that determine the time limit. Validation or a cold cache may have slowed older ones.
+RECENT_STEPS = 100
+
+# Heartbeat timeout without a measured step time, in multiples of hang_timeout_seconds. A process that has loaded its
+# libraries answers however long its current work takes.
+SILENCE_FACTOR = 3
+
 
 @dataclass(kw_only=True, slots=True)
 class ReplicaContext:
-    """The trainer's place in the run and its line to the controller."""
+    """The trainer's identity in the run and its connection to the controller."""
 
     replica: int
     attempt: int
-    """0 at first."""
+    """Number of this launch of the replica, from 0."""
     rank: int
     lighthouse: str
     """URL of TorchFT's quorum server."""
@@ -37,41 +46,40 @@ class ReplicaContext:
     hostname: str
     """Name under which peers reach this host."""
     dump_folder: str
-    """The replica's own."""
+    """The replica's output folder."""
     report: Callable[[Event | Report], None]
     load_step: int | None = None
-    """Step of the checkpoint to go on from, if any."""
+    """Step of the checkpoint to continue from, if any."""
     heals: bool = False
-    """Whether it takes its state from a peer before it trains."""
+    """Whether the replica loads a peer's state before it trains."""
     positions: KnownPositions = field(default_factory=KnownPositions)
-    """Where whoever read a shard has left this rank's dataloader."""
+    """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     load_shard: Callable[[int], Any] | None = None
-    """Gives this rank's dataloader of any shard; there as soon as our own is."""
+    """Builds this rank's dataloader for any shard. Set when the replica's own dataloader is built."""
     texts: list[LocalTextDataset] = field(default_factory=list)
-    """What this rank reads where that is text from files."""
+    """The local text datasets that this rank reads."""
     progress: Progress = field(default_factory=lambda: Progress(RecoveryPolicy()))
-    """What the training thread is doing."""
     members: QuorumPeers = field(default_factory=QuorumPeers)
-    """Those of the present quorum, told of peers that are gone."""
+    """Members of the current quorum. The actor marks failed peers here."""
     leave_quorum: Callable[[], None] | None = None
-    """Called from another thread to end the heartbeats of a replica that has failed; None before it is in quorum."""
+    """Stops the heartbeats of a failed replica. Called from another thread; None until the manager exists."""
     end_requested: bool = False
-    """Whether all replicas are to end after their next outer step."""
+    """Whether all replicas should end after their next outer step."""
     commands: queue.SimpleQueue[Future[None] | None] = field(default_factory=queue.SimpleQueue)
-    """While held at the end: a future means attend one more quorum and then set it, None means leave."""
+    """Commands after the last step. A future: join one more quorum, then resolve it. None: exit."""
 
     def ids(self) -> dict[str, int]:
-        """What every Report names."""
+        """Return the fields that identify the sender of a Report."""
         return {"replica": self.replica, "attempt": self.attempt, "rank": self.rank}
 
 
 class Assignment:
-    """What a trainer is given its context by: a replica's at once, a spare's when a replica has failed."""
+    """Delivers a trainer's context: immediately for a replica, and after a replica has failed for a spare."""
 
     def __init__(self, progress: Progress) -> None:
         self.progress = progress
         self.awaited = threading.Event()
-        """Set once the trainer is built as far as it can be without a place."""
+        """Set once the trainer is built as far as possible without a context."""
         self._context: Future[ReplicaContext] = Future()
 
     @property
@@ -79,109 +87,99 @@ class Assignment:
         return self._context.done()
 
     def give(self, context: ReplicaContext) -> None:
-        """Called once, from any thread."""
+        """Deliver the context. Call it once, from any thread."""
         self._context.set_result(context)
 
     def wait(self) -> ReplicaContext:
-        """The context, as soon as there is one."""
+        """Block until the context is delivered, and return it."""
         self.awaited.set()
         with self.progress.waiting():
             return self._context.result()
 
 
-T = TypeVar("T")
-
-# Steps that the longest one is looked for in: validation or a cold cache may have made an older one longer.
-RECENT = 100
-
-# What has loaded its libraries answers, whatever it does and however long that takes: this many hang_timeout_seconds are enough
-# for what no step measures.
-UNMEASURED = 3
-
-
-class Doing(Enum):
-    """What a training thread does."""
+class Phase(Enum):
+    """The activity of a training thread."""
 
     PAUSE = auto()
-    """What is between steps: it validates, or writes a checkpoint."""
+    """Between steps: validating or writing a checkpoint."""
     STEP = auto()
     DATA = auto()
-    """In a step, it takes its next batch from where the data is."""
+    """In a step, loading the next batch."""
     PEERS = auto()
-    """It waits for other replicas, whose fault it is when that takes long."""
+    """Waiting for other replicas. A long wait is not this rank's fault."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Sign:
-    """A rank's sign of life."""
+class Heartbeat:
+    """A rank's answer to the periodic check for hangs."""
 
     seconds: float
-    """Since its training thread began what it is doing."""
-    doing: Doing
+    """Time spent in the current phase."""
+    doing: Phase
     limit: float
-    """Seconds after which that has hung."""
+    """Seconds after which the current phase counts as hung."""
     silence: float
-    """Seconds after which a rank has hung that gives no further sign."""
+    """Seconds without another heartbeat after which the rank counts as hung."""
     longest: float | None
-    """Seconds of its longest recent step, if it has ended one after the first."""
+    """Duration of the longest recent step in seconds. None until the second step has ended."""
 
     @property
     def late(self) -> bool:
-        """Whether what it does should have ended."""
-        return self.seconds > self.limit and self.doing is not Doing.PEERS
+        """Whether the current phase has exceeded its limit."""
+        return self.seconds > self.limit and self.doing is not Phase.PEERS
 
     @property
     def may_take_long(self) -> bool:
-        """Whether others of its replica may wait for it in a step."""
-        return self.doing in (Doing.PAUSE, Doing.DATA)
+        """Whether this phase may legitimately keep the replica's other ranks waiting in a step."""
+        return self.doing in (Phase.PAUSE, Phase.DATA)
 
 
 class Progress:
-    """Written by the training thread, read by another.
+    """Tracks the phase of the training thread and its time limit. That thread writes, another one reads.
 
-    A step may take ``hang_timeout_factor`` times as long as the longest recent one, but ``hang_timeout_seconds`` at least. Until a
-    second step has ended, for a batch that does not come, and between steps it is ``stall_timeout_seconds``; but a rank that
-    does not even answer has hung earlier. The first step is no measure of others: allocators, kernels and connections
-    are made in it.
+    A step may take ``hang_timeout_factor`` times as long as the longest recent one, and at least
+    ``hang_timeout_seconds``. ``stall_timeout_seconds`` applies until the second step has ended, while loading data and
+    between steps, but a rank without a heartbeat counts as hung sooner. The first step is not measured, because it sets
+    up allocators, kernels and connections.
     """
 
     def __init__(self, policy: RecoveryPolicy) -> None:
         self._policy = policy
-        self._recent: deque[float] = deque(maxlen=RECENT)
-        # In one tuple, so that no reader sees half of a change: since when, and what.
-        self._doing = (time.monotonic(), Doing.PAUSE)
+        self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
+        # Start time and phase share a tuple, so that readers see both change atomically.
+        self._phase = (time.monotonic(), Phase.PAUSE)
         self._waited = 0.0
         self._warm = False
         self.trained = 0.0
-        """Seconds in steps, waits for peers left out."""
+        """Total seconds in steps, excluding waits for peers."""
 
     @contextlib.contextmanager
     def step(self) -> Generator[None]:
-        """An inner step, waits for peers included. One that does not end properly is not measured."""
+        """Mark an inner step, including its waits for peers. A step that raises is not measured."""
         self._waited = 0.0
-        begin = self._begin(Doing.STEP)
+        begin = self._begin(Phase.STEP)
         yield
-        took, limit = self._begin(Doing.PAUSE) - begin - self._waited, self._measured()
-        if self._warm and (limit is None or took <= limit):  # one that was held up is no measure
-            self._recent.append(took)
+        duration, limit = self._begin(Phase.PAUSE) - begin - self._waited, self._step_limit()
+        if self._warm and (limit is None or duration <= limit):  # a stalled step must not raise the limit
+            self._recent.append(duration)
         self._warm = True
 
     @contextlib.contextmanager
     def waiting(self) -> Generator[None]:
-        """A wait for peers, in a step or not."""
-        before = self._doing[1]
-        begin = self._begin(Doing.PEERS)
+        """Mark a wait for peers, inside or outside a step."""
+        before = self._phase[1]
+        begin = self._begin(Phase.PEERS)
         try:
             yield
         finally:
             self._waited += self._begin(before) - begin
 
     def loading(self, batches: Iterable[T]) -> Iterator[T]:
-        """The batches, each of which may be late without the step having hung."""
+        """Yield the batches, marking each fetch so that slow data does not count as a hung step."""
         iterator = iter(batches)
         while True:
-            before = self._doing[1]
-            self._begin(Doing.DATA)
+            before = self._phase[1]
+            self._begin(Phase.DATA)
             try:
                 batch = next(iterator)
             except StopIteration:
@@ -190,31 +188,35 @@ class Progress:
                 self._begin(before)
             yield batch
 
-    def _begin(self, what: Doing) -> float:
+    def _begin(self, phase: Phase) -> float:
         now = time.monotonic()
-        since, before = self._doing
-        if before in (Doing.STEP, Doing.DATA):
+        since, before = self._phase
+        if before in (Phase.STEP, Phase.DATA):
             self.trained += now - since
-        self._doing = (now, what)
+        self._phase = (now, phase)
         return now
 
-    def _measured(self) -> float | None:
-        """Seconds that a step may take; None as long as there is nothing to measure it by."""
+    def _step_limit(self) -> float | None:
+        """Return the time limit of a step in seconds, or None if no step has been measured."""
         if not self._recent:
             return None
         longest = self._policy.hang_timeout_factor * max(self._recent)
         return min(self._policy.stall_timeout_seconds, max(self._policy.hang_timeout_seconds, longest))
 
-    def sign(self) -> Sign:
-        """What is true now."""
-        since, doing = self._doing
-        longest, pause, measured = max(self._recent, default=None), self._policy.stall_timeout_seconds, self._measured()
-        silence = min(pause, UNMEASURED * self._policy.hang_timeout_seconds)
+    def sign(self) -> Heartbeat:
+        """Return a heartbeat with the current phase and limits."""
+        since, doing = self._phase
+        longest, pause, measured = (
+            max(self._recent, default=None),
+            self._policy.stall_timeout_seconds,
+            self._step_limit(),
+        )
+        silence = min(pause, SILENCE_FACTOR * self._policy.hang_timeout_seconds)
         if measured is None:
             limit = pause
         else:
-            limit = pause if doing in (Doing.PAUSE, Doing.DATA) else measured
-            # A pause may be the instant before a step, which is no reason for more.
-            silence = max(silence, measured) if doing is Doing.PAUSE else measured
+            limit = pause if doing in (Phase.PAUSE, Phase.DATA) else measured
+            # A step may be about to start, so a pause does not get the full stall timeout.
+            silence = max(silence, measured) if doing is Phase.PAUSE else measured
         seconds = time.monotonic() - since
-        return Sign(seconds=seconds, doing=doing, limit=limit, silence=silence, longest=longest)
+        return Heartbeat(seconds=seconds, doing=doing, limit=limit, silence=silence, longest=longest)

@@ -1,17 +1,15 @@
-"""Who reads which part of the data, as replicas come and go.
+"""Data positions: no batch is trained twice or skipped as replicas come and go.
 
-The data is divided once, into a shard for each replica that there can be. A replica reads its own, and what is left
-behind by those that stay away. Who takes what follows from who took part in the outer steps so far and from nothing
-else: it travels with the parameters, so all who have a state agree on it, and no two read the same.
+The data is split once, into one shard per possible replica. A replica reads its own shard and takes over shards of
+replicas that stay absent.
 
-Which batches the global parameters have seen: nothing is read twice, nothing is left out.
+A replica can fail at any moment, even after its peers have committed its window and before it has reported that.
+Positions therefore travel with the parameters: each replica appends its batch count to the all-reduce buffer of every
+outer step, in a slot where the others put zeros. Every replica that commits knows the position of each shard and passes
+it on with its state, so a healed replica continues its shard at exactly that batch.
 
-A replica can fail at any moment, also after its peers have added its window to the global parameters and before it
-could tell anybody. So the truth travels with the parameters: each replica puts the number of batches that it has
-drawn into the all-reduce of every outer step, at the end of the buffer, where they are added to zeros. Whoever commits
-knows how far each shard is in what it commits, gives that on with its state, and a healed replica continues its own
-shard at exactly that batch. Who reads on in the shard of one that stays away follows from the same numbers, see
-``training.readers``.
+Shard ownership depends only on which replicas took part in the outer steps so far. All replicas with the same state
+agree on it, and no two read the same shard.
 """
 
 from __future__ import annotations
@@ -27,18 +25,27 @@ from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.training.global_request import GlobalRequest
 
 AWAY_STEPS, AWAY_OUTER_STEPS = 50, 3
-"""Inner steps, and outer steps, that a replica has missed before another reads on in its shard: what is back sooner
-costs nobody the building of a dataloader."""
+"""Inner and outer steps that a replica must miss before another takes over its shard. A shorter absence is not worth
+building a dataloader."""
+
+# A float32 holds integers up to 2 ** 24 exactly; two of them hold a count.
+BASE = 1 << 20
+
+# Row i holds the high and low part of shard i's count, then replica i's request, which also marks it as present.
+COLUMNS = 4
+
+# Positions to keep: those of the last two outer steps, and the one at which this attempt of the replica started.
+MARKS = 3
 
 
 def patience(interval: int) -> int:
-    """Outer steps in a row that a replica may miss, of which one is taken every ``interval`` inner steps."""
+    """Return how many consecutive outer steps a replica may miss, given ``interval`` inner steps per outer step."""
     return max(AWAY_OUTER_STEPS, -(-AWAY_STEPS // interval))
 
 
 @dataclass(slots=True)
 class ShardOwners:
-    """The reader of each shard, from one outer step to the next."""
+    """The replica that reads each shard, updated at every outer step."""
 
     readers: list[int]
     """Shard -> replica."""
@@ -46,84 +53,74 @@ class ShardOwners:
     """Replica -> outer steps since the last one that it took part in."""
 
     @classmethod
-    def at_first(cls, replicas: int) -> ShardOwners:
-        """Each its own."""
+    def initial(cls, replicas: int) -> ShardOwners:
+        """Return the initial assignment, in which each replica reads its own shard."""
         return cls(list(range(replicas)), [0] * replicas)
 
     def of(self, replica: int) -> list[int]:
-        """The shards that a replica reads; without its own when it has been away and is not yet back."""
+        """Return the shards that a replica reads. A long-absent replica has none until its next outer step."""
         return [shard for shard, reader in enumerate(self.readers) if reader == replica]
 
     def note(self, present: Sequence[bool], patience: int) -> None:
-        """An outer step was taken, in which these replicas took part."""
-        self.missed = [0 if here else missed + 1 for here, missed in zip(present, self.missed, strict=True)]
+        """Reassign the shards after an outer step in which the ``present`` replicas took part."""
+        self.missed = [0 if active else missed + 1 for active, missed in zip(present, self.missed, strict=True)]
         for shard, reader in enumerate(self.readers):
             if present[shard]:
                 self.readers[shard] = shard
             elif self.missed[reader] >= patience:
-                here = [replica for replica, missed in enumerate(self.missed) if not missed]
-                self.readers[shard] = min(here, key=lambda replica: (self.readers.count(replica), replica))
-
-
-# A float32 holds integers up to 2 ** 24 exactly; two of them hold a count.
-BASE = 1 << 20
-
-# High and low part of a shard's count, then what the replica of that number wishes, which also says that it is there.
-COLUMNS = 4
-
-# Positions to remember: at the last outer step, at the one before, and where this life of the replica began.
-MARKS = 3
+                active = [replica for replica, missed in enumerate(self.missed) if not missed]
+                self.readers[shard] = min(active, key=lambda replica: (self.readers.count(replica), replica))
 
 
 class CommittedBatches:
-    """How many batches of each shard the global parameters have seen, of this rank's part of it, and who reads it.
+    """The reader of each shard, and how many of this rank's batches the global parameters were trained on.
 
     Args:
-        replicas: how many there can be, and shards.
-        replica: our own.
-        patience: outer steps that another may miss before its shard is read by somebody else.
+        replicas: maximum number of replicas, which is also the number of shards.
+        replica: this replica's number.
+        patience: outer steps that a replica may miss before another takes over its shard.
     """
 
     def __init__(self, replicas: int, replica: int, patience: int = AWAY_OUTER_STEPS) -> None:
         self.counts = [0] * replicas
-        """Of each shard."""
+        """Shard -> committed batches."""
         self.lineage = ""
-        """Tells apart states that came about by different outer steps: who took part in each, and how far they were."""
-        self.readers = ShardOwners.at_first(replicas)
-        self.wishes: Callable[[], GlobalRequest] = GlobalRequest
-        """What we ask all to do after the next outer step."""
+        """Hash of the participants and positions of all outer steps, to distinguish states with different histories."""
+        self.readers = ShardOwners.initial(replicas)
+        self.request: Callable[[], GlobalRequest] = GlobalRequest
+        """Returns this replica's request for the next outer step."""
         self.agreed = GlobalRequest()
-        """What all do after the last one."""
+        """The merged request of the last outer step."""
         self._replica, self._patience = replica, patience
         self.size = COLUMNS * replicas
-        """Float32 elements in a buffer."""
+        """Number of float32 elements in the all-reduce buffer."""
 
     @property
     def at_end(self) -> bool:
-        """Whether the last outer step was the last one of all."""
+        """Whether the replicas agreed to end in the last outer step."""
         return self.agreed.ends
 
     def reads(self, shard: int) -> bool:
-        """Whether a shard is ours to read."""
+        """Return whether this replica owns a shard."""
         return self.readers.readers[shard] == self._replica
 
     def write(self, tail: torch.Tensor, shard: int, drawn: int) -> None:
-        """Put into ``tail``, float32 zeros (size,), that we are there and how much of a shard this rank has drawn."""
+        """Write our request and the batches drawn from ``shard`` into ``tail``: float32 zeros of shape (size,)."""
         rows = tail.view(-1, COLUMNS)
-        rows[self._replica, 2], rows[self._replica, 3] = self.wishes().code()
-        if self.reads(shard):  # or somebody else says so, and the two would be added
+        rows[self._replica, 2], rows[self._replica, 3] = self.request().encode()
+        if self.reads(shard):  # otherwise our count would be added to the owner's
             rows[shard, 0], rows[shard, 1] = divmod(drawn, BASE)
 
     def read(self, tail: torch.Tensor) -> None:
-        """Take what all members have drawn out of the sum of their tails, when the outer step has committed."""
+        """Update counts, request and owners from the summed tails of a committed outer step."""
         rows = tail.view(-1, COLUMNS).tolist()
-        found = [round(high) * BASE + round(low) for high, low, _, _ in rows]
-        there = [(code, lr_factor) for _, _, code, lr_factor in rows]
-        # Shards that nobody has read have zeros.
-        self.counts = [max(pair) for pair in zip(self.counts, found, strict=True)]
-        self.agreed = GlobalRequest.of(there)
-        self.lineage = hashlib.sha256(f"{self.lineage} {found} {there}".encode()).hexdigest()[:16]
-        self.readers.note([bool(code) for code, _ in there], self._patience)
+        counts = [round(high) * BASE + round(low) for high, low, _, _ in rows]
+        requests = [(code, lr_factor) for _, _, code, lr_factor in rows]
+        # Shards that were not read in this window have zeros.
+        self.counts = [max(pair) for pair in zip(self.counts, counts, strict=True)]
+        self.agreed = GlobalRequest.merge(requests)
+        self.lineage = hashlib.sha256(f"{self.lineage} {counts} {requests}".encode()).hexdigest()[:16]
+        self.readers.note([bool(code) for code, _ in requests], self._patience)
 
     def state_dict(self) -> dict[str, Any]:
         readers = {"readers": list(self.readers.readers), "missed": list(self.readers.missed)}
@@ -136,23 +133,23 @@ class CommittedBatches:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Position:
-    """A place in a rank's data."""
+    """A position in a rank's data."""
 
     shard: int
     drawn: int
-    """Batches that come before it."""
+    """Number of batches before this position."""
     state: Any
-    """The dataloader's there."""
+    """The dataloader's state at this position."""
 
 
 class Batches:
-    """A rank's batches of one shard, counted over the whole run, from any count that no mark is needed before.
+    """A seekable iterator over a rank's batches of one shard, counted over the whole run.
+
+    ``drawn`` is the number of batches drawn so far, and ``began`` its value at the start of the current window.
 
     Args:
-        dataloader: TorchTitan's, where ``count`` batches of the shard have been drawn.
-        marks: count -> state of the dataloader there, of earlier lives.
-
-    ``drawn`` is how many batches were drawn so far, ``began`` how many when the present window began.
+        dataloader: TorchTitan's dataloader, positioned after ``count`` batches of the shard.
+        marks: batch count -> dataloader state, from earlier attempts.
     """
 
     def __init__(self, dataloader: Any, count: int = 0, marks: dict[int, Any] | None = None, shard: int = 0) -> None:
@@ -160,39 +157,38 @@ class Batches:
         self.drawn = self.began = count
         self._marks = dict(marks or {})
         self._iterator: Iterator[Any] | None = None
-        self._make: Callable[[], Iterator[Any]] = lambda: iter(dataloader)
+        self._make_iterator: Callable[[], Iterator[Any]] = lambda: iter(dataloader)
         self.mark(self.position())
 
-    def through(self, make: Callable[[], Iterator[Any]]) -> None:
-        """Draw through an iterator over the dataloader, made anew after each jump."""
-        self._make = make
+    def set_iterator_factory(self, make: Callable[[], Iterator[Any]]) -> None:
+        """Set the function that creates the iterator over the dataloader. It is called again after each seek."""
+        self._make_iterator = make
 
     def __iter__(self) -> Batches:
         return self
 
     def __next__(self) -> Any:
         if self._iterator is None:
-            self._iterator = self._make()
+            self._iterator = self._make_iterator()
         batch = next(self._iterator)
         self.drawn += 1
         return batch
 
     def position(self) -> Position:
-        """Where we are."""
         return Position(shard=self.shard, drawn=self.drawn, state=self._dataloader.state_dict())
 
     @property
     def marks(self) -> dict[int, Any]:
-        """Count -> state of the dataloader there: where it stands, the highest count, and what is remembered before."""
+        """Batch count -> dataloader state, for the current position and the known earlier ones."""
         before = {mark: state for mark, state in self._marks.items() if mark < self.drawn}
         return {**before, self.drawn: self._dataloader.state_dict()}
 
     def learn(self, marks: Mapping[int, Any]) -> None:
-        """Know of more positions: count -> state of the dataloader there."""
+        """Add known positions: batch count -> dataloader state."""
         self._marks = {**marks, **self._marks}
 
     def mark(self, position: Position) -> None:
-        """Remember a position, where a window has begun."""
+        """Remember the position at which a window started."""
         self.began = position.drawn
         self._marks.pop(position.drawn, None)
         self._marks[position.drawn] = position.state
@@ -215,13 +211,13 @@ class Batches:
 
 
 class Shards:
-    """The batches of all shards that this rank reads, a window of one after a window of another: of the least read.
+    """An iterator over all shards that this rank reads. Each window comes from the least-read shard.
 
     Args:
-        own: of our replica's shard.
-        seen: says which shards are ours, and how far they are.
-        load: gives the batches of another.
-        positions: where dataloaders stood, as others have told, and go on telling.
+        own: the batches of this replica's shard.
+        seen: the owners and committed positions of all shards.
+        load: opens another shard.
+        positions: dataloader positions from other replicas, updated while training runs.
     """
 
     def __init__(
@@ -234,8 +230,8 @@ class Shards:
         self.own = self.present = own
         self._seen, self._load, self._positions = seen, load, positions or KnownPositions()
         self._others: dict[int, Batches] = {}
-        self._astray: set[int] = set()
-        """Shards in which we stand elsewhere than the parameters have seen them."""
+        self._needs_seek: set[int] = set()
+        """Shards whose dataloader must seek to the committed position before it is read."""
 
     def __iter__(self) -> Shards:
         return self
@@ -244,37 +240,37 @@ class Shards:
         return next(self.present)
 
     def marks(self) -> dict[int, dict[int, Any]]:
-        """Shard -> batches drawn -> state of its dataloader there, of all that we read."""
+        """Return shard -> batch count -> dataloader state for all open shards."""
         return {batches.shard: batches.marks for batches in (self.own, *self._others.values())}
 
     def rejoin(self) -> None:
-        """A peer's state is ours now: go on in our own shard where that has seen it."""
+        """After healing, continue this replica's shard at the position in the peer's state."""
         self.present, own = self.own, self.own.shard
-        self._go_back(self.own)
-        # What we read of it before it is ours again counts for nothing.
-        self._astray = {*self._others, *(() if self._seen.reads(own) else (own,))}
+        self._seek_to_committed(self.own)
+        # Batches that we read before we own the shard again do not count.
+        self._needs_seek = {*self._others, *(() if self._seen.reads(own) else (own,))}
 
     def begin_window(self) -> None:
-        """Choose what the next window is of."""
+        """Choose the shard of the next window."""
         counts, own = self._seen.counts, self.own.shard
-        ours = self._seen.readers.of(own)
-        shard = min(ours, key=lambda shard: (counts[shard], shard != own, shard))
-        self._others = {other: batches for other, batches in self._others.items() if other in ours}
+        owned = self._seen.readers.of(own)
+        shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
+        self._others = {other: batches for other, batches in self._others.items() if other in owned}
         if shard != own and shard not in self._others:
             self._others[shard] = self._load(shard)
-            self._astray.add(shard)
+            self._needs_seek.add(shard)
         self.present = self.own if shard == own else self._others[shard]
-        # Being further is right: while the last window travelled, we went on.
-        if shard in self._astray or self.present.drawn < counts[shard]:
-            self._go_back(self.present)
-        self._astray.discard(shard)
+        # Being ahead is fine: with a sync delay, training continued during the last exchange.
+        if shard in self._needs_seek or self.present.drawn < counts[shard]:
+            self._seek_to_committed(self.present)
+        self._needs_seek.discard(shard)
 
     def resume(self, marks: Mapping[int, dict[int, Any]]) -> None:
-        """Be in the window in which ``marks`` were taken, of the state that we have now."""
+        """Return to the window in which ``marks`` were saved. The matching state must already be loaded."""
         self.begin_window()
         self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._seen.counts[self.present.shard]
 
-    def _go_back(self, batches: Batches) -> None:
+    def _seek_to_committed(self, batches: Batches) -> None:
         batches.learn(self._positions.of(batches.shard))
         batches.seek(self._seen.counts[batches.shard])

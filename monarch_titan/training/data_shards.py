@@ -1,7 +1,4 @@
-"""The dataloader of a replica: that of its shard, which it is told when it has a place.
-
-Data that ends, on all ranks of a replica at one step: whoever went on alone would wait for the others for ever.
-"""
+"""Dataloader wrappers that split the data across replicas and end it on all ranks at the same step."""
 
 from __future__ import annotations
 
@@ -22,9 +19,8 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class SharedConfig:
-    """Builds a replica's share of what a dataloader's configuration builds: as many shares as the last quorum had
-    members."""
+class QuorumShardedConfig:
+    """A dataloader configuration that splits the data across the members of the last quorum."""
 
     config: Any
     manager: ReplicaManager
@@ -46,7 +42,7 @@ def open_shard(build: BuildShard, context: ReplicaContext, shard: int) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class LockstepBatches:
-    """Batches for as long as every rank has one."""
+    """Batches that end as soon as any rank runs out. A rank that continued alone would hang in a collective."""
 
     batches: Iterable[Any]
     device: torch.device
@@ -61,7 +57,7 @@ class LockstepBatches:
 
 @dataclass(frozen=True, slots=True)
 class LockstepConfig:
-    """Builds what a dataloader's configuration builds, to be read together."""
+    """A dataloader configuration that wraps its dataloader in ``LockstepBatches``."""
 
     config: Any
     device: torch.device

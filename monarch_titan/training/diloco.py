@@ -1,30 +1,31 @@
-"""Outer steps: replicas train alone and average what they have learned every ``sync_steps`` steps.
+"""Outer steps: replicas train independently and average their updates every ``sync_steps`` steps.
 
 DiLoCo (https://arxiv.org/abs/2311.08105). With g the global parameters of the last outer step and p_i those of replica
-i after its inner steps, each replica gives the pseudo-gradient d_i = g - p_i, and
+i after its inner steps, each replica contributes the pseudo-gradient d_i = g - p_i, and
 
-    d = sum_i(w_i d_i) / sum_i(w_i)        one all-reduce of a flat buffer, with more at its end: see _attempt
-    g <- outer_optimizer(g, d)             unless configured SGD, learning rate 0.7, Nesterov momentum 0.9
-    p_i <- (1 - alpha) g + alpha p_i       alpha is 0 unless configured
+    d = sum_i(w_i d_i) / sum_i(w_i)        one all-reduce of a flat buffer, see OuterSync._begin
+    g <- outer_optimizer(g, d)             by default SGD, learning rate 0.7, Nesterov momentum 0.9
+    p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
 w_i is 1, or 0 for a replica that has just healed: its parameters are a copy of a peer's, which would count twice.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
-With F fragments (https://arxiv.org/abs/2501.18512) one of them takes its turn every ``sync_steps / F`` steps. The
-flat buffer is float32, and so are the global parameters, which live on the parameters' device next to the momentum:
-12 bytes a parameter and rank shard during an outer step, 8 between two. With a delay the buffer is sent that many
-inner steps before the outer step is taken, while the replica trains: what it learns meanwhile is in p_i and so counts
-alpha, and what g learned from is its data up to there. Where replicas exchange FP8, what each of them
-lost in the last exchange (``Fragment.residual``) takes 4 more: it is its own, added to what it gives next.
+With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
+buffer, the global parameters and the momentum are float32 on the parameters' device: 12 bytes per local parameter
+during an outer step, 8 in between. FP8 error feedback adds 4 bytes for ``Fragment.residual``, the replica's last
+quantization error, which is added to its next pseudo-gradient.
 
-Float buffers, such as router biases, are set to their mean with the same weights. A replica whose parameters are no
-longer finite fails rather than give them to the others.
+With a delay, the buffer is sent that many inner steps before the outer step while training continues. The updates of
+these steps are only in p_i, so they have weight alpha, and the committed data position is the one at sending time.
 
-After the last inner step come the outer steps of all fragments that have been trained since their own, without a delay
-and with alpha 0: whatever the number of steps, all replicas end with one model.
+Float buffers, such as router biases, are averaged with the same weights. A replica whose parameters are not finite
+fails instead of sending them.
 
-An attempt that fails because a peer was lost in it leaves g and p_i as they were: the next one, among those who live,
-takes the same pseudo-gradients, and nobody loses a window.
+After the last inner step, every fragment that was trained since its last outer step takes another, with no delay and
+alpha 0. All replicas thus end with the same model for any number of steps.
+
+An attempt that loses a peer leaves g and p_i unchanged. The survivors retry with the same pseudo-gradients, so none of
+them loses a window.
 """
 
 from __future__ import annotations
@@ -51,16 +52,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SyncResult:
-    """How an attempt at an outer step ended."""
+    """The result of one attempt at an outer step."""
 
     committed: bool
     contributed: bool
     participants: int
     bytes: int
     seconds: float
-    """In which this rank has done nothing else."""
+    """Time for which the attempt blocked this rank."""
     position: Position
-    """In the data, up to which it was given."""
+    """The data position up to which this replica contributed."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -72,26 +73,26 @@ class _Pending:
     contributed: bool
     position: Position
     seconds: float
-    """That it has taken so far."""
+    """Time for which the attempt has blocked this rank so far."""
     attempt: Callable[[], PendingSum]
     """Waits for the exchange."""
 
 
 @functools.cache
-def _own_stream(device: int) -> torch.Stream:
-    """One, because memory that is freed on a stream is kept for it."""
+def _side_stream(device: int) -> torch.Stream:
+    """Return the device's stream for exchanges. It is reused, because freed memory stays cached per stream."""
     return torch.Stream(device)
 
 
-def _on_its_own_stream(call: Callable[[], PendingSum]) -> Callable[[], PendingSum]:
-    """``call``, behind what an accelerator has been given until now and beside what it will be given.
+def _on_side_stream(call: Callable[[], PendingSum]) -> Callable[[], PendingSum]:
+    """Wrap ``call`` to run on a side stream, after the GPU work queued so far and concurrently with later work.
 
-    On the stream of the thread that trains, the next step would wait for the exchange.
+    On the training stream, the next step would wait for the exchange.
     """
     if upstream.accelerator() is None:
         return call
     device = torch.accelerator.current_device_index()
-    stream = _own_stream(device)
+    stream = _side_stream(device)
     stream.wait_stream(torch.accelerator.current_stream())
 
     def run() -> PendingSum:
@@ -109,12 +110,12 @@ class OuterSync:
 
     Args:
         manager: TorchFT's manager, with synchronous quorum.
-        model_parts: the modules whose parameters are synchronised; tied parameters once.
-        batches: where this rank is in its data.
-        seen: how far the global parameters are in everybody's.
-        report: told how an attempt ended.
-        at_end: whether the last inner step has been taken.
-        float8: whether and how pseudo-gradients travel with one byte an element.
+        model_parts: the modules whose parameters are synchronised. Tied parameters count once.
+        batches: this rank's data.
+        seen: the committed positions of all shards.
+        report: called with the result of each attempt.
+        at_end: returns whether the last inner step has been taken.
+        float8: options for sending pseudo-gradients with one byte per element.
     """
 
     def __init__(
@@ -145,9 +146,9 @@ class OuterSync:
             fragment.residual = self._exchange.new_residual(fragment.numel, device)
         self._buffers = FloatBuffers(model_parts)
         self.interval = config.interval
-        """Inner steps between two outer steps, of whichever fragment."""
+        """Inner steps between consecutive outer steps of any fragment."""
         self._steps = 0
-        self._settled = 0
+        self._synced_fragments = 0
         """Outer steps since the last inner step."""
         self._pending: _Pending | None = None
         self._saved: set[str] | None = None
@@ -155,25 +156,25 @@ class OuterSync:
         for index, fragment in enumerate(self.fragments):
             manager.register_state_dict_fn(f"outer_{index}", fragment.load_state_dict, fragment.state_dict)
         manager.register_state_dict_fn("buffers", self._buffers.load_state_dict, self._buffers.state_dict)
-        manager.register_state_dict_fn("window", self._load_window, lambda: (self._steps, self._settled))
+        manager.register_state_dict_fn("window", self._load_window, lambda: (self._steps, self._synced_fragments))
 
     def _load_window(self, window: tuple[int, int]) -> None:
-        self._steps, self._settled = window
+        self._steps, self._synced_fragments = window
 
     def begin_step(self) -> None:
-        """Nothing: replicas are alone inside a window."""
+        """Do nothing: replicas are independent within a window."""
 
     def end_step(self) -> None:
-        """Count an inner step; send what is to be sent before the end of a window, and take the outer step at it."""
+        """Count an inner step, then start the exchange or take the outer step if either is due."""
         self._steps += 1
-        self._settled = 0
+        self._synced_fragments = 0
         if self._at_end() or self._steps >= self.interval - (self._delay if self._pending is None else 0):
             self.join()
 
     def join(self) -> None:
-        """Be in the next quorum, and take its outer step as soon as the peers do: with as many attempts as it needs.
+        """Join the next quorum and, once its outer step is due, retry that step until it commits.
 
-        Raises FloatingPointError when our parameters are not finite; the manager raises NeverCommits.
+        Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits.
         """
         with self._manager.waiting():
             if self._pending is None:
@@ -183,20 +184,20 @@ class OuterSync:
             self.sync_remaining_fragments()
 
     def sync_remaining_fragments(self) -> None:
-        """At the end, take an outer step for each fragment that has been trained since its own."""
-        while self._at_end() and self._settled < len(self.fragments):
+        """After the last inner step, synchronise each fragment that was trained since its last outer step."""
+        while self._at_end() and self._synced_fragments < len(self.fragments):
             if self._pending is None:
                 self._begin()
             self._finish()
 
     def _is_due(self) -> bool:
-        """Whether an outer step that has begun is to be taken at once."""
+        """Return whether a started outer step must be completed now."""
         return self._delay == 0 or self._steps >= self.interval or self._at_end()
 
     def _begin(self) -> None:
-        """Give our pseudo-gradient to whoever is in the next quorum.
+        """Join the next quorum and start the exchange.
 
-        The all-reduced buffer holds it, its weight, the float buffers and the counts of batches.
+        The buffer holds the pseudo-gradient, its weight, the float buffers and the batch counts.
         """
         for part in self.fragments:
             part.require_finite()
@@ -204,7 +205,7 @@ class OuterSync:
         begin = time.monotonic()
         if self._manager.healed:
             self._batches.rejoin()
-        # After the quorum: healing changes the outer step, and with it whose turn it is.
+        # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
         contributed, position = fragment.contributes, self._batches.present.position()
         sizes = self._sizes(fragment)
@@ -223,19 +224,19 @@ class OuterSync:
             contributed=contributed,
             position=position,
             seconds=time.monotonic() - begin,
-            attempt=exchange if self._is_due() else tasks.start(_on_its_own_stream(exchange), "outer step").result,
+            attempt=exchange if self._is_due() else tasks.start(_on_side_stream(exchange), "outer step").result,
         )
 
     def _sizes(self, fragment: Fragment) -> list[int]:
         return [fragment.numel, 1, self._buffers.size, self._seen.size]
 
     def _finish(self) -> None:
-        """Take the outer step that has begun, or if it fails the same one with others. Nothing is lost then."""
+        """Complete the pending outer step, retrying with a new quorum if it fails."""
         assert self._pending is not None
         while not self._commit(self._pending):
             self._begin()
             if not self._is_due():
-                return  # we have healed from a peer that is training meanwhile
+                return  # we have healed from a peer that is still within its sync delay
 
     def _commit(self, pending: _Pending) -> bool:
         begin, fragment = time.monotonic(), pending.fragment
@@ -243,7 +244,7 @@ class OuterSync:
         committed = self._manager.should_commit()
         if committed:
             self._steps = 0
-            self._settled += 1
+            self._synced_fragments += 1
             attempt.commit()
             _, weight, floats, counts = pending.buffer.split(self._sizes(fragment))
             self._seen.read(counts)
@@ -263,35 +264,35 @@ class OuterSync:
         return committed
 
     def state_dict(self) -> dict[str, Any]:
-        """What a checkpoint needs besides the model: where the window is, global parameters and momentum."""
+        """Return the state to checkpoint: position in the window, global parameters and outer optimizer."""
         state = {"steps": self._steps, "contributes": [fragment.contributes for fragment in self.fragments]}
         for fragment in self.fragments:
             state |= fragment.tensors()
         return {name: value for name, value in state.items() if self._saved is None or name in self._saved}
 
     def expect(self, names: Iterable[str]) -> None:
-        """Have ``state_dict`` give what a checkpoint with these names has, to be loaded into.
+        """Limit ``state_dict`` to the entries of a checkpoint with these keys, in order to load it.
 
-        The rest begins as in a new run: the run had other options, such as another outer optimizer.
+        Missing entries, for example after a change of the outer optimizer, start as in a new run.
         """
         self._saved = {name.partition("sync.")[2] for name in names}
         for fragment in self.fragments:
             fragment.expect_state(self._saved)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where the checkpoint was taken; its tensors are loaded in place."""
+        """Continue from a checkpoint. Its tensors have already been loaded in place."""
         self._saved, self._steps = None, state.get("steps", 0)
         contributes = state.get("contributes", [True])
-        if len(contributes) != len(self.fragments):  # the model was divided otherwise
+        if len(contributes) != len(self.fragments):  # num_fragments has changed
             contributes = [all(contributes)] * len(self.fragments)
-        for fragment, own in zip(self.fragments, contributes, strict=True):
-            fragment.contributes = own
+        for fragment, flag in zip(self.fragments, contributes, strict=True):
+            fragment.contributes = flag
 
     def digest(self) -> str:
-        """Hash of the global parameters and of the buffers that go with them."""
+        """Return a hash of the global parameters and the float buffers."""
         parameters = digest(tensor for fragment in self.fragments for tensor in fragment.globals)
         return parameters + self._buffers.digest()
 
     def optimizer_digest(self) -> str:
-        """Hash of what the outer optimizer knows."""
+        """Return a hash of the outer optimizer's state."""
         return digest(tensor for fragment in self.fragments for tensor in fragment.optimizer_tensors())

@@ -1,6 +1,6 @@
-"""What replicas sum: a flat float32 buffer, exactly, or most of it with one byte an element.
+"""The sum of a flat float32 buffer across replicas, either exact or quantized to one byte per element.
 
-Counts, weights and float buffers at the end of the buffer always travel exactly, in an all-reduce of their own.
+The counts, weights and float buffers at its end are never quantized: they use a separate all-reduce.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ class PendingSum:
 
     buffer: torch.Tensor
     bytes: int
-    """Payload: what the all-reduce was given, or in FP8 what this rank has sent."""
+    """Payload size: the input of the all-reduce or, with FP8, the bytes that this rank sent."""
     residual: torch.Tensor | None = None
     total: collectives.Sum | regions.RegionalSum | None = None
 
     def commit(self) -> None:
-        """Have the sum in the buffer, and in the residual what is to be made up for in the next one."""
+        """Store the sum in the buffer and the quantization error in the residual."""
         if self.total is not None and self.residual is not None:
             values = self.buffer[: self.residual.numel()]
             self.residual.copy_(values)
@@ -43,8 +43,8 @@ class Exchange:
     """Sums buffers over the quorum.
 
     Args:
-        manager: TorchFT's manager, in whose quorum it happens and which is told of what goes wrong.
-        config: None for no FP8.
+        manager: TorchFT's manager, which provides the quorum and collects errors.
+        config: None disables FP8.
     """
 
     def __init__(self, manager: ReplicaManager, config: Float8Comm | None) -> None:
@@ -53,43 +53,43 @@ class Exchange:
         self.format = Format() if config is None else Format(element=config.format)
 
     def quantizes(self, numel: int) -> bool:
-        """Whether so many elements travel with one byte each."""
+        """Return whether a tensor of this size is sent with one byte per element."""
         return self._config is not None and numel >= max(self._config.min_numel, 1)
 
     def new_residual(self, numel: int, device: torch.device) -> torch.Tensor | None:
-        """Zeros for what a fragment of so many elements loses on its way, float32; None where nothing is kept."""
+        """Return float32 zeros for a fragment's quantization error, or None without error feedback."""
         if self._config is None or not self._config.error_feedback or not self.quantizes(numel):
             return None
         return torch.zeros(numel, dtype=torch.float32, device=device)
 
     def sum(self, buffer: torch.Tensor, numel: int, residual: torch.Tensor | None = None) -> PendingSum:
-        """Sum a buffer over the quorum, its first ``numel`` elements perhaps in FP8. Errors are the manager's to tell.
+        """Sum a buffer over the quorum, quantizing its first ``numel`` elements if configured.
 
-        The buffer is in use until ``commit``; the residual changes only there.
+        Errors go to the manager. The buffer is in use until ``commit``, and only ``commit`` changes the residual.
         """
         if self._config is None or not self.quantizes(numel):
             self._manager.allreduce(buffer, reduce_op=ReduceOp.SUM).wait()
             return PendingSum(buffer=buffer, bytes=buffer.nbytes)
         values, exact = buffer[:numel], buffer[numel:]
-        attempt = PendingSum(buffer=buffer, bytes=exact.nbytes, residual=residual)
+        pending = PendingSum(buffer=buffer, bytes=exact.nbytes, residual=residual)
 
         def run(wire: Wire | Regions) -> None:
             if isinstance(wire, Regions):
-                here, carried = values.cpu(), None if residual is None else residual.cpu()
-                total = regions.all_reduce(here, carried, wire, self.format)
-                attempt.bytes += total.sent
+                cpu_values, cpu_residual = values.cpu(), None if residual is None else residual.cpu()
+                total = regions.all_reduce(cpu_values, cpu_residual, wire, self.format)
+                pending.bytes += total.sent
                 if residual is None:
                     total.read(values)
                 else:
-                    values.copy_(here)
-                    attempt.total = total
+                    values.copy_(cpu_values)
+                    pending.total = total
             elif residual is None:
-                attempt.bytes += collectives.all_reduce(values, wire, self.format)
+                pending.bytes += collectives.all_reduce(values, wire, self.format)
             else:
-                attempt.total = collectives.all_reduce_with_feedback(values, residual, wire, self.format)
-                attempt.bytes += attempt.total.sent
+                pending.total = collectives.all_reduce_with_feedback(values, residual, wire, self.format)
+                pending.bytes += pending.total.sent
 
-        small = self._manager.allreduce(exact, reduce_op=ReduceOp.SUM)
+        exact_work = self._manager.allreduce(exact, reduce_op=ReduceOp.SUM)
         self._manager.exchange(run)
-        small.wait()
-        return attempt
+        exact_work.wait()
+        return pending

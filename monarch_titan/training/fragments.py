@@ -1,7 +1,4 @@
-"""Fragments of a model: parameters that take their outer steps together, see ``training.diloco``.
-
-Float buffers that training changes: replicas average them with the parameters, or they would drift apart.
-"""
+"""The state that outer steps synchronise: parameter fragments and float buffers. See ``training.diloco``."""
 
 from __future__ import annotations
 
@@ -19,26 +16,26 @@ if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance
 
 MOMENTUM = "momentum_buffer"
-"""What SGD calls it."""
+"""Key of the momentum in SGD's state."""
 
 
 def outer_sgd(config: FaultTolerance) -> dict[str, Any]:
-    """Arguments of ``torch.optim.SGD`` for the global parameters."""
+    """Return the arguments of ``torch.optim.SGD`` for the global parameters."""
     outer = config.outer_optimizer
     plain = {"lr": outer.lr, "momentum": outer.momentum, "nesterov": outer.nesterov}
     return {"lr": 1.0} if config.semi_sync_method == "local_sgd" else plain
 
 
 def own_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], torch.optim.Optimizer]:
-    """What makes the outer optimizer that a user has named. Raises what importing it does."""
+    """Return a factory for the user's outer optimizer. Raises any error of its import."""
     outer = config.outer_optimizer
     return functools.partial(imported(outer.optimizer), lr=outer.lr, **outer.options)
 
 
 def outer_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], torch.optim.Optimizer]:
-    """What makes the optimizer of the global parameters."""
-    own = config.semi_sync_method == "diloco" and config.outer_optimizer.optimizer
-    return own_optimizer(config) if own else functools.partial(torch.optim.SGD, **outer_sgd(config))
+    """Return a factory for the optimizer of the global parameters."""
+    custom = config.semi_sync_method == "diloco" and config.outer_optimizer.optimizer
+    return own_optimizer(config) if custom else functools.partial(torch.optim.SGD, **outer_sgd(config))
 
 
 class Fragment:
@@ -46,8 +43,8 @@ class Fragment:
 
     Args:
         parameters: (name, parameter) pairs, DTensor or not, any shape and float dtype; only local shards are used.
-        outer: makes the optimizer of a list of tensors.
-        device: where the parameters are; an empty fragment takes part in the all-reduce, too.
+        outer: builds the optimizer for a list of tensors.
+        device: the parameters' device, which an empty fragment also needs for the all-reduce.
     """
 
     def __init__(
@@ -63,12 +60,12 @@ class Fragment:
         self.optimizer = outer(self.globals) if self.globals else None
         self.numel = sum(shard.numel() for shard in self.globals)
         self.contributes = True
-        """False from healing until this fragment's next turn: its window is not this replica's own."""
+        """False from healing until this fragment's next outer step, because a peer trained this window."""
         self.residual: torch.Tensor | None = None
-        """What FP8 has lost of our pseudo-gradients so far, float32 (numel,); None where it is not made up for."""
+        """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
 
     def pseudo_gradient(self, extra: int = 0) -> torch.Tensor:
-        """Flat float32 buffer (numel + 1 + extra): the weighted pseudo-gradient of all parameters, weight, zeros."""
+        """Return a float32 buffer (numel + 1 + extra,): the weighted pseudo-gradient, its weight, then zeros."""
         buffer = torch.zeros(self.numel + 1 + extra, dtype=torch.float32, device=self._device)
         if self.contributes:
             for view, globals_, parameter in zip(self._views(buffer), self.globals, self._parameters, strict=True):
@@ -77,7 +74,7 @@ class Fragment:
         return buffer
 
     def step(self, buffer: torch.Tensor) -> None:
-        """Move the global parameters along the summed ``buffer``; nothing to learn from where all weights were 0."""
+        """Update the global parameters from the summed ``buffer``. If all weights were 0, the gradient is zero."""
         if self.optimizer is None:
             return
         buffer[: self.numel] /= buffer[self.numel].clamp(min=1.0)
@@ -87,14 +84,14 @@ class Fragment:
         self.optimizer.zero_grad(set_to_none=True)
 
     def restore(self, alpha: float = 0.0) -> None:
-        """Set the parameters to ``(1 - alpha) * global + alpha * own``: the start of a new window."""
+        """Start a new window: set the parameters to ``(1 - alpha) * global + alpha * local``."""
         for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
-            own = local(parameter)
-            own.copy_(globals_.lerp(own.float(), alpha) if alpha else globals_)
+            shard = local(parameter)
+            shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
         self.contributes = True
 
     def require_finite(self) -> None:
-        """Raises FloatingPointError, naming the first, when a parameter of our own window has a NaN or an infinity."""
+        """Raise FloatingPointError for the first parameter that would contribute a NaN or an infinity."""
         if not self.contributes or not self._parameters:
             return
         finite = torch.stack([local(parameter).isfinite().all() for parameter in self._parameters]).tolist()
@@ -102,35 +99,37 @@ class Fragment:
             raise FloatingPointError(f"{self._names[finite.index(False)]} is not finite after this window")
 
     def state_dict(self) -> dict[str, Any]:
-        """Global parameters and what the outer optimizer knows of each, as copies in the host's memory."""
-        known = [
+        """Return CPU copies of the global parameters and the outer optimizer's state."""
+        moments = [
             {name: host_copy(value) if isinstance(value, torch.Tensor) else value for name, value in state.items()}
-            for state in self._known()
+            for state in self._optimizer_states()
         ]
-        return {"globals": [host_copy(tensor) for tensor in self.globals], "known": known}
+        return {"globals": [host_copy(tensor) for tensor in self.globals], "known": moments}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take a peer's global parameters and optimizer; the running window is then no longer our own."""
-        for globals_, saved, known in zip(self.globals, state["globals"], state["known"], strict=True):
+        """Load a peer's global parameters and optimizer state, and stop contributing for the current window."""
+        for globals_, saved, moments in zip(self.globals, state["globals"], state["known"], strict=True):
             globals_.copy_(saved)
             if self.optimizer is not None:
-                # TorchFT delivers in the CPU's memory, where a count of steps belongs and nothing else does.
+                # The state arrives on the CPU. Step counts stay there; per-element state moves to the device.
                 self.optimizer.state[globals_] = {
                     name: torch.empty_like(globals_).copy_(value) if _is_like(value, globals_) else copy.copy(value)
-                    for name, value in known.items()
+                    for name, value in moments.items()
                 }
         if self.residual is not None:
-            self.residual.zero_()  # what it was lost from is gone
+            self.residual.zero_()  # it belonged to the replaced state
         self.contributes = False
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """Global parameters, what the optimizer knows, and residual by name, laid out as the parameters; a checkpoint
-        is loaded into them."""
+        """Return the global parameters, optimizer state and residual by name, sharded like the parameters.
+
+        Checkpoints are loaded into these tensors in place.
+        """
         residual = [None] * len(self.globals) if self.residual is None else self._views(self.residual)
         shards: dict[str, Sequence[Any]] = {"globals": self.globals, "residual": residual}
-        known = self._known()
-        for kind in sorted({kind for state in known for kind in state}):
-            shards[_saved_as(kind)] = [state.get(kind) for state in known]
+        moments = self._optimizer_states()
+        for kind in sorted({kind for state in moments for kind in state}):
+            shards[_key_prefix(kind)] = [state.get(kind) for state in moments]
         return {
             f"{kind}.{name}": shard_like(parameter, shard) if _is_like(shard, local(parameter)) else shard
             for kind, values in shards.items()
@@ -139,9 +138,9 @@ class Fragment:
         }
 
     def expect_state(self, saved: Collection[str]) -> None:
-        """Make room for what a checkpoint has of the optimizer's state: ``saved`` has its names, as in ``tensors``.
+        """Allocate the optimizer state that a checkpoint holds. ``saved`` lists its keys, as in ``tensors``.
 
-        What it lacks begins anew, because the run had another outer optimizer, say.
+        Missing state, for example after a change of the outer optimizer, starts from scratch.
         """
         if isinstance(self.optimizer, torch.optim.SGD):
             for globals_ in self.globals if self.optimizer.defaults["momentum"] else ():
@@ -151,38 +150,38 @@ class Fragment:
             self.step(torch.zeros(self.numel + 1, device=self._device))
             for globals_, value in zip(self.globals, before, strict=True):
                 globals_.copy_(value)
-        for name, globals_, known in zip(self._names, self.globals, self._known(), strict=False):
-            if self.optimizer is not None and not any(f"{_saved_as(kind)}.{name}" in saved for kind in known):
+        for name, globals_, moments in zip(self._names, self.globals, self._optimizer_states(), strict=False):
+            if self.optimizer is not None and not any(f"{_key_prefix(kind)}.{name}" in saved for kind in moments):
                 self.optimizer.state.pop(globals_, None)
 
-    def _known(self) -> list[dict[str, Any]]:
-        """What the outer optimizer knows of each parameter; nothing before its first step."""
+    def _optimizer_states(self) -> list[dict[str, Any]]:
+        """Return the outer optimizer's state for each parameter, which is empty before the first step."""
         if self.optimizer is None:
             return []
-        every = [self.optimizer.state.get(tensor, {}) for tensor in self.globals]
-        return [{name: value for name, value in state.items() if value is not None} for state in every]
+        states = [self.optimizer.state.get(tensor, {}) for tensor in self.globals]
+        return [{name: value for name, value in state.items() if value is not None} for state in states]
 
     def optimizer_tensors(self) -> list[torch.Tensor]:
-        """All that it knows, in a fixed order."""
-        values = (value for state in self._known() for _, value in sorted(state.items()))
+        """Return the outer optimizer's state tensors in a fixed order."""
+        values = (value for state in self._optimizer_states() for _, value in sorted(state.items()))
         return [value for value in values if isinstance(value, torch.Tensor)]
 
     def momentum(self) -> list[torch.Tensor | None]:
-        """SGD's momentum of each parameter, None before its first step."""
-        return [state.get(MOMENTUM) for state in self._known()]
+        """Return SGD's momentum for each parameter, or None before its first step."""
+        return [state.get(MOMENTUM) for state in self._optimizer_states()]
 
     def _views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
         parts = buffer[: self.numel].split([tensor.numel() for tensor in self.globals])
         return [part.view(tensor.shape) for part, tensor in zip(parts, self.globals, strict=True)]
 
 
-def _saved_as(kind: str) -> str:
-    """How the name of a part of the optimizer's state begins in a checkpoint."""
+def _key_prefix(kind: str) -> str:
+    """Return the checkpoint key prefix for one kind of optimizer state."""
     return "momentum" if kind == MOMENTUM else f"outer_{kind}"
 
 
 def _is_like(value: Any, tensor: torch.Tensor) -> bool:
-    """Whether a value has an element for each of the tensor's; a number of steps has none."""
+    """Return whether ``value`` has one element per element of ``tensor``, unlike a step count."""
     return isinstance(value, torch.Tensor) and value.dim() > 0 and value.shape == tensor.shape
 
 
@@ -194,59 +193,56 @@ def split(parameters: list[tuple[str, torch.Tensor]], num_fragments: int) -> lis
     """
     total = sum(parameter.numel() for _, parameter in parameters)
     fragments: list[list[tuple[str, torch.Tensor]]] = [[] for _ in range(num_fragments)]
-    seen = 0
+    offset = 0
     for name, parameter in parameters:
-        middle = seen + parameter.numel() / 2
+        middle = offset + parameter.numel() / 2
         fragments[min(num_fragments - 1, int(middle * num_fragments / total))].append((name, parameter))
-        seen += parameter.numel()
+        offset += parameter.numel()
     return fragments
 
 
 class FloatBuffers:
-    """The float buffers of a model that a checkpoint holds, such as the router biases of a mixture of experts.
+    """The persistent float buffers of a model, such as the router biases of a mixture of experts.
 
-    Each outer step sets them to their mean over the replicas that contribute. Tables that can be computed anew, which
-    no checkpoint holds, are the same everywhere as it is.
-
-    Args:
-        model_parts: the modules whose buffers they are.
+    Each outer step averages them over the contributing replicas, so that they do not drift apart. Non-persistent
+    buffers are computed tables, which are already equal in all replicas.
     """
 
     def __init__(self, model_parts: Iterable[torch.nn.Module]) -> None:
         self._buffers: list[torch.Tensor] = []
         for model in model_parts:
-            kept = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+            persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
             self._buffers += [
-                local(buffer) for buffer in model.buffers() if id(buffer) in kept and buffer.is_floating_point()
+                local(buffer) for buffer in model.buffers() if id(buffer) in persistent and buffer.is_floating_point()
             ]
         self.size = sum(buffer.numel() for buffer in self._buffers)
-        """Float32 elements in an all-reduce."""
-        self._common = [host_copy(buffer) for buffer in self._buffers]
+        """Number of float32 elements in the all-reduce buffer."""
+        self._synced = [host_copy(buffer) for buffer in self._buffers]
 
     def write(self, part: torch.Tensor) -> None:
-        """Put the values into ``part``, float32 (size,)."""
+        """Copy the buffers into ``part``, float32 (size,)."""
         for view, buffer in self._views(part):
             view.copy_(buffer)
 
     def read(self, part: torch.Tensor, weight: torch.Tensor) -> None:
-        """Take the mean out of the sum over replicas of their parts; those who did not contribute have left zeros."""
+        """Set the buffers to the mean, given the summed ``part``. Replicas that did not contribute added zeros."""
         if not self._buffers or weight.item() == 0:
             return
         for view, buffer in self._views(part):
             buffer.copy_(view / weight)
-        self._common = [host_copy(buffer) for buffer in self._buffers]
+        self._synced = [host_copy(buffer) for buffer in self._buffers]
 
     def digest(self) -> str:
-        """Hash of the values after the last outer step, empty where there are none."""
-        return digest(self._common) if self._common else ""
+        """Return a hash of the values after the last outer step, or "" if there are no buffers."""
+        return digest(self._synced) if self._synced else ""
 
     def state_dict(self) -> list[torch.Tensor]:
-        """The values after the last outer step, in the host's memory."""
-        return self._common
+        """Return the values after the last outer step, on the CPU."""
+        return self._synced
 
-    def load_state_dict(self, common: list[torch.Tensor]) -> None:
-        """Take a peer's; the buffers themselves come with its model."""
-        self._common = [tensor.clone() for tensor in common]
+    def load_state_dict(self, synced: list[torch.Tensor]) -> None:
+        """Load a peer's values after the last outer step. The live buffers arrive with its model."""
+        self._synced = [tensor.clone() for tensor in synced]
 
     def _views(self, part: torch.Tensor) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
         parts = part.split([buffer.numel() for buffer in self._buffers])

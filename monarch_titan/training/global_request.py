@@ -1,4 +1,4 @@
-"""What all replicas do together because one of them wishes it: they agree on it in an outer step."""
+"""Requests that one replica makes and all replicas apply together after an outer step."""
 
 from __future__ import annotations
 
@@ -8,41 +8,39 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-# A replica says 1 to be there, and these besides.
+# Bit flags of an encoded request. 1 is added to mark the replica as present.
 ENDS, SAVES = 1, 2
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class GlobalRequest:
-    """What one replica wishes, or what all have agreed on."""
+    """The request of one replica, or the merged request of all replicas."""
 
     ends: bool = False
-    """That training ends now, with a last checkpoint."""
+    """End training with a final checkpoint."""
     saves: bool = False
-    """That a checkpoint is written now."""
+    """Write a checkpoint."""
     lr_factor: float = 0.0
-    """What the learning rate's schedule is multiplied by from now on; 0 for no wish."""
+    """New factor on the learning-rate schedule; 0 leaves it unchanged."""
 
-    def code(self) -> tuple[float, float]:
-        """Two numbers that a sum with zeros leaves as they are. The first is never 0: whoever says so is there."""
+    def encode(self) -> tuple[float, float]:
+        """Return the request as two floats for an all-reduce. The first is never 0, which means an absent replica."""
         return 1.0 + ENDS * self.ends + SAVES * self.saves, self.lr_factor
 
     @classmethod
-    def of(cls, codes: Iterable[tuple[float, float]]) -> GlobalRequest:
-        """What follows from the codes of all, with zeros for those that are not there. Of learning rates, the first
-        replica's is taken.
-        """
-        said = [(round(code) - 1, factor) for code, factor in codes if code]
+    def merge(cls, codes: Iterable[tuple[float, float]]) -> GlobalRequest:
+        """Merge encoded requests, which are zeros for absent replicas. The first learning-rate factor wins."""
+        requests = [(round(code) - 1, factor) for code, factor in codes if code]
         return cls(
-            ends=any(flags & ENDS for flags, _ in said),
-            saves=any(flags & SAVES for flags, _ in said),
-            lr_factor=next((factor for _, factor in said if factor), 0.0),
+            ends=any(flags & ENDS for flags, _ in requests),
+            saves=any(flags & SAVES for flags, _ in requests),
+            lr_factor=next((factor for _, factor in requests if factor), 0.0),
         )
 
     def on_all_ranks(self, device: torch.device) -> GlobalRequest:
-        """The same on every rank of the replica, who all come here together: what any of them wishes."""
-        wishes = torch.tensor([self.ends, self.saves, self.lr_factor], dtype=torch.float32, device=device)
+        """Merge the requests of this replica's ranks. All ranks must call this together."""
+        fields = torch.tensor([self.ends, self.saves, self.lr_factor], dtype=torch.float32, device=device)
         if dist.get_world_size() > 1:
-            dist.all_reduce(wishes, dist.ReduceOp.MAX)
-        ends, saves, lr_factor = wishes.tolist()
+            dist.all_reduce(fields, dist.ReduceOp.MAX)
+        ends, saves, lr_factor = fields.tolist()
         return GlobalRequest(ends=bool(ends), saves=bool(saves), lr_factor=lr_factor)

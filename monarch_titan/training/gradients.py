@@ -1,9 +1,9 @@
-"""``semi_sync_method = "none"``: replicas average the gradients of every step, as data parallelism does.
+"""``semi_sync_method = "none"``: replicas average their gradients at every step, as in data parallelism.
 
-The quorum comes before the forward pass, and one all-reduce of all gradients in a flat float32 buffer, with weights and
-counts of batches at its end, after the backward pass. When a peer is lost in it, those who live average the same
-gradients again. One whose peers have committed without it takes their state, which has its gradients if they arrived,
-and trains the step that they are at.
+The quorum forms before the forward pass. After the backward pass, one all-reduce sums a flat float32 buffer with all
+gradients, the weight and the batch counts. If a peer fails in it, the survivors retry with the same gradients. If the
+peers commit without this replica, it loads their state, which includes its gradients if they arrived, and continues at
+their step.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class StepSuperseded(Exception):
-    """The peers have committed this step, and their state is now ours: train the next one."""
+    """The peers committed this step and we have loaded their state, so the step must be abandoned."""
 
 
 class GradientSync:
@@ -34,14 +34,14 @@ class GradientSync:
     Args:
         manager: TorchFT's manager, with synchronous quorum.
         model_parts: the modules whose gradients are averaged.
-        batches: where this rank is in its data.
-        seen: how far the parameters are in everybody's.
-        report: told how an attempt ended.
-        float8: whether and how gradients travel with one byte an element, without error feedback.
+        batches: this rank's data.
+        seen: the committed positions of all shards.
+        report: called with the result of each attempt.
+        float8: options for sending gradients with one byte per element. There is no error feedback.
     """
 
     interval = 1
-    """Inner steps between two that commit with the peers."""
+    """Inner steps per commit."""
 
     def __init__(
         self,
@@ -56,12 +56,12 @@ class GradientSync:
         self._batches, self._seen, self._report = batches, seen, report
         self._exchange = Exchange(manager, float8)
         self._in_quorum = False
-        self._outcome: SyncResult | None = None
+        self._result: SyncResult | None = None
         self.weight = 1.0
-        """Micro-batches of this step, of which 1.0 are those of a replica when none is away."""
+        """Micro-batches of this step, relative to a step with all replicas present."""
 
     def begin_step(self) -> None:
-        """Be in the step's quorum; a replica that is behind heals here."""
+        """Join the step's quorum. A replica that is behind heals here."""
         if not self._in_quorum:
             with self._manager.waiting():
                 self._join()
@@ -73,9 +73,9 @@ class GradientSync:
             self._batches.rejoin()
 
     def average(self) -> None:
-        """Replace each gradient by its mean over the replicas in quorum, and commit. Call after the last backward pass.
+        """Replace each gradient by its mean over the quorum, and commit. Call it after the last backward pass.
 
-        Raises Overtaken when a peer's state has replaced ours meanwhile, FloatingPointError when ours are not finite.
+        Raises StepSuperseded if this replica healed meanwhile, and FloatingPointError if a gradient is not finite.
         """
         gradients = [
             local(parameter.grad)
@@ -97,7 +97,7 @@ class GradientSync:
         device = gradients[0].device if gradients else torch.device("cpu")
         tail = torch.zeros(1 + self._seen.size, dtype=torch.float32, device=device)
         position = self._batches.present.position()
-        # What we read while it is another's to read counts for nothing.
+        # Batches from a shard that another replica still owns do not count.
         tail[0] = weight = self.weight if self._seen.reads(position.shard) else 0.0
         self._seen.write(tail[1:], position.shard, position.drawn)
         buffer = torch.cat([*(gradient.reshape(-1).float() for gradient in gradients), tail])
@@ -108,10 +108,10 @@ class GradientSync:
         if committed:
             *sums, tail = buffer.split([*(gradient.numel() for gradient in gradients), tail.numel()])
             self._seen.read(tail[1:])
-            weights = tail[0] if tail[0] > 0 else 1.0  # nobody's batch may count
+            weights = tail[0] if tail[0] > 0 else 1.0  # all weights may be 0
             for gradient, total in zip(gradients, sums, strict=True):
                 gradient.copy_((total / weights).view(gradient.shape))
-        outcome = SyncResult(
+        result = SyncResult(
             committed=committed,
             contributed=weight > 0,
             participants=self._manager.num_participants(),
@@ -120,34 +120,34 @@ class GradientSync:
             position=position,
         )
         if committed:
-            self._outcome = outcome
+            self._result = result
         else:
-            self._report(outcome)
+            self._report(result)
         return committed
 
     def end_step(self) -> None:
-        """Say how the step ended, now that the optimizer has taken it."""
-        if self._outcome is not None:
-            self._report(self._outcome)
-        self._outcome = None
+        """Report the committed step, now that the optimizer has applied it."""
+        if self._result is not None:
+            self._report(self._result)
+        self._result = None
 
     def sync_remaining_fragments(self) -> None:
-        """Nothing: each step ends with equal parameters."""
+        """Do nothing: each step ends with equal parameters."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Nothing that is not in the model."""
+        """Return an empty state: the model holds everything."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Nothing, see ``state_dict``."""
+        """Do nothing: there is no state."""
 
     def expect(self, names: Iterable[str]) -> None:
-        """Nothing, see ``state_dict``."""
+        """Do nothing: there is no state."""
 
     def digest(self) -> str:
-        """Hash of the parameters, which are the global ones here."""
+        """Return a hash of the parameters, which are also the global parameters."""
         return digest(parameter for model in self._model_parts for parameter in sharded(model).parameters())
 
     def optimizer_digest(self) -> str:
-        """Empty: there is no outer optimizer."""
+        """Return an empty string: there is no outer optimizer."""
         return ""

@@ -1,7 +1,7 @@
-"""What a replica gives to a peer that heals: everything of the trainer but its place in the data.
+"""The trainer state that a replica sends to a healing peer: everything except the data position.
 
-TorchFT moves the state between the same ranks of two replicas, so plain local shards are enough, whatever the
-parallelism inside the replica.
+TorchFT moves the state between the same ranks of two replicas, so plain local shards suffice for any parallelism within
+the replica.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ State = dict[str, Any]
 
 
 def register(manager: torchft.Manager, trainer: titan.Trainer) -> None:
-    """Tell the manager how to take and give parameters, buffers, inner optimizers, schedule and step."""
+    """Register the state functions for parameters, buffers, inner optimizers, schedule and step with the manager."""
     manager.register_state_dict_fn("model", lambda s: _load_model(trainer, s), lambda: _save_model(trainer))
     manager.register_state_dict_fn(
         "optimizer", lambda s: _load_optimizers(trainer, s), lambda: _save_optimizers(trainer)
@@ -56,7 +56,7 @@ def _save_optimizers(trainer: titan.Trainer) -> list[State]:
         ]
         moments = [
             {key: host_copy(value) if isinstance(value, torch.Tensor) else value for key, value in entry.items()}
-            # get() because looking up a missing entry would make it, and look like state to init_optim_state.
+            # Indexing would create a missing entry, which init_optim_state would mistake for state.
             for entry in (optimizer.state.get(parameter, {}) for parameter in _parameters(optimizer))
         ]
         states.append({"groups": groups, "moments": moments})
@@ -65,8 +65,8 @@ def _save_optimizers(trainer: titan.Trainer) -> list[State]:
 
 def _load_optimizers(trainer: titan.Trainer, states: list[State]) -> None:
     for optimizer, state in zip(trainer.optimizers.optimizers, states, strict=True):
-        # Tensors to load into, made anew: init_optim_state does nothing where there is a gradient or any state. Where
-        # steps are replayed from a CUDA graph, gradients have to be where they were.
+        # Allocate fresh tensors to load into. init_optim_state does nothing if a gradient or any state exists. The
+        # gradients are put back afterwards, because CUDA graphs need them at the same addresses.
         gradients = [parameter.grad for parameter in _parameters(optimizer)]
         optimizer.zero_grad(set_to_none=True)
         optimizer.state.clear()
@@ -77,7 +77,7 @@ def _load_optimizers(trainer: titan.Trainer, states: list[State]) -> None:
             if not saved:  # never used by the peer
                 optimizer.state.pop(parameter, None)
                 continue
-            # Every value, because init_optim_state took a step, and Adam's bias correction counts it.
+            # Overwrite every value: init_optim_state took a step, which Adam's bias correction would count.
             entry = optimizer.state[parameter]
             for key, value in saved.items():
                 if isinstance(value, torch.Tensor):
@@ -89,12 +89,12 @@ def _load_optimizers(trainer: titan.Trainer, states: list[State]) -> None:
 
 
 def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
-    """Parameters that have or will have state, in an order that is the same in every replica."""
+    """Return the trainable parameters, in the same order in every replica."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"] if parameter.requires_grad]
 
 
 def optimizer_tensors(trainer: titan.Trainer) -> list[torch.Tensor]:
-    """All state tensors of the inner optimizers, in a fixed order."""
+    """Return all state tensors of the inner optimizers in a fixed order."""
     return [
         value
         for optimizer in trainer.optimizers.optimizers

@@ -1,4 +1,4 @@
-"""A trainer's part in a run with peers: the quorum, the synchronisation, and what the controller is told of them."""
+"""A trainer's membership in the quorum: synchronisation with its peers and reports to the controller."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 
 
 def share(micro_batches: int, rank: int, members: int) -> int:
-    """How many micro-batches of a step one member of a quorum takes, of so many in all: one at least."""
-    each, more = divmod(micro_batches, members)
-    return max(1, each + (rank < more))
+    """Return one quorum member's share of a step's micro-batches, at least 1."""
+    each, remainder = divmod(micro_batches, members)
+    return max(1, each + (rank < remainder))
 
 
 class Membership:
     """Joins a built trainer to its peers.
 
     Args:
-        trainer: knows its model, optimizers and dataloader, and has loaded its checkpoint if there is one.
-        manager: made before the model, so that peers see the replica come.
-        context: the replica's place in the run.
-        drawn: batches of its shard that come before where the dataloader stands.
+        trainer: has built its model, optimizers and dataloader, and loaded its checkpoint if there is one.
+        manager: created before the model, so that peers see the replica starting.
+        context: the replica's identity in the run.
+        drawn: batches of the replica's shard before the dataloader's position.
     """
 
     def __init__(self, trainer: MonarchTrainer, manager: ReplicaManager, context: ReplicaContext, drawn: int) -> None:
@@ -49,14 +49,14 @@ class Membership:
         self._every_step = config.fault_tolerance.semi_sync_method == "none"
         self._facts = titan.facts(config)
         self.seen = CommittedBatches(config.monarch.shards, context.replica, patience(config.fault_tolerance.interval))
-        self.seen.wishes = self._wishes
+        self.seen.request = self._request
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         manager.register_state_dict_fn("steps", self._end_at, lambda: self._facts.steps)
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
         self._micro_batches = trainer.gradient_accumulation_steps
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
-        own.through(lambda: trainer.batch_generator(trainer.dataloader))
-        self.batches = Shards(own, self.seen, self._load, context.positions)
+        own.set_iterator_factory(lambda: trainer.batch_generator(trainer.dataloader))
+        self.batches = Shards(own, self.seen, self._open_shard, context.positions)
         parts, batches, seen, float8 = trainer.model_parts, self.batches, self.seen, config.float8_comm
         self.sync: OuterSync | GradientSync
         if self._every_step:
@@ -66,14 +66,14 @@ class Membership:
                 manager, parts, config.fault_tolerance, batches, seen, self.report, self._at_end, float8
             )
 
-    def _load(self, shard: int) -> Batches:
-        """What a replica has left behind, opened without drawing the random numbers that this takes."""
+    def _open_shard(self, shard: int) -> Batches:
+        """Open an absent replica's shard without changing the random state."""
         assert self.context.load_shard is not None
         random = random_state()
         loader = self.context.load_shard(shard)
         batches = Batches(loader, shard=shard)
         set_random_state(random)
-        batches.through(lambda: self.trainer.batch_generator(loader))
+        batches.set_iterator_factory(lambda: self.trainer.batch_generator(loader))
         return batches
 
     def _at_end(self) -> bool:
@@ -82,10 +82,10 @@ class Membership:
     def _end_at(self, step: int) -> None:
         self._facts.steps = step
 
-    def _wishes(self) -> GlobalRequest:
-        """What any rank of this replica asks of all: at an outer step, its ranks say the same."""
-        asked = self.trainer.callbacks.tell()
-        return replace(asked, ends=asked.ends or self.context.end_requested).on_all_ranks(self.trainer.device)
+    def _request(self) -> GlobalRequest:
+        """Return this replica's request, merged over its ranks so that all of them send the same one."""
+        request = self.trainer.callbacks.submit()
+        return replace(request, ends=request.ends or self.context.end_requested).on_all_ranks(self.trainer.device)
 
     def catch_up(self) -> None:
         """Join the peers' next outer step at once, rather than train a window that healing throws away.
@@ -101,7 +101,7 @@ class Membership:
 
     @contextlib.contextmanager
     def until_peers_finished(self) -> Generator[None]:
-        """Around what takes part in quorums: where the peers have trained all steps, their end is ours."""
+        """Guard code that joins quorums: if the peers have already trained all steps, finish with their state."""
         try:
             yield
         except PeersFinished:
@@ -115,32 +115,32 @@ class Membership:
             self._take_share()
 
     def _take_share(self) -> None:
-        """Have this step take our share of the micro-batches of all replicas."""
+        """Set this step's gradient accumulation to our share of the global batch."""
         total = self._micro_batches * self.trainer.config.monarch.num_replicas
         micro_batches = self.trainer.gradient_accumulation_steps = share(total, *self.manager.rank_and_size)
         if isinstance(self.sync, GradientSync):
             self.sync.weight = micro_batches / self._micro_batches
 
     def end_backward(self) -> None:
-        """After the last backward pass of a step. Raises Overtaken when the step is to be taken anew."""
+        """Average the gradients if every step does so. Raises StepSuperseded if the step must be abandoned."""
         if isinstance(self.sync, GradientSync):
             self.sync.average()
 
     def end_step(self) -> None:
         self.sync.end_step()
 
-    def report(self, outcome: SyncResult) -> None:
-        """Tell the controller how an outer step ended, and where the data stands when it committed."""
+    def report(self, result: SyncResult) -> None:
+        """Report an outer step to the controller. If it committed, apply its request and start the next window."""
         context, outer_step = self.context, self.manager.current_step()
-        self.committed, first_batch = outcome.committed, self.batches.present.began
+        self.committed, first_batch = result.committed, self.batches.present.began
         if self.seen.at_end:
             self._end_at(self.trainer.step)
-        if outcome.committed:
-            self.trainer.callbacks.decided(self.seen.agreed)
+        if result.committed:
+            self.trainer.callbacks.apply(self.seen.agreed)
         trained = context.progress.trained - self._trained
-        if outcome.committed:
+        if result.committed:
             self._trained = context.progress.trained
-            self.report_position(outer_step, outcome.position)
+            self.report_position(outer_step, result.position)
             if self.trainer.config.monarch.compare_replicas == "outer_step":
                 context.report(self.state())
         if context.rank == 0:
@@ -149,24 +149,24 @@ class Membership:
                     replica=context.replica,
                     outer_step=outer_step,
                     step=self.trainer.step,
-                    participants=outcome.participants,
-                    committed=outcome.committed,
-                    contributed=outcome.contributed,
-                    seconds=round(outcome.seconds, 4),
-                    bytes=outcome.bytes * self.trainer.parallel_dims.world_size,
-                    error=None if outcome.committed else self.manager.why_not(),
+                    participants=result.participants,
+                    committed=result.committed,
+                    contributed=result.contributed,
+                    seconds=round(result.seconds, 4),
+                    bytes=result.bytes * self.trainer.parallel_dims.world_size,
+                    error=None if result.committed else self.manager.failure_reason(),
                     first_batch=first_batch,
                     training_seconds=round(trained, 4),
                     seen_batches=list(self.seen.counts),
-                    shard=outcome.position.shard,
+                    shard=result.position.shard,
                 )
             )
-        if outcome.committed:
-            with context.progress.waiting():  # perhaps for a dataset to be opened
+        if result.committed:
+            with context.progress.waiting():  # may have to open a dataset
                 self.batches.begin_window()
 
     def report_position(self, outer_step: int, position: Position) -> None:
-        """Have the controller know what data an outer step has seen, for a later life of this replica."""
+        """Report a committed data position to the controller, for later attempts of this replica."""
         self.batches.present.mark(position)
         self.context.report(
             OuterStepCommitted(
@@ -180,7 +180,7 @@ class Membership:
         )
 
     def state(self) -> ReplicaState:
-        """Hashes of what must be equal between replicas, and of what a healed replica must have taken from a peer."""
+        """Return hashes of the state that all replicas share, and of the state that healing copies."""
         return ReplicaState(
             replica=self.context.replica,
             rank=self.context.rank,

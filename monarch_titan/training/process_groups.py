@@ -1,9 +1,8 @@
-"""Process groups across replicas whose collectives end as soon as somebody says that a member is gone.
+"""Process groups across replicas whose collectives abort as soon as a member is reported as failed.
 
-TorchFT's groups notice a dead peer when its connection breaks, or else when the timeout is over: a frozen process, a
-host without network and NCCL give no sign. The controller knows earlier, and tells all ranks of all other replicas.
-
-Who is in the present quorum, and who of them is gone.
+TorchFT's groups notice a failed peer only when its connection breaks or the timeout expires. With a frozen process, an
+unreachable host or NCCL, no connection breaks. The controller knows sooner and notifies all ranks of the other
+replicas, through ``QuorumPeers``.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ class MemberLost(RuntimeError):
         super().__init__("a replica of the quorum failed")
 
 
-def _unless_lost(members: QuorumPeers, connect: Callable[[], T]) -> T:
-    """What a call returns that connects with the quorum.
+def _connect_unless_lost(members: QuorumPeers, connect: Callable[[], T]) -> T:
+    """Run ``connect`` on a thread and return its result.
 
-    Raises MemberLost when a member is gone first; the call is then left to itself.
+    Raises MemberLost if a member fails first. The thread is then abandoned.
     """
     result: Future[T] = Future()
     settled = threading.Event()
@@ -46,9 +45,9 @@ def _unless_lost(members: QuorumPeers, connect: Callable[[], T]) -> T:
     def run() -> None:
         try:
             if device is not None:
-                torch.accelerator.set_device_index(device)  # each thread has its own, the first at first
+                torch.accelerator.set_device_index(device)  # a new thread starts on device 0
             result.set_result(connect())
-        except Exception as error:  # noqa: BLE001 (raised where it is waited for)
+        except Exception as error:  # noqa: BLE001 (raised again in the waiting thread)
             result.set_exception(error)
         finally:
             settled.set()
@@ -62,13 +61,13 @@ def _unless_lost(members: QuorumPeers, connect: Callable[[], T]) -> T:
 
 
 class AbortableGloo(ProcessGroup):
-    """Gloo, whose own abort does not end a collective but waits for it.
+    """A Gloo group that can be aborted. Gloo's own abort waits for the running collective.
 
-    Whoever waits is released, and what runs is left to itself: it ends when the connection does. Until then the group
-    and its buffers are kept, because the destructor would wait, too.
+    Aborting releases the waiting threads and abandons the collective, which ends when its connection does. The group
+    and its buffers are kept until then, because the destructor would also block.
 
     Args:
-        replicas_per_region: how many replicas are near each other; 0 for all.
+        replicas_per_region: size of a region; 0 puts all replicas in one.
     """
 
     def __init__(self, timeout: timedelta, members: QuorumPeers, replicas_per_region: int = 0) -> None:
@@ -79,18 +78,18 @@ class AbortableGloo(ProcessGroup):
         self._abandoned: list[tuple[Any, list[_Collective]]] = []
 
     def configure(self, *args: Any, **kwargs: Any) -> None:
-        """Connect with the members of the present quorum. Raises MemberLost when one is gone meanwhile."""
+        """Connect to the members of the current quorum. Raises MemberLost if one fails meanwhile."""
         self.abort()
         group = torchft.ProcessGroupGloo(self._timeout)
-        _unless_lost(self._members, lambda: group.configure(*args, **kwargs))
+        _connect_unless_lost(self._members, lambda: group.configure(*args, **kwargs))
         self._group = group
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> _Collective:
-        """Reduce in place. Its work raises MemberLost when a member is gone before it is done."""
+        """Reduce in place. The returned work raises MemberLost if a member fails before it completes."""
         return self._watched(lambda group: group.allreduce(tensors, opts))
 
     def run(self, exchange: Callable[[Wire | Regions], None]) -> _Collective:
-        """Run a collective of many messages on a thread of its own, which is left to itself when a member is gone."""
+        """Run a multi-message collective on a separate thread, which is abandoned if a member fails."""
         return self._watched(lambda group: _Exchange(exchange, self._wire(group, group.parent.rank(), group.size())))
 
     def _wire(self, group: Any, rank: int, size: int) -> Wire | Regions:
@@ -98,7 +97,7 @@ class AbortableGloo(ProcessGroup):
             regions = self._members.regions(self._replicas_per_region)
             if 1 < len(regions) < size:
                 return Regions(group, rank, regions)
-        # Gloo's messages between two ranks take only what is in the CPU's memory.
+        # Gloo's point-to-point messages support only CPU tensors.
         return PairWire(group, rank, size) if upstream.accelerator() is None else GroupWire(group, rank, size)
 
     def _watched(self, start: Callable[[Any], Any]) -> _Collective:
@@ -110,7 +109,7 @@ class AbortableGloo(ProcessGroup):
         return collective
 
     def abort(self) -> None:
-        """Let go of the group without waiting for what still runs in it."""
+        """Drop the group without waiting for its running collectives."""
         self._abandoned = [(group, works) for group, works in self._abandoned if not all(w.over() for w in works)]
         running = [collective for collective in self._running if not collective.over()]
         if running:
@@ -147,17 +146,17 @@ class _Collective(dist.Work):
 
 
 class _Exchange:
-    """The work of a collective that is Python, on a thread."""
+    """The work handle of a collective that is written in Python and runs on a thread."""
 
     def __init__(self, exchange: Callable[[Wire | Regions], None], wire: Wire | Regions) -> None:
         self._future: torch.futures.Future[Any] = torch.futures.Future()
-        # Not in the future: with its traceback, which holds all buffers, it would hold itself for ever there.
+        # Stored in the future, the error would form an uncollectable cycle, and its traceback holds all buffers.
         self._error: Exception | None = None
 
         def run() -> None:
             try:
                 exchange(wire)
-            except Exception as error:  # noqa: BLE001 (told to whoever waits)
+            except Exception as error:  # noqa: BLE001 (raised again in wait)
                 self._error = error.with_traceback(None)
             self._future.set_result(None)
 
@@ -180,37 +179,37 @@ class AbortableNCCL(torchft.ProcessGroupNCCL):
     """NCCL (RCCL on AMD), which can be aborted from another thread."""
 
     def __init__(self, timeout: timedelta, members: QuorumPeers) -> None:
-        upstream.end_timers_with_what_they_time()
+        upstream.disarm_stale_timers()
         super().__init__(timeout)
         self._members = members
-        self._present: threading.Thread | None = None
-        """What connects, or has connected, with the present quorum."""
+        self._connecting_thread: threading.Thread | None = None
+        """The thread that is connecting, or has connected, to the current quorum."""
 
     def configure(self, *args: Any, **kwargs: Any) -> None:
-        """Connect with the members of the present quorum. Raises MemberLost when one is gone meanwhile."""
+        """Connect to the members of the current quorum. Raises MemberLost if one fails meanwhile."""
         connect = super().configure
 
-        def be_present_and_connect() -> None:
-            self._present = threading.current_thread()
+        def register_and_connect() -> None:
+            self._connecting_thread = threading.current_thread()
             connect(*args, **kwargs)
 
-        _unless_lost(self._members, be_present_and_connect)
+        _connect_unless_lost(self._members, register_and_connect)
 
     def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
-        with upstream.errors_are_ours():
+        with upstream.nonfatal_nccl_errors():
             group = super()._create_pg(store, rank, world_size)
-        if self._present is not threading.current_thread():
-            raise MemberLost  # it was left to itself, and must not take the place of its successor's
+        if self._connecting_thread is not threading.current_thread():
+            raise MemberLost  # an abandoned thread must not replace its successor's group
         return group
 
     def allreduce(self, tensors: list[Any], opts: Any) -> Any:
-        begun: list[Any] = []
-        self._members.watch(lambda: None if begun and begun[0].is_completed() else self.abort())
-        begun.append(super().allreduce(tensors, opts))
-        return begun[0]
+        works: list[Any] = []
+        self._members.watch(lambda: None if works and works[0].is_completed() else self.abort())
+        works.append(super().allreduce(tensors, opts))
+        return works[0]
 
     def run(self, exchange: Callable[[Wire], None]) -> None:
-        """Put a collective of many messages on the stream; an abort shows in ``errored``, as for the others."""
+        """Queue a multi-message collective on the stream. As with other collectives, ``errored`` shows an abort."""
         over: list[torch.Event] = []
         self._members.watch(lambda: None if over and over[0].query() else self.abort())
         exchange(GroupWire(self, self.parent.rank(), self.size()))
@@ -219,7 +218,7 @@ class AbortableNCCL(torchft.ProcessGroupNCCL):
         over.append(end)
 
     def errored(self) -> Exception | None:
-        """What is wrong with the group; of one that was aborted for a lost member, that."""
+        """Return the group's error, which is MemberLost if it was aborted because a member failed."""
         error = super().errored()
         return MemberLost() if error is not None and self._members.lost else error
 
@@ -227,10 +226,10 @@ class AbortableNCCL(torchft.ProcessGroupNCCL):
 def process_group(
     config: FaultTolerance, members: QuorumPeers, *, offloaded: bool = False
 ) -> AbortableGloo | AbortableNCCL:
-    """The group across replicas, empty until the first quorum configures it.
+    """Return the group across replicas, which is empty until the first quorum configures it.
 
     Args:
-        offloaded: whether parameters, and with them what is exchanged, are in the host's memory.
+        offloaded: whether the parameters, and thus the exchanged buffers, are in CPU memory.
     """
     backend, timeout = config.process_group, timedelta(milliseconds=config.process_group_timeout_ms)
     if backend == "auto":
@@ -242,38 +241,38 @@ def process_group(
 
 
 def member_name(replica: int, attempt: int) -> str:
-    """What a replica's attempt is called in quorums. TorchFT reads the replica out of the digits at its end."""
+    """Return the name of a replica's attempt in quorums. TorchFT parses the trailing digits as the replica number."""
     return f"attempt_{attempt}_replica_{replica}"
 
 
 class QuorumPeers:
-    """The replicas of the present quorum, and word of those that are gone. All methods are for any thread.
+    """The members of the current quorum, and which of them have failed. All methods are thread-safe.
 
-    Each attempt of a replica has a name, so that late word of a dead one cannot break a quorum with its successor.
+    Each attempt of a replica has its own name, so a late failure report cannot break a quorum with its successor.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._members: Sequence[str] = ()
-        """By their ranks."""
+        """Member names in rank order."""
         self._gone: set[str] = set()
         self._watchers: list[Callable[[], None]] = []
 
     def enter(self, members: Sequence[str]) -> None:
-        """A new quorum has formed."""
+        """Record the members of a new quorum."""
         with self._lock:
             self._members, self._watchers = members, []
 
     def regions(self, replicas: int) -> list[list[int]]:
-        """The ranks of the present quorum by region, of which each has so many replicas with neighbouring numbers."""
-        found: dict[int, list[int]] = {}
+        """Group the ranks of the current quorum into regions of ``replicas`` consecutive replica numbers."""
+        ranks: dict[int, list[int]] = {}
         with self._lock:
             for rank, member in enumerate(self._members):
-                found.setdefault(int(member.rpartition("_")[2]) // replicas, []).append(rank)
-        return [found[region] for region in sorted(found)]
+                ranks.setdefault(int(member.rpartition("_")[2]) // replicas, []).append(rank)
+        return [ranks[region] for region in sorted(ranks)]
 
     def gone(self, member: str) -> None:
-        """A replica's attempt is over."""
+        """Record that a replica's attempt has ended, and call the watchers if it is in the current quorum."""
         with self._lock:
             self._gone.add(member)
             watchers = self._watchers if member in self._members else []
@@ -282,19 +281,19 @@ class QuorumPeers:
 
     @property
     def lost(self) -> bool:
-        """Whether a member of the present quorum is gone."""
+        """Whether a member of the current quorum has failed."""
         with self._lock:
             return not self._gone.isdisjoint(self._members)
 
     def lost_within(self, seconds: float) -> bool:
-        """Whether a member of the present quorum is gone; returns as soon as one is."""
-        told = threading.Event()
-        self.watch(told.set)
-        told.wait(seconds)
+        """Wait up to ``seconds`` for a member of the current quorum to fail, and return whether one has."""
+        reported = threading.Event()
+        self.watch(reported.set)
+        reported.wait(seconds)
         return self.lost
 
     def watch(self, watcher: Callable[[], None]) -> None:
-        """Call ``watcher`` when a member of the present quorum is gone; at once if one is."""
+        """Call ``watcher`` when a member of the current quorum fails, or immediately if one already has."""
         with self._lock:
             self._watchers.append(watcher)
         if self.lost:

@@ -1,4 +1,4 @@
-"""TorchFT's Manager as a replica under the controller uses it."""
+"""TorchFT's Manager, adapted to replicas that a controller supervises."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from monarch_titan.training.state_transport import StateServer
 
 logger = logging.getLogger(__name__)
 
-# A respawned replica has trained nothing. Any step below the first one makes TorchFT heal it, also while its peers are
-# still at outer step 0, where TorchFT would otherwise take it for their equal.
+# The step that a restarted replica claims. A negative step makes TorchFT heal it even while its peers are still at
+# outer step 0, where it would otherwise count as up to date.
 NEEDS_STATE = -1
 
-# Wait before asking again for a quorum that has given us no state.
+# Pause before the next quorum if no peer in the last one had a state to heal from.
 ASK_AGAIN_SECONDS = 0.5
 
-# A connection that breaks is seen before the controller's word that the replica at its other end is gone.
-WORD_SECONDS = 3.0
+# Time to wait for the controller's failure report, which arrives after the connection to the peer breaks.
+FAILURE_REPORT_SECONDS = 3.0
 
-# How often the manager's server asks a lighthouse that does not answer. It gives up with the quorum's own timeout.
+# Retries of the manager's server for an unresponsive lighthouse. In practice the quorum timeout ends them.
 LIGHTHOUSE_RETRIES = 1_000_000
 
 
 class PeersFinished(Exception):
-    """The peers had trained all steps: their state is now ours, and there is nothing left to train."""
+    """This replica healed from peers that had finished, so no steps are left to train."""
 
 
 class TooManyFailedCommits(RuntimeError):
@@ -45,9 +45,9 @@ class TooManyFailedCommits(RuntimeError):
 
 @upstream.traces_are_optional
 class ReplicaManager(torchft.Manager):
-    """Keeps this replica in quorum with its peers, and in no quorum without their state.
+    """Keeps this replica in quorum with its peers, and makes sure that it has their state before it contributes.
 
-    Synchronous quorum only: with the asynchronous one a survivor may serve its state while FSDP has the parameters
+    The quorum is synchronous. With an asynchronous one, a survivor could serve its state while FSDP has the parameters
     gathered.
     """
 
@@ -55,14 +55,14 @@ class ReplicaManager(torchft.Manager):
         self, fault_tolerance: FaultTolerance, monarch: Monarch, context: ReplicaContext, *, offloaded: bool = False
     ) -> None:
         timeout = timedelta(milliseconds=fault_tolerance.process_group_timeout_ms)
-        # Ranks whose exchange went well wait in the vote for those whose exchange has to run into its own limit.
+        # In the vote, ranks whose exchange succeeded wait for ranks whose exchange has to time out.
         self._vote_timeout = 3 * timeout
         self._group = process_group(fault_tolerance, context.members, offloaded=offloaded)
         super().__init__(
             pg=self._group,
             load_state_dict=None,
             state_dict=None,
-            # The lighthouse forms no quorum of fewer than the run needs, a number that scaling changes.
+            # The lighthouse enforces the actual minimum, which changes with scaling.
             min_replica_size=monarch.replicas_needed(1),
             use_async_quorum=False,
             timeout=timeout,
@@ -72,7 +72,7 @@ class ReplicaManager(torchft.Manager):
             replica_id=member_name(context.replica, context.attempt),
             hostname=context.hostname,
             checkpoint_transport=StateServer(context.hostname, timeout),
-            # All replicas start from one seed or one checkpoint. TorchFT's own way would throw away the first window
+            # All replicas start from the same seed or checkpoint. TorchFT's initial sync would discard the first window
             # of every replica but one.
             init_sync=False,
             quorum_retries=LIGHTHOUSE_RETRIES,
@@ -80,39 +80,41 @@ class ReplicaManager(torchft.Manager):
         self.context = context
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, context.members.enter)
         self.held = False
-        """Whether this replica has trained all steps and only helps others."""
+        """Whether this replica has trained all steps and only stays to let peers heal."""
         self.must_heal = context.heals
-        """Whether the next quorum is useless to us unless a peer gives us its state."""
+        """Whether this replica needs a peer's state before it can train."""
         self.healed = False
         """Whether the last quorum replaced our state by a peer's."""
         self.rank_and_size = (context.replica, monarch.num_replicas)
-        """Which of how many replicas we are in the last quorum; before the first one, of those that the run is for."""
+        """Our rank in the last quorum and its size. Before the first quorum, the configured values."""
         self._replicas_needed = monarch.replicas_needed(1)
         self._quorum_timeout_seconds = monarch.longest_quorum_seconds
         self._commit_retries = monarch.recovery.commit_retries
         self._failed_in_a_row = 0
         self._cause: Exception | None = None
-        """What went wrong first since the last vote: that its group was given up then hides it."""
+        """The first error of the last attempt, saved because aborting the group would mask it."""
         self._peer_was_held = False
-        self.register_state_dict_fn("held", self._note_peer, lambda: self.held)
+        self.register_state_dict_fn("held", self._on_healed, lambda: self.held)
         if self.must_heal:
-            self._present_as_behind()
+            self._mark_as_behind()
 
     def waiting(self) -> contextlib.AbstractContextManager[None]:
-        """Around what takes as long as the peers let it take."""
+        """Mark a wait for peers, which does not count as a hang."""
         return self.context.progress.waiting()
 
-    def _note_peer(self, held: bool) -> None:
-        """Called by TorchFT as the first of the state functions when a peer's state is applied."""
+    def _on_healed(self, held: bool) -> None:
+        """Record that we have healed. TorchFT calls this first when it applies a peer's state."""
         self.healed, self._peer_was_held = True, held
 
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """Join the next quorum, taking a peer's state where we are behind.
+        """Join the next quorum, and load a peer's state if this replica is behind.
 
-        Raises PeersFinished when that peer had already trained all steps, TimeoutError when nobody had a state to give
-        for ``monarch.quorum_timeout_seconds``, RuntimeError when a peer's state could not be taken.
+        Raises:
+            PeersFinished: that peer had already trained all steps.
+            TimeoutError: no peer had a state within ``monarch.quorum_timeout_seconds``.
+            RuntimeError: the peer's state could not be loaded.
         """
         deadline = time.monotonic() + self._quorum_timeout_seconds
         while True:
@@ -155,9 +157,9 @@ class ReplicaManager(torchft.Manager):
             )
 
     def _check_healed(self) -> None:
-        """Where the quorum lost a member before all our ranks had healed, none of them has: its peers form another."""
-        if not self.healed and not (self.must_heal and self.context.members.lost_within(WORD_SECONDS)):
-            # Our peers count on us in their next collective: fail now rather than let them wait.
+        """Check that all our ranks have healed. If a member failed midway, they all heal again in the next quorum."""
+        if not self.healed and not (self.must_heal and self.context.members.lost_within(FAILURE_REPORT_SECONDS)):
+            # The peers expect us in their next collective: fail now rather than let them wait.
             raise RuntimeError(f"could not take the state of a peer: {_first_line(self.errored())}")
         if self.must_heal:
             healed = self.client.should_commit(
@@ -165,16 +167,16 @@ class ReplicaManager(torchft.Manager):
             )
             if not healed:
                 self.healed = False
-                self._present_as_behind()
+                self._mark_as_behind()
 
-    def _present_as_behind(self) -> None:
+    def _mark_as_behind(self) -> None:
         self.load_state_dict({"step": NEEDS_STATE, "batches_committed": 0})
 
     def exchange(self, run: Callable[[Wire | Regions], None]) -> None:
-        """Run a collective of many messages with the quorum, and wait for it.
+        """Run a multi-message collective with the quorum and wait for it.
 
-        As with ``allreduce``, what goes wrong on the wire is reported rather than raised: this attempt then does not
-        commit, and there is nothing more to do in it.
+        As with ``allreduce``, communication errors are recorded, not raised. The attempt then skips its remaining
+        collectives and does not commit.
         """
         if self.errored() is not None:
             return
@@ -182,11 +184,11 @@ class ReplicaManager(torchft.Manager):
         try:
             if (work := self._group.run(run)) is not None:
                 work.wait()
-        except Exception as error:  # noqa: BLE001 (of any kind, as in TorchFT's: a group may go while it is used)
+        except Exception as error:  # noqa: BLE001 (as in TorchFT: an aborted group can raise anything)
             self.report_error(error)
 
     def help_peer_heal(self) -> bool:
-        """While held: take part in one quorum so that a peer can heal. True when it was we who healed."""
+        """After the last step, join one quorum so that a peer can heal. Return True if this replica healed instead."""
         self.held = True
         try:
             self.start_quorum()
@@ -195,7 +197,7 @@ class ReplicaManager(torchft.Manager):
         return False
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """TorchFT's vote of this replica's ranks. Raises NeverCommits, with the cause, after too many failures."""
+        """Hold the commit vote of this replica's ranks. Raises TooManyFailedCommits, with the cause, at the limit."""
         self._cause = self.errored()
         if self._cause is not None:
             # Ranks of the peers may be in a collective that we never began or have left.
@@ -206,12 +208,12 @@ class ReplicaManager(torchft.Manager):
         if self._failed_in_a_row > self._commit_retries:
             raise TooManyFailedCommits(
                 f"{self._failed_in_a_row} outer steps in a row did not commit "
-                f"(monarch.recovery.commit_retries = {self._commit_retries}); the last one: {self.why_not()}"
+                f"(monarch.recovery.commit_retries = {self._commit_retries}); the last one: {self.failure_reason()}"
             )
         return committed
 
-    def why_not(self) -> str:
-        """Why the last outer step did not commit, in one line."""
+    def failure_reason(self) -> str:
+        """Return the reason why the last outer step did not commit, in one line."""
         if (error := self._cause or self.errored()) is not None:
             return _first_line(error)
         if self.num_participants() < self._replicas_needed:
@@ -220,7 +222,7 @@ class ReplicaManager(torchft.Manager):
 
 
 def _first_line(error: BaseException | None) -> str:
-    """The first line of what went wrong; TorchFT appends whole tracebacks to its messages."""
+    """Return the first line of an error's message. TorchFT appends whole tracebacks."""
     original = getattr(error, "original_exception", error)
     lines = str(original).strip().splitlines() or [type(original).__name__]
     return lines[0][:300]

@@ -1,4 +1,4 @@
-"""MonarchTrainer: TorchTitan's trainer as one rank of a replica. Its methods stand in the order of their calls."""
+"""MonarchTrainer: TorchTitan's trainer as one rank of a replica. Its methods appear in call order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from monarch_titan.titan.port import BuildShard
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints import ReplicaCheckpoints
 from monarch_titan.training.context import Assignment, ReplicaContext
-from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, SharedConfig, open_shard
+from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, QuorumShardedConfig, open_shard
 from monarch_titan.training.gradients import StepSuperseded
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.metrics import StepReporter, wandb_names
@@ -25,14 +25,14 @@ from monarch_titan.training.quorum import ReplicaManager
 from monarch_titan.training.tensors import on_all_ranks
 
 SHOWN_ROWS = 3
-"""Of those that are told at once, how many with what is wrong with them."""
+"""Number of skipped rows per report for which the reason is included."""
 
 
 class MonarchTrainer(titan.Trainer):
     """One rank's training loop, in quorum with the same rank of the other replicas.
 
-    Without a place (``RANK`` set by torchrun, nobody else) it trains one replica plainly. With one it builds itself as
-    far as it can before it knows whose: a spare has it all behind it when a replica fails.
+    Without ``place``, as under torchrun, it trains a single replica. With ``place``, it builds as much as possible
+    before it needs to know its replica, so a spare is ready when a replica fails.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -44,14 +44,14 @@ class MonarchTrainer(titan.Trainer):
 
         @classmethod
         def based_on(cls, base: titan.Trainer.Config, **options: Any) -> Self:
-            """All that a configuration of TorchTitan's says, with these options instead or besides."""
+            """Return a copy of a TorchTitan configuration, with ``options`` added or replaced."""
             return cls(**{each.name: getattr(base, each.name) for each in fields(base)} | options)
 
         launcher: ClassVar[Callable[[Any], Any] | None] = None
-        """What ``build()`` gives in a process that is not a trainer; set by ``monarch_titan.config_registry``."""
+        """Creates the result of ``build()`` outside trainer processes. Set by ``monarch_titan.config_registry``."""
 
         def build(self, **kwargs: Any) -> Any:
-            """A trainer in a trainer's process, the run in any other: TorchTitan's main calls train() on either."""
+            """Return a trainer in a trainer process, otherwise a whole run. TorchTitan's main can train either."""
             launcher = MonarchTrainer.Config.launcher
             if launcher is not None and not kwargs and "RANK" not in os.environ:
                 return launcher(self)
@@ -73,7 +73,7 @@ class MonarchTrainer(titan.Trainer):
         if isinstance(self.checkpointer, ReplicaCheckpoints):
             self.checkpointer.trainer = self
         if facts.validates and config.monarch.shard_validation and self.manager is not None:
-            self.validator.dl_config = SharedConfig(self.validator.dl_config, self.manager)
+            self.validator.dl_config = QuorumShardedConfig(self.validator.dl_config, self.manager)
         if facts.validates and facts.validation_steps == -1:
             self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
         self.callbacks = Callbacks(self)
@@ -122,7 +122,7 @@ class MonarchTrainer(titan.Trainer):
     # The loop --------------------------------------------------------------------------------------------------------
 
     def train(self) -> None:
-        """Train all steps, then wait for the peers: whoever lags behind can only heal from those who stay."""
+        """Train all steps, then wait for the peers, so that a lagging replica can still heal from this one."""
         self.should_continue_training = self._continues  # type: ignore[method-assign]
         super().train()
         self.callbacks.call("on_end")
@@ -130,12 +130,12 @@ class MonarchTrainer(titan.Trainer):
             return
         self._report_finished(self.context)
         with self.context.progress.waiting():
-            while (attended := self.context.commands.get()) is not None:
+            while (joined := self.context.commands.get()) is not None:
                 try:
                     if self.manager is not None and self.manager.help_peer_heal():
                         self._report_finished(self.context)
                 finally:
-                    attended.set_result(None)
+                    joined.set_result(None)
 
     def on_loaded(self) -> None:
         """Join the peers, and heal from one of them if this replica is behind."""
@@ -154,12 +154,11 @@ class MonarchTrainer(titan.Trainer):
         return super().should_continue_training() and not self.callbacks.ended
 
     def _continues(self) -> bool:
-        """``should_continue_training()`` of whatever class this is. Who ends early has all others end with it, at the
-        next outer step."""
-        asked = type(self).should_continue_training
-        continues = asked(self)
-        if self.membership is None and asked is not MonarchTrainer.should_continue_training:
-            continues = on_all_ranks(continues, self.device)  # a clock, say, does not tell them the same
+        """Call the subclass's ``should_continue_training``. An early end applies to all at the next outer step."""
+        method = type(self).should_continue_training
+        continues = method(self)
+        if self.membership is None and method is not MonarchTrainer.should_continue_training:
+            continues = on_all_ranks(continues, self.device)  # ranks may disagree, for example about the time
         if continues or self.step >= self._facts.steps:
             return continues
         if self.membership is not None and self.context is not None:
@@ -170,16 +169,16 @@ class MonarchTrainer(titan.Trainer):
         return False
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
-        """TorchTitan's, which draws a random number for the data's workers that a resumed run must not miss."""
+        """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
         if isinstance(self.checkpointer, ReplicaCheckpoints):
-            data_iterable = self.checkpointer.undrawn(data_iterable)
+            data_iterable = self.checkpointer.preserving_random_state(data_iterable)
         if not self._facts.data.infinite:
             data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
         return batches if self.context is None else self.context.progress.loading(batches)
 
     def train_step(self, data_iterator: Any) -> None:
-        """One inner step, and the outer step when it completes a window."""
+        """Take one inner step, and the outer step if it completes a window."""
         with self.context.progress.step() if self.context is not None else contextlib.nullcontext():
             try:
                 if self.membership is None:
@@ -190,7 +189,7 @@ class MonarchTrainer(titan.Trainer):
                 if self.step == 1:
                     raise
                 self._end_before_this_step()
-            self._tell_left_out()
+            self._report_skipped_rows()
         self.callbacks.step()
         if not self._stepped:
             self._stepped = True
@@ -213,22 +212,22 @@ class MonarchTrainer(titan.Trainer):
             self.membership.end_backward()
 
     def log(self, **values: float) -> None:
-        """Add numbers of one's own, at the present step, to the run's events and trackers.
+        """Log custom metrics at the current step to the run's events and trackers.
 
-        All ranks may call it; what counts is what the one that reports the loss says. Means over ranks are the
-        caller's to take, those over replicas are taken for the trackers.
+        All ranks may call this, but only the rank that reports the loss counts. Average over ranks yourself if needed.
+        The trackers show the mean over replicas.
         """
         self.metrics_processor.logger.log(values, self.step)
 
     def _end_before_this_step(self) -> None:
-        """The data was not enough for it: the one before was the last, and is saved as such."""
+        """Make the previous step the last one, because the data ran out during this step."""
         self.step -= 1
         self._facts.steps = self.step
         if self.membership is not None:
             self.membership.sync.sync_remaining_fragments()
 
-    def _tell_left_out(self, at_end: bool = False) -> None:
-        """Have the controller know of rows that are unusable."""
+    def _report_skipped_rows(self, at_end: bool = False) -> None:
+        """Report unusable rows of the data to the controller."""
         if (context := self.context) is None:
             return
         for texts in context.texts:
@@ -240,7 +239,7 @@ class MonarchTrainer(titan.Trainer):
                 context.report(RowsLeftOut(replica=context.replica, rows=rows, more=more, why=why))
 
     def _report_finished(self, context: ReplicaContext) -> None:
-        self._tell_left_out(at_end=True)
+        self._report_skipped_rows(at_end=True)
         outer_step, state = 0, ""
         if self.membership is not None:
             outer_step, state = self.membership.manager.current_step(), self.membership.sync.digest()
@@ -259,9 +258,9 @@ def as_monarch(config: Any) -> MonarchTrainer.Config:
 
 @functools.cache
 def monarch_trainer(trainer: type[titan.Trainer], config: type[titan.Trainer.Config]) -> type[MonarchTrainer]:
-    """MonarchTrainer over a trainer of TorchTitan's, such as Flux's, that is derived from the core one.
+    """Return a class that combines MonarchTrainer with a subclass of TorchTitan's trainer, such as Flux's.
 
-    ``config`` is its configuration's class, or one derived from that.
+    ``config`` is that trainer's configuration class, or a subclass of it.
     """
     if config is trainer.Config and issubclass(trainer, MonarchTrainer):
         return trainer

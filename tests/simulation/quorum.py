@@ -54,7 +54,7 @@ class State:
     @classmethod
     def first(cls, replicas: int) -> State:
         """Before any outer step."""
-        readers = ShardOwners.at_first(replicas)
+        readers = ShardOwners.initial(replicas)
         return cls(counts=(0,) * replicas, readers=tuple(readers.readers), missed=tuple(readers.missed))
 
     @property

@@ -65,7 +65,7 @@ def test_a_dataloader_that_resumed_is_counted_from_there():
 def test_nothing_happens_where_we_already_are():
     batches = Batches(Numbers())
     draw(batches, 2)
-    batches.through(lambda: pytest.fail("the iterator must not be made anew"))
+    batches.set_iterator_factory(lambda: pytest.fail("the iterator must not be made anew"))
     batches.seek(2)
     assert draw(batches, 1) == [2]
 
@@ -78,7 +78,7 @@ def test_an_iterator_is_made_anew_after_a_jump():
         return iter(loader)
 
     batches = Batches(loader, marks={5: 5})
-    batches.through(make)
+    batches.set_iterator_factory(make)
     draw(batches, 2)
     batches.seek(5)
     draw(batches, 1)

@@ -283,7 +283,7 @@ def full_disk(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
     monkeypatch.setattr(torch.distributed, "all_reduce", lambda *_: None)
-    monkeypatch.setattr(training_checkpoints, "AGAIN_SECONDS", 0.0)
+    monkeypatch.setattr(training_checkpoints, "RETRY_SECONDS", 0.0)
     checkpoints = object.__new__(ReplicaCheckpoints)
     checkpoints.enable, checkpoints.folder, checkpoints.save_future = True, str(tmp_path), None
     checkpoints.last_save_model_only = False
@@ -308,9 +308,9 @@ def test_training_goes_on_without_a_checkpoint_that_cannot_be_written(tmp_path, 
 def test_full_disk_is_called_so_whatever_the_writer_says(full_disk, monkeypatch):
     checkpoints, _ = full_disk
     odd = CheckpointException("write", {0: (RuntimeError("unexpected pos 704 vs 598"), None)})
-    assert checkpoints._why(odd) == "unexpected pos 704 vs 598"
+    assert checkpoints._failure_reason(odd) == "unexpected pos 704 vs 598"
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
-    assert checkpoints._why(odd) == "No space left on device"
+    assert checkpoints._failure_reason(odd) == "No space left on device"
 
 
 def test_last_checkpoint_of_a_run_is_tried_until_there_is_room(full_disk, monkeypatch):
@@ -324,7 +324,7 @@ def test_last_checkpoint_of_a_run_is_tried_until_there_is_room(full_disk, monkey
 
 
 def test_last_checkpoint_of_a_run_has_to_be_written(full_disk, monkeypatch):
-    monkeypatch.setattr(training_checkpoints, "LAST_SECONDS", 0.0)
+    monkeypatch.setattr(training_checkpoints, "FINAL_SAVE_SECONDS", 0.0)
     checkpoints, _ = full_disk
     with pytest.raises(OSError, match="the last checkpoint could not be written: No space left on device"):
         checkpoints.save(20, last_step=True)
@@ -338,7 +338,7 @@ def test_checkpoint_that_fails_while_training_goes_on_is_reported_when_the_next_
 
     checkpoints, reported = full_disk
     monkeypatch.setattr(CheckpointManager, "_wait_for_saving", wait)
-    checkpoints.save_future, checkpoints._saving = object(), 10
+    checkpoints.save_future, checkpoints._saving_step = object(), 10
     checkpoints.maybe_wait_for_saving()
     assert [(event.step, event.error) for event in reported] == [(10, "the file was cut short")]
     assert checkpoints.save_future is None

@@ -27,8 +27,8 @@ def test_every_wish_counts_once_and_the_first_learning_rate():
     ]
     for members in itertools.product([True, False], repeat=len(wishes)):
         there = [wish for wish, is_there in zip(wishes, members, strict=True) if is_there]
-        codes = [wish.code() if is_there else NOBODY for wish, is_there in zip(wishes, members, strict=True)]
-        agreed = GlobalRequest.of(codes)
+        codes = [wish.encode() if is_there else NOBODY for wish, is_there in zip(wishes, members, strict=True)]
+        agreed = GlobalRequest.merge(codes)
         assert agreed.ends == any(wish.ends for wish in there)
         assert agreed.saves == any(wish.saves for wish in there)
         assert agreed.lr_factor == next((wish.lr_factor for wish in there if wish.lr_factor), 0.0)

@@ -227,7 +227,7 @@ def test_timer_of_what_has_failed_does_nothing(ours, monkeypatch):
     """Contract: when TorchFT's own does nothing either, ours can go."""
     monkeypatch.setattr(futures, "_TIMEOUT_MANAGER", futures._TimeoutManager())
     if ours:
-        upstream.end_timers_with_what_they_time()
+        upstream.disarm_stale_timers()
     expired = threading.Event()
     with contextlib.suppress(RuntimeError), futures.context_timeout(expired.set, timedelta(seconds=0.01)):
         raise RuntimeError
@@ -270,7 +270,7 @@ def test_nccl_that_connects_with_a_lost_replica_is_left_to_itself(nccl, store):
     threading.Timer(0.1, nccl.members.gone, [B]).start()
     with pytest.raises(MemberLost):
         nccl.group.configure(f"127.0.0.1:{store.port}/1", "us", 0, 2, 1)
-    late = nccl.group._present
+    late = nccl.group._connecting_thread
     nccl.members.enter([A, C])
     threading.Timer(0.1, nccl.connected.set).start()
     nccl.group.configure(f"127.0.0.1:{store.port}/2", "us", 1, 3, 2)

@@ -23,8 +23,8 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.v3.trainer import sharded_loader
-from monarch_titan.training.context import Assignment, Doing, Progress, ReplicaContext
-from monarch_titan.training.data_shards import SharedConfig
+from monarch_titan.training.context import Assignment, Phase, Progress, ReplicaContext
+from monarch_titan.training.data_shards import QuorumShardedConfig
 from monarch_titan.training.metrics import StepReporter, wandb_names
 
 
@@ -49,12 +49,12 @@ def test_spare_waits_for_its_place_and_is_known_to_wait():
     assert place.awaited.wait(10)
     assert not place.given and not got
     deadline = time.monotonic() + 10
-    while place.progress.sign().doing is not Doing.PEERS:
+    while place.progress.sign().doing is not Phase.PEERS:
         assert time.monotonic() < deadline
     place.give(given := context(2))
     spare.join(10)
     assert got == [given] and place.given
-    assert place.progress.sign().doing is not Doing.PEERS, "from here on a hang is its own"
+    assert place.progress.sign().doing is not Phase.PEERS, "from here on a hang is its own"
 
 
 def test_each_replica_is_one_run_of_wandb_through_all_its_lives(tmp_path):
@@ -95,7 +95,7 @@ def test_data_is_divided_among_as_many_replicas_as_there_can_be():
 
 def test_validation_data_is_divided_among_the_replicas_that_are_there():
     manager: Any = SimpleNamespace(rank_and_size=(1, 3))
-    shared = SharedConfig(Loader(), manager)
+    shared = QuorumShardedConfig(Loader(), manager)
     assert [shared.build(dp_world_size=2, dp_rank=rank) for rank in range(2)] == [(2, 6), (3, 6)]
     manager.rank_and_size = 0, 2
     assert shared.build(dp_world_size=2, dp_rank=1) == (1, 4), "one has gone"

@@ -12,7 +12,7 @@ from monarch_titan.actors import hangs
 from monarch_titan.actors.hangs import hung_rank
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.training import context
-from monarch_titan.training.context import RECENT, UNMEASURED, Doing, Progress, Sign
+from monarch_titan.training.context import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, Phase, Progress
 
 POLICY = RecoveryPolicy(hang_timeout_seconds=10, hang_timeout_factor=20, stall_timeout_seconds=600)
 
@@ -51,11 +51,11 @@ def warm(clock):
 def test_nothing_is_usual_before_a_step_after_the_first_has_ended(clock):
     made = Progress(POLICY)
     clock.now += 5
-    assert made.sign() == Sign(seconds=5, limit=600, silence=30, doing=Doing.PAUSE, longest=None)
+    assert made.sign() == Heartbeat(seconds=5, limit=600, silence=30, doing=Phase.PAUSE, longest=None)
     for _ in range(2):
         with made.step():
             clock.now += 7
-            assert made.sign() == Sign(seconds=7, limit=600, silence=30, doing=Doing.STEP, longest=None)
+            assert made.sign() == Heartbeat(seconds=7, limit=600, silence=30, doing=Phase.STEP, longest=None)
     assert made.sign().longest == 7
 
 
@@ -65,8 +65,8 @@ def test_a_step_is_measured_by_the_longest_recent_one(clock, steps, limit):
     take_steps(made, clock, *steps)
     with made.step():
         clock.now += 3
-        assert made.sign() == Sign(
-            seconds=3, limit=limit, silence=limit, doing=Doing.STEP, longest=pytest.approx(max(steps))
+        assert made.sign() == Heartbeat(
+            seconds=3, limit=limit, silence=limit, doing=Phase.STEP, longest=pytest.approx(max(steps))
         )
 
 
@@ -83,9 +83,9 @@ def test_waits_for_peers_are_not_of_the_steps_length(clock):
         clock.now += 2
         with made.waiting():
             clock.now += 300
-            assert made.sign().doing is Doing.PEERS
+            assert made.sign().doing is Phase.PEERS
         clock.now += 1
-        assert made.sign().doing is Doing.STEP
+        assert made.sign().doing is Phase.STEP
         assert made.sign().seconds == 1
     assert made.sign().longest == 3
 
@@ -97,7 +97,7 @@ def test_a_batch_may_be_late_and_counts_as_training(clock):
 
     def batches():
         clock.now += 7
-        assert made.sign().doing is Doing.DATA
+        assert made.sign().doing is Phase.DATA
         assert (made.sign().limit, made.sign().silence) == (600, 20)
         yield "batch"
 
@@ -130,7 +130,7 @@ def test_a_step_that_failed_is_no_measure(clock):
 
 def test_an_old_long_step_is_forgotten(clock):
     made = warm(clock)
-    take_steps(made, clock, 5.0, *[0.1] * RECENT)
+    take_steps(made, clock, 5.0, *[0.1] * RECENT_STEPS)
     assert made.sign().longest == pytest.approx(0.1)
 
 
@@ -189,12 +189,12 @@ def hung(*answers, then=None, within=30.0, silence=0.05, stands_still=0.0):
     return asyncio.run(wait())
 
 
-def sign(seconds=0.0, limit=10.0, doing=Doing.STEP, longest=0.5):
-    return Sign(seconds=seconds, limit=limit, silence=limit, doing=doing, longest=longest)
+def sign(seconds=0.0, limit=10.0, doing=Phase.STEP, longest=0.5):
+    return Heartbeat(seconds=seconds, limit=limit, silence=limit, doing=doing, longest=longest)
 
 
 def test_ranks_that_get_on_are_left_alone():
-    assert hung(sign(3), sign(0), "loading", sign(500, limit=10, doing=Doing.PEERS), within=0.2, silence=5) is None
+    assert hung(sign(3), sign(0), "loading", sign(500, limit=10, doing=Phase.PEERS), within=0.2, silence=5) is None
 
 
 def test_a_rank_that_gives_no_sign_of_life_has_hung():
@@ -209,7 +209,7 @@ def test_a_step_that_does_not_end_has_hung():
     assert hung(sign(12), sign(3)) == (None, "it hung: 12 s in a step; the longest recent one took 0.5 s")
 
 
-@pytest.mark.parametrize("doing", [Doing.DATA, Doing.PAUSE])
+@pytest.mark.parametrize("doing", [Phase.DATA, Phase.PAUSE])
 def test_a_step_that_waits_for_a_rank_that_loads_data_or_saves_has_not_hung(doing):
     assert hung(sign(12), sign(12, limit=600, doing=doing), within=1.0) is None
     assert hung(sign(12), sign(601, limit=600, doing=doing)) is not None
@@ -250,13 +250,13 @@ def test_silence_has_a_limit_before_there_is_a_step_to_measure_it_by(clock):
     made = Progress(POLICY)
     assert (made.sign().limit, made.sign().silence) == (
         POLICY.stall_timeout_seconds,
-        UNMEASURED * POLICY.hang_timeout_seconds,
+        SILENCE_FACTOR * POLICY.hang_timeout_seconds,
     )
     take_steps(made, clock, 1, 1)
     with made.step():
         assert made.sign().silence == made.sign().limit == POLICY.hang_timeout_factor
     assert made.sign().limit == POLICY.stall_timeout_seconds, "a checkpoint may be written"
-    assert made.sign().silence == UNMEASURED * POLICY.hang_timeout_seconds, "its thread answers all the same"
+    assert made.sign().silence == SILENCE_FACTOR * POLICY.hang_timeout_seconds, "its thread answers all the same"
 
 
 def test_time_trained_counts_up_to_a_wait(clock):

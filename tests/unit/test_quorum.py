@@ -224,7 +224,7 @@ def test_word_that_a_peer_is_gone_may_come_after_its_connection_broke(manager, s
 
 
 def test_a_new_replica_gives_up_where_no_peer_is_gone(manager, script, monkeypatch):
-    monkeypatch.setattr(quorum, "WORD_SECONDS", 0.01)
+    monkeypatch.setattr(quorum, "FAILURE_REPORT_SECONDS", 0.01)
     script.quorums = ["failed"]
     respawned = manager(attempt=1)
     respawned.client._formed(["attempt_0_replica_2"])
@@ -390,7 +390,7 @@ def test_no_retries_means_that_the_first_failure_ends_it(manager, script):
 )
 def test_why_not(manager, script, error, participants, why):
     script.error, script.participants = error, participants
-    assert manager(num_replicas=4, min_replicas=3).why_not() == why
+    assert manager(num_replicas=4, min_replicas=3).failure_reason() == why
 
 
 def test_the_first_error_is_the_cause_and_not_that_its_group_was_given_up(manager, script, monkeypatch):
@@ -398,6 +398,6 @@ def test_the_first_error_is_the_cause_and_not_that_its_group_was_given_up(manage
     made = manager()
     monkeypatch.setattr(made._group, "abort", lambda: setattr(script, "error", RuntimeError("aborted")))
     assert not made.should_commit()
-    assert made.why_not() == "connection reset by peer"
+    assert made.failure_reason() == "connection reset by peer"
     script.error, script.commits = None, [True]
     assert made.should_commit() and made._cause is None

@@ -8,7 +8,7 @@ from monarch_titan.training.data_position import AWAY_OUTER_STEPS, AWAY_STEPS, S
 
 def after(*outer_steps: str, patience: int = 2) -> list[int]:
     """Shard -> its reader after outer steps, each given as the digits of the replicas that took part."""
-    readers = ShardOwners.at_first(4)
+    readers = ShardOwners.initial(4)
     for there in outer_steps:
         readers.note([str(replica) in there for replica in range(4)], patience)
     return readers.readers
@@ -43,7 +43,7 @@ def test_patience_is_a_time_to_come_back_in():
 
 @given(st.lists(st.sets(st.integers(0, 3), min_size=1)), st.integers(1, 4))
 def test_whoever_takes_part_reads_its_own_and_nobody_is_given_what_is_not_there(outer_steps, patience):
-    readers = ShardOwners.at_first(4)
+    readers = ShardOwners.initial(4)
     for there in outer_steps:
         readers.note([replica in there for replica in range(4)], patience)
         assert all(readers.readers[replica] == replica for replica in there)

@@ -6,22 +6,22 @@ import pytest
 import torch
 
 from monarch_titan.training import tensors
-from monarch_titan.training.tensors import condensed
+from monarch_titan.training.tensors import checksums
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64, torch.uint8])
 def test_condensed_tensors_differ_where_any_bit_or_place_does(monkeypatch, dtype):
     torch.manual_seed(0)
     values = (1000 * torch.rand(1000)).to(dtype)
-    said = condensed(values).tolist()
+    said = checksums(values).tolist()
     for index in (0, 1, 500, 999):
         for byte in range(dtype.itemsize):
             other = values.clone()
             other.view(torch.uint8)[index * dtype.itemsize + byte] ^= 1
-            assert condensed(other)[0] != said[0]
+            assert checksums(other)[0] != said[0]
     swapped = values.clone()
     swapped[[3, 700]] = values[[700, 3]]
-    assert values[3] != values[700] and condensed(swapped).tolist() != said
+    assert values[3] != values[700] and checksums(swapped).tolist() != said
     monkeypatch.setattr(tensors, "CHUNK", 7)
-    assert condensed(values).tolist() == said
-    assert condensed(values[:0]).tolist() == [0, 0]
+    assert checksums(values).tolist() == said
+    assert checksums(values[:0]).tolist() == [0, 0]

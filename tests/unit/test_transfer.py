@@ -70,7 +70,7 @@ def take(server, address=None, step=3, limit=SECONDS):
 
 @pytest.mark.parametrize("stretch", [7, 64, 2**24])
 def test_a_state_arrives_as_it_was(server, monkeypatch, stretch):
-    monkeypatch.setattr(state_transport, "STRETCH", stretch)
+    monkeypatch.setattr(state_transport, "CHUNK_BYTES", stretch)
     shared = torch.arange(5)
     state = {
         "weight": torch.randn(6, 5).to(torch.bfloat16),
@@ -139,7 +139,7 @@ def test_a_peer_that_has_not_begun_to_serve_is_waited_for(server):
 def test_a_peer_that_has_trained_on_is_not_waited_for(server):
     server.send_checkpoint([1], 3, {"step": 3}, SECONDS)
     server.disallow_checkpoint()
-    with pytest.raises(ConnectionError, match="trained on after outer step 3"):
+    with pytest.raises(ConnectionError, match="continued training after outer step 3"):
         take(server, limit=timedelta(seconds=600))
 
 
@@ -177,7 +177,7 @@ def test_what_is_damaged_on_its_way_is_sent_again(server):
     server.send_checkpoint([1], 3, {"weight": weight}, SECONDS)
     with Line(server, damage(1)) as line:
         assert torch.equal(take(server, line.address)["weight"], weight)
-    with Line(server, damage(10**6)) as line, pytest.raises(OSError, match="damaged on its way 3 times"):
+    with Line(server, damage(10**6)) as line, pytest.raises(OSError, match="corrupted in transit 3 times"):
         take(server, line.address)
 
 

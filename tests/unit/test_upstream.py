@@ -423,7 +423,7 @@ KNOBS = {
     "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT": "supervision_watchdog_timeout",
 }
 
-LONG = {name: upstream.MONARCH_ENVIRONMENT[name] for name in (upstream.ORPHANED, upstream.UNWATCHED)}
+LONG = {name: upstream.MONARCH_ENVIRONMENT[name] for name in (upstream.ORPHAN_TIMEOUT, upstream.WATCHDOG_TIMEOUT)}
 
 MONARCH_CONFIG = """
 import json, os
