@@ -168,7 +168,9 @@ def test_trainer_says_that_it_lives_while_it_lets_go_of_a_peer():
         told.append((name, let_go.wait(5)))
 
     place = SimpleNamespace(progress=SimpleNamespace(sign=lambda: "lives"))
-    actor: Any = SimpleNamespace(context=SimpleNamespace(members=SimpleNamespace(gone=gone)), place=place, log=None)
+    actor: Any = SimpleNamespace(
+        context=SimpleNamespace(members=SimpleNamespace(gone=gone)), assignment=place, log=None
+    )
 
     tell, sign = (inspect.unwrap(endpoint._method) for endpoint in (TrainerActor.tell, TrainerActor.sign))
 

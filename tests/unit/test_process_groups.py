@@ -186,7 +186,7 @@ def test_connecting_fails_with_what_went_wrong(store):
 
 
 def test_torchfts_gloo_cannot_be_aborted(store):
-    """Contract: when this fails, LosableGloo can be as short as LosableNCCL."""
+    """Contract: when this fails, AbortableGloo can be as short as AbortableNCCL."""
     group = torchft.ProcessGroupGloo(timedelta(seconds=3))
     peer = torchft.ProcessGroupGloo(timedelta(seconds=3))
     address = f"127.0.0.1:{store.port}/1"
@@ -199,7 +199,7 @@ def test_torchfts_gloo_cannot_be_aborted(store):
     aborts = threading.Thread(target=group.abort, daemon=True)
     aborts.start()
     time.sleep(0.5)
-    assert not work.is_completed(), "gloo's collectives end with an abort now: LosableGloo is not needed."
+    assert not work.is_completed(), "gloo's collectives end with an abort now: AbortableGloo is not needed."
     with pytest.raises(RuntimeError):
         work.wait()
     aborts.join(TIMEOUT)
@@ -235,7 +235,7 @@ def test_timer_of_what_has_failed_does_nothing(ours, monkeypatch):
 
 
 class Nccl:
-    """What LosableNCCL finds in TorchFT, which cannot make one of its own without a GPU."""
+    """What AbortableNCCL finds in TorchFT, which cannot make one of its own without a GPU."""
 
     def __init__(self, monkeypatch):
         self.work_is_over, self.aborted, self.connected = False, threading.Event(), threading.Event()
@@ -327,7 +327,7 @@ def test_process_group(monkeypatch, torch_version, option, accelerator, offloade
     monkeypatch.setattr(process_groups.upstream, "accelerator", lambda: accelerator)
     # torch for CPUs has no NCCL to make one with.
     monkeypatch.setattr(process_groups, "AbortableGloo", lambda timeout, *_: ("gloo", timeout.total_seconds()))
-    monkeypatch.setattr(process_groups, "LosableNCCL", lambda timeout, *_: ("nccl", timeout.total_seconds()))
+    monkeypatch.setattr(process_groups, "AbortableNCCL", lambda timeout, *_: ("nccl", timeout.total_seconds()))
     config = FaultTolerance(process_group=option, process_group_timeout_ms=1500)
     assert process_groups.process_group(config, QuorumPeers(), offloaded=offloaded) == (chosen, 1.5)
     config.replicas_per_region = 2
