@@ -26,7 +26,7 @@ from pathlib import Path
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from monarch_titan.control.events import FaultInjected, OuterStep, Step
-from tests.bench.common import CONFIG, ENVIRONMENT, Tables, events, monarch, run, spread
+from tests.bench.common import ENVIRONMENT, Tables, events, monarch, run, spread
 
 LOCAL = Path(__file__).parents[2] / "configs" / "local.toml"
 ROUNDS = 3
@@ -35,14 +35,14 @@ KILL_STEP, RECOVERY_STEPS = 30, 60
 
 
 def flags(options: dict[str, str]) -> list[str]:
-    """Options as TorchTitan's command line takes them."""
-    return [word for key, value in options.items() for word in (f"--{key}", value)]
+    """Options as the command line takes them."""
+    return [f"{key}={value}" for key, value in options.items()]
 
 
 def torchrun(ranks: int, *own: str) -> list[str]:
-    """The start of a torchrun command line."""
+    """The command that trains the same file as Monarch does, without Monarch and TorchFT."""
     return [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks), *own,
-            "-m", "monarch_titan.train", *CONFIG]  # fmt: skip
+            "-m", "monarch_titan", "train", str(LOCAL)]  # fmt: skip
 
 
 # Overhead ------------------------------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ SAME = {"training.steps": str(STEPS), "training.seq_len": "128", "training.local
 
 def step_seconds_torchrun(folder: Path) -> list[float]:
     """Seconds of each step, under torchrun."""
-    run([*torchrun(2), *flags({**SAME, "dump_folder": str(folder)}), "--metrics.enable_tensorboard"], 300)
+    run([*torchrun(2), *flags({**SAME, "dump_folder": str(folder)}), "metrics.enable_tensorboard=true"], 300)
     log = EventAccumulator(str(next(folder.glob("tb/*"))))
     log.Reload()
     return [point.value for point in log.Scalars("time_metrics/end_to_end(s)")]
@@ -60,7 +60,7 @@ def step_seconds_torchrun(folder: Path) -> list[float]:
 
 def step_seconds_monarch(folder: Path, *overrides: str) -> list[float]:
     """Seconds of each step of one replica under Monarch."""
-    same = [f"{key}={value}" for key, value in SAME.items()]
+    same = flags(SAME)
     one = [
         "monarch.num_replicas=1",
         "metrics.enable_tensorboard=true",
@@ -97,7 +97,7 @@ SMALL = {"training.steps": str(RECOVERY_STEPS), "training.seq_len": "64", "train
 
 def recover_monarch(folder: Path) -> float:
     """Seconds from SIGKILL to the healed replica's next committed outer step."""
-    monarch(LOCAL, folder, [f"{key}={value}" for key, value in SMALL.items()], verb="demo")
+    monarch(LOCAL, folder, flags(SMALL), verb="demo")
     fault = events(folder, FaultInjected)[0]
     assert fault.step == KILL_STEP
     outer = events(folder, OuterStep)
@@ -110,7 +110,13 @@ def recover_torchrun(folder: Path) -> tuple[float, float]:
     """Seconds from SIGKILL to the first step after the restart, and to the step at which it was killed."""
     checkpoint = {"checkpoint.interval": "20", "dump_folder": str(folder)}
     command = torchrun(6, "--max-restarts", "3", "--monitor-interval", "0.1")
-    words = [*command, *flags(SMALL), *flags(checkpoint), "--checkpoint.enable", "--checkpoint.no-last-save-model-only"]
+    words = [
+        *command,
+        *flags(SMALL),
+        *flags(checkpoint),
+        "checkpoint.enable=true",
+        "checkpoint.last_save_model_only=false",
+    ]
     folder.mkdir()
     log = folder / "log.txt"
     with log.open("w") as output:

@@ -274,6 +274,7 @@ def test_chaos_trains_for_its_time_and_judges(monkeypatch, file, capfd, first_ba
     assert (faults.mtbf_seconds, faults.seed, soaked.config.monarch.compare_replicas) == (7, 3, "outer_step")
 
 
+@pytest.mark.usefixtures("terminal")
 def test_chaos_has_other_failures_each_time_and_says_how_to_repeat_them(monkeypatch, file, capfd):
     soaked, seeds = Soaked(monkeypatch, 10), set()
     for _ in range(2):
