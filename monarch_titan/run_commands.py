@@ -215,7 +215,7 @@ def _write_model(model: Export, console: Console) -> bool:
 
     try:
         model.begin()
-        model.write(shown=lambda files: track(files, "Writing", console=console, transient=True))
+        model.write(progress=lambda files: track(files, "Writing", console=console, transient=True))
         return model.finish()
     except OSError as error:
         reason = error.strerror or error

@@ -1,7 +1,7 @@
-"""A tokenizer that needs no file: one token a byte.
+"""A tokenizer that needs no files: one token per byte.
 
-Ids 0 to 255 are the bytes of the text in UTF-8, 256 begins a document and 257 ends it. Texts become about four times
-as long as with a trained vocabulary, which is the price of starting without a download.
+Ids 0 to 255 are the UTF-8 bytes of the text, 256 is BOS and 257 is EOS. It needs no download, but sequences are about
+four times as long as with a trained vocabulary.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ class ByteTokenizer(BaseTokenizer):
         self.eos_id = NUM_BYTES + 1
 
     def encode(self, text: str, add_bos: bool = True, add_eos: bool = True) -> list[int]:
-        """The bytes of a text as ids, between a beginning and an end unless told otherwise."""
+        """Return the bytes of a text as token ids, by default between BOS and EOS."""
         # "surrogatepass" also encodes half of a surrogate pair, which Python strings can hold.
         ids = list(text.encode("utf-8", errors="surrogatepass"))
         return [self.bos_id] * add_bos + ids + [self.eos_id] * add_eos
 
     def decode(self, ids: Iterable[int]) -> str:
-        """The text of some ids; ``decode(encode(text))`` is ``text`` for every string.
+        """Return the text of token ids. ``decode(encode(text)) == text`` holds for every string.
 
-        Ids above 255 are no text and are dropped: beginnings, ends and what a model with a larger vocabulary made
-        up. If the bytes are not UTF-8, as when a sample starts inside a character, those in question become U+FFFD.
+        Ids above 255 are dropped: BOS, EOS and the extra ids of a model with a larger vocabulary. Invalid UTF-8, as at
+        the start of a sample that begins inside a character, becomes U+FFFD.
         """
         content = bytes(token for token in ids if token < NUM_BYTES)
         try:
@@ -50,5 +50,5 @@ class ByteTokenizer(BaseTokenizer):
             return content.decode("utf-8", errors="replace")
 
     def get_vocab_size(self) -> int:
-        """258: the bytes, the beginning and the end."""
+        """Return 258: the bytes, BOS and EOS."""
         return NUM_BYTES + 2

@@ -1,8 +1,8 @@
-"""A model out of a checkpoint and into a folder that ``from_pretrained`` takes.
+"""Export a model from a checkpoint to a folder that ``from_pretrained`` can load.
 
-A run that ends and ``monarch-titan export`` write it by the same code. It reads the checkpoint's files, whatever the
-number of ranks that wrote them, a tensor at a time, or a layer where TorchTitan's adapter makes one tensor of several.
-The weights go to safetensors of about 2 GB, and only one of these files is in memory.
+This code serves both the end of a run and ``monarch-titan export``. It reads checkpoints of any number of ranks, one
+tensor at a time, or one layer at a time if TorchTitan's adapter joins tensors. The weights are written to safetensors
+files of about 2 GB, and only one file is in memory at a time.
 """
 
 from __future__ import annotations
@@ -38,25 +38,25 @@ INDEX = "model.safetensors.index.json"
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Export:
-    """One model on its way out of a checkpoint.
+    """The export of one model from a checkpoint.
 
-    It is put together in a folder inside its own, so that half of a model is never taken for a whole one. All methods
-    raise OSError where the disk is full or a file cannot be read.
+    Files are staged in a subfolder, so an incomplete export is never mistaken for a complete one. All methods raise
+    OSError if the disk is full or a file cannot be read.
     """
 
     checkpoint: Path
-    """Folder of a step."""
+    """The folder of the checkpoint's step."""
     folder: Path
-    """Where the model goes. An earlier export there is replaced."""
+    """The output folder. An earlier export in it is replaced."""
     model: Any
-    """TorchTitan's configuration of it."""
+    """TorchTitan's model configuration."""
     adapter: Any
-    """TorchTitan's, which knows how ``transformers`` names and shapes the weights."""
+    """TorchTitan's state dict adapter, which converts weights to the names and shapes of ``transformers``."""
     tokenizer: Any
     assets: str
     """``hf_assets_path``."""
     dtype: str
-    """One of ``checkpoint.export_dtype``."""
+    """A valid value of ``checkpoint.export_dtype``."""
 
     @classmethod
     def of(cls, config: Any, checkpoint: Path, folder: Path, *, tokenizer: Any = None, dtype: str = "") -> Export:
@@ -64,7 +64,7 @@ class Export:
 
         Args:
             config: the configuration of a built trainer or of a ``MetaModel``, in which the model is complete.
-            tokenizer, dtype: by default as the configuration names them.
+            tokenizer, dtype: default to the configured ones.
         """
         spec, assets = config.model_spec, config.hf_assets_path
         adapter = spec.state_dict_adapter(spec.model, assets)
@@ -81,25 +81,25 @@ class Export:
 
     @property
     def partial(self) -> Path:
-        """The folder where it is put together."""
+        """The staging folder."""
         return self.folder / PARTIAL
 
     def begin(self) -> None:
-        """Make an empty folder for the parts."""
+        """Create an empty staging folder."""
         shutil.rmtree(self.partial, ignore_errors=True)
         self.partial.mkdir(parents=True)
 
-    def write(self, rank: int = 0, ranks: int = 1, shown: Callable[[list[int]], Iterable[int]] = iter) -> None:
-        """Write this rank's share of the files with weights.
+    def write(self, rank: int = 0, ranks: int = 1, progress: Callable[[list[int]], Iterable[int]] = iter) -> None:
+        """Write this rank's share of the weight files.
 
         Args:
-            shown: is given the files' numbers, and gives one after the other as they are to be written.
+            progress: wraps the list of file numbers, for example in a progress bar.
         """
         reader = _Reader(self.checkpoint)
         stored = _weights(reader.read_metadata())
         files = _divide(stored, self._convert)
         names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
-        for number in shown(list(range(rank, len(files), ranks))):
+        for number in progress(list(range(rank, len(files), ranks))):
             tensors: dict[str, torch.Tensor] = {}
             for unit in files[number]:
                 tensors |= self._convert(_read(reader, {name: stored[name] for name in unit.stored}))
@@ -111,26 +111,26 @@ class Export:
             write_json(self.partial / INDEX, _index(dict(zip(names, files, strict=True))))
 
     def finish(self) -> bool:
-        """Add the model's configuration and its tokenizer, and put everything in its place.
+        """Add the model's configuration and tokenizer, and move all files to the output folder.
 
-        False where there is no configuration, because ``transformers`` has no such model.
+        Returns False if no ``config.json`` was written because ``transformers`` has no such model.
         """
-        known = complete(self.partial, self.model, self.tokenizer, self.assets, self.dtype)
-        for former in self.folder.glob("*.safetensors*"):
-            former.unlink()
+        has_config = complete(self.partial, self.model, self.tokenizer, self.assets, self.dtype)
+        for old_file in self.folder.glob("*.safetensors*"):
+            old_file.unlink()
         for weights in self.partial.glob("*.safetensors"):
-            shutil.copymode(self.partial / INDEX, weights)  # safetensors keeps them to the user
+            shutil.copymode(self.partial / INDEX, weights)  # safetensors makes them readable by the owner only
         for path in list(self.partial.iterdir()):
             path.replace(self.folder / path.name)
         self.partial.rmdir()
-        return known
+        return has_config
 
     def on_all_ranks(self) -> None:
-        """Export with all ranks of a replica. Raises CheckpointException on all where one cannot read or write."""
+        """Export with all ranks of a replica. An I/O error on any rank raises CheckpointException on all."""
         rank, ranks = dist.get_rank(), dist.get_world_size()
-        _together(self.begin if rank == 0 else None)
-        _together(functools.partial(self.write, rank, ranks))
-        _together(self.finish if rank == 0 else None)
+        _run_collectively(self.begin if rank == 0 else None)
+        _run_collectively(functools.partial(self.write, rank, ranks))
+        _run_collectively(self.finish if rank == 0 else None)
 
     def _convert(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         dtype = TORCH_DTYPE_MAP[self.dtype]
@@ -138,8 +138,8 @@ class Export:
         return {name: tensor.contiguous() for name, tensor in for_transformers(self.adapter).to_hf(cast).items()}
 
 
-def _together(work: Callable[[], object] | None) -> None:
-    """Return when all ranks have done their work. Raises CheckpointException on all where one has met an OSError."""
+def _run_collectively(work: Callable[[], object] | None) -> None:
+    """Run ``work`` and wait for all ranks. An OSError on any rank raises CheckpointException on all."""
     failure = None
     try:
         if work is not None:
@@ -148,26 +148,26 @@ def _together(work: Callable[[], object] | None) -> None:
         failure = error
     failures: list[OSError | None] = [None] * dist.get_world_size()
     dist.all_gather_object(failures, failure)
-    found: dict[int, tuple[BaseException, StackSummary]] = {
+    by_rank: dict[int, tuple[BaseException, StackSummary]] = {
         rank: (error, StackSummary()) for rank, error in enumerate(failures) if error is not None
     }
-    if found:
-        raise CheckpointException("export", found)
+    if by_rank:
+        raise CheckpointException("export", by_rank)
 
 
 class _Reader(dcp.FileSystemReader):
-    """Reads once what a checkpoint holds: with many ranks that takes longer than to read a tensor."""
+    """A reader that caches the metadata, which takes longer to read than a tensor if there are many ranks."""
 
-    _known: Metadata | None = None
+    _cached_metadata: Metadata | None = None
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        if self._known is None:
-            self._known = super().read_metadata(*args, **kwargs)
-        return self._known
+        if self._cached_metadata is None:
+            self._cached_metadata = super().read_metadata(*args, **kwargs)
+        return self._cached_metadata
 
 
 def _weights(checkpoint: Metadata) -> dict[str, TensorStorageMetadata]:
-    """Those of the model, which TorchTitan saves at the top; everything else is in a table of its own."""
+    """Return the metadata of the model's weights. TorchTitan saves them at the top level and nests all other state."""
     assert checkpoint.planner_data is not None
     return {
         name: stored
@@ -185,14 +185,14 @@ def _empty(stored: Mapping[str, TensorStorageMetadata], device: str) -> dict[str
 def _read(reader: _Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
     tensors = _empty(stored, "cpu")
     try:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):  # that a single process loads them
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # about loading in a single process
             dcp.load(tensors, storage_reader=reader, no_dist=True)
     except CheckpointException as failure:
         raise OSError(one_line(upstream.root_of(failure))) from failure
     return tensors
 
 
-# How the weights are divided among files: on the meta device, where they have shapes and no memory --------------------
+# Dividing the weights among files, on the meta device ----------------------------------------------------------------
 
 Convert = Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]]
 
@@ -203,51 +203,53 @@ class _Unit:
 
     stored: list[str]
     sizes: dict[str, int]
-    """Name in ``transformers`` -> bytes."""
+    """The size of each weight in bytes, by its name in ``transformers``."""
 
 
 def _divide(stored: Mapping[str, TensorStorageMetadata], convert: Convert) -> list[list[_Unit]]:
-    """The units of each file, the same on all ranks."""
+    """Return the units of each file. The result is the same on all ranks."""
     files: list[list[_Unit]] = [[]]
-    room = FILE_BYTES
+    free_bytes = FILE_BYTES
     for tensors in _units(_empty(stored, "meta"), convert):
         unit = _Unit(stored=list(tensors), sizes={name: tensor.nbytes for name, tensor in convert(tensors).items()})
         if not unit.sizes:
-            continue  # transformers has no place for it
-        room -= (size := sum(unit.sizes.values()))
-        if room < 0 and files[-1]:
+            continue  # transformers does not use these weights
+        free_bytes -= (size := sum(unit.sizes.values()))
+        if free_bytes < 0 and files[-1]:
             files.append([])
-            room = FILE_BYTES - size
+            free_bytes = FILE_BYTES - size
         files[-1].append(unit)
     return files
 
 
 def _index(files: Mapping[str, list[_Unit]]) -> dict[str, Any]:
-    """Which file has which weight."""
+    """Return the safetensors index, which maps each weight to its file."""
     sizes = {name: size for units in files.values() for unit in units for name, size in unit.sizes.items()}
-    places = {name: file for file, units in files.items() for unit in units for name in unit.sizes}
-    return {"metadata": {"total_size": sum(sizes.values())}, "weight_map": places}
+    weight_map = {name: file for file, units in files.items() for unit in units for name in unit.sizes}
+    return {"metadata": {"total_size": sum(sizes.values())}, "weight_map": weight_map}
 
 
 def _units(tensors: dict[str, torch.Tensor], convert: Convert) -> list[dict[str, torch.Tensor]]:
-    """The smallest parts that give the same one by one as together: tensors, else layers, else everything."""
+    """Return the smallest groups that can be converted independently: tensors, else layers, else the whole model."""
     layers: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in tensors.items():
         layer = re.match(r"\D*\d+", name)  # "layers.0", "vision_encoder.layers.0"
         layers.setdefault(layer[0] if layer else name, {})[name] = tensor
-    if not _are_separate(layers.values(), tensors, convert):
+    if not _convert_independently(layers.values(), tensors, convert):
         return [tensors]
     units = []
     for layer in layers.values():
         single = [{name: tensor} for name, tensor in layer.items()]
-        units += single if _are_separate(single, layer, convert) else [layer]
+        units += single if _convert_independently(single, layer, convert) else [layer]
     return units
 
 
-def _are_separate(parts: Iterable[dict[str, torch.Tensor]], whole: dict[str, torch.Tensor], convert: Convert) -> bool:
+def _convert_independently(
+    parts: Iterable[dict[str, torch.Tensor]], whole: dict[str, torch.Tensor], convert: Convert
+) -> bool:
     try:
         converted = [item for part in parts for item in convert(part).items()]
-    except LookupError:  # a tensor that one of another part is joined with
+    except LookupError:  # the adapter joins tensors of different parts
         return False
     shapes = {name: tensor.shape for name, tensor in converted}
     return shapes == {name: tensor.shape for name, tensor in convert(whole).items()} and len(shapes) == len(converted)

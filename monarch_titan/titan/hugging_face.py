@@ -1,9 +1,7 @@
-"""The tokenizer of an exported model, and the tokens at which ``generate`` begins and stops.
+"""The files that ``transformers`` needs besides the weights: model configuration, tokenizer and generation settings.
 
-What ``transformers`` needs beside the weights of a model that TorchTitan has trained: above all its configuration.
-
-It is made from the model that was trained, laid over the one in ``hf_assets_path`` if there is any: that may be of
-another size.
+``config.json`` is derived from the trained model. Its values override a ``config.json`` in ``hf_assets_path``, which
+may describe a model of a different size.
 """
 
 from __future__ import annotations
@@ -16,20 +14,31 @@ from typing import Any
 
 from monarch_titan.titan.byte_tokenizer import NUM_BYTES, ByteTokenizer
 
-COPIED = (
+TOKENIZER_FILES = (
     *("tokenizer.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json"),
     *("vocab.json", "merges.txt", "chat_template.jinja"),
 )
-CONFIG, GENERATION = "tokenizer_config.json", "generation_config.json"
+TOKENIZER_CONFIG, GENERATION_CONFIG = "tokenizer_config.json", "generation_config.json"
 
 BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
 """Names of the byte tokenizer's special tokens."""
 
+logger = logging.getLogger(__name__)
 
-def around_documents(tokenizer: Any) -> tuple[int | None, int | None]:
-    """Ids of the special tokens that training has before and after each document; None where it has none.
+LLAMA_POSITIONS = 131_072
+"""Context length of all published models with Llama's RoPE scaling (from 8,192; factor 8 in Llama 3.1, 32 in 3.2)."""
 
-    TorchTitan's tokenizer adds those that ``tokenizer_config.json`` names, and ``tokenizer.json`` may add its own.
+DROPPED_KEYS = (
+    *("_name_or_path", "auto_map", "dtype", "torch_dtype", "transformers_version"),
+    *("layer_types", "num_nextn_predict_layers", "quantization_config", "rope_parameters", "task_specific_params"),
+)
+"""Keys of a published ``config.json`` that describe the published weights, not the exported, unquantized ones."""
+
+
+def document_delimiters(tokenizer: Any) -> tuple[int | None, int | None]:
+    """Return the ids of the special tokens before and after each training document, or None for a missing one.
+
+    TorchTitan's tokenizer adds the tokens named in ``tokenizer_config.json``, and ``tokenizer.json`` may add more.
     """
     special = {getattr(tokenizer, "bos_id", None), tokenizer.eos_id}
     if (library := getattr(tokenizer, "tokenizer", None)) is not None:
@@ -39,98 +48,100 @@ def around_documents(tokenizer: Any) -> tuple[int | None, int | None]:
 
 
 def special_tokens(tokenizer: Any, assets: Path, vocab_size: int) -> dict[str, int | None]:
-    """``bos_token_id``, ``eos_token_id`` and ``pad_token_id`` as ``config.json`` has them.
+    """Return ``bos_token_id``, ``eos_token_id`` and ``pad_token_id`` for ``config.json``.
 
-    Documents say which they are. Where training has none, they are those that the files in ``hf_assets_path`` name, as
-    long as the model has an embedding for them. None is an answer, too: without one ``transformers`` takes other ids.
+    The tokens used in training take precedence. The fallback is the token named in ``hf_assets_path``, if the model has
+    an embedding for it. None must be written too, or ``transformers`` uses its default id.
     """
     if isinstance(tokenizer, ByteTokenizer):
         return {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id, "pad_token_id": None}
-    tokens = read_json(assets / "special_tokens_map.json") | read_json(assets / CONFIG)
+    tokens = read_json(assets / "special_tokens_map.json") | read_json(assets / TOKENIZER_CONFIG)
     model = read_json(assets / "config.json")
 
-    def named(kind: str) -> int | None:
-        token = _text(tokens.get(f"{kind}_token"))
+    def configured_id(kind: str) -> int | None:
+        token = _token_text(tokens.get(f"{kind}_token"))
         number = tokenizer.token_to_id(token) if token and hasattr(tokenizer, "token_to_id") else None
         number = model.get(f"{kind}_token_id") if number is None else number
         number = number[0] if isinstance(number, list) and number else number
         return number if isinstance(number, int) and 0 <= number < vocab_size else None
 
-    begin, end = around_documents(tokenizer)
+    begin, end = document_delimiters(tokenizer)
     return {
-        "bos_token_id": named("bos") if begin is None else begin,
-        "eos_token_id": named("eos") if end is None else end,
-        "pad_token_id": named("pad"),
+        "bos_token_id": configured_id("bos") if begin is None else begin,
+        "eos_token_id": configured_id("eos") if end is None else end,
+        "pad_token_id": configured_id("pad"),
     }
 
 
 def save_tokenizer(
     folder: Path, tokenizer: Any, assets: Path, ids: dict[str, int | None], positions: int | None
 ) -> None:
-    """Put the files into a folder with which ``AutoTokenizer`` gives the ids that the model was trained on.
+    """Write the files with which ``AutoTokenizer`` produces the ids that the model was trained on.
 
     Args:
-        ids: from ``special_tokens``.
-        positions: the longest text that the model takes, in tokens.
+        ids: the result of ``special_tokens``.
+        positions: the model's maximum sequence length.
     """
     if isinstance(tokenizer, ByteTokenizer):
-        library, given = _byte_tokenizer(), {}
+        library, settings = _byte_tokenizer(), {}
     else:
-        library, given = getattr(tokenizer, "tokenizer", None), read_json(assets / CONFIG)
-        for name in COPIED:
+        library, settings = getattr(tokenizer, "tokenizer", None), read_json(assets / TOKENIZER_CONFIG)
+        for name in TOKENIZER_FILES:
             if (assets / name).is_file():
                 shutil.copy(assets / name, folder / name)
-    if library is None:  # a tokenizer of the user's own: its files say it all
-        if given:
-            write_json(folder / CONFIG, given)
+    if library is None:  # a custom tokenizer is defined by its files alone
+        if settings:
+            write_json(folder / TOKENIZER_CONFIG, settings)
         return
     if not (folder / "tokenizer.json").exists():
         library.save(str(folder / "tokenizer.json"))
     names = {kind: ids[f"{kind}_id"] for kind in ("bos_token", "eos_token")}
-    tables = [name for name, value in given.items() if name.endswith("_token") and isinstance(value, dict)]
-    given |= {name: _text(given[name]) for name in tables if "__type" not in given[name]}
-    # Without a class it is that of the model's family, and Qwen's divides text by rules of its own.
-    wanted: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast"}
-    wanted |= {kind: library.id_to_token(number) for kind, number in names.items() if number is not None}
-    if not given:
-        wanted |= {"pad_token": wanted.get("eos_token"), "model_max_length": positions}
-        wanted |= {"clean_up_tokenization_spaces": False}  # which decodes " ." as "."
-    missing = {name: value for name, value in wanted.items() if value is not None and given.get(name) is None}
-    write_json(folder / CONFIG, given | missing)
+    tables = [name for name, value in settings.items() if name.endswith("_token") and isinstance(value, dict)]
+    settings |= {name: _token_text(settings[name]) for name in tables if "__type" not in settings[name]}
+    # The default class depends on the model family, and Qwen's splits text by different rules.
+    defaults: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast"}
+    defaults |= {kind: library.id_to_token(number) for kind, number in names.items() if number is not None}
+    if not settings:
+        defaults |= {"pad_token": defaults.get("eos_token"), "model_max_length": positions}
+        defaults |= {"clean_up_tokenization_spaces": False}  # True would decode " ." as "."
+    missing = {name: value for name, value in defaults.items() if value is not None and settings.get(name) is None}
+    write_json(folder / TOKENIZER_CONFIG, settings | missing)
 
 
-def _text(token: Any) -> Any:
-    """A token's text, which TorchTitan also takes from tables that ``transformers`` refuses."""
+def _token_text(token: Any) -> Any:
+    """Return a token's text. TorchTitan also accepts tables that ``transformers`` rejects."""
     return token.get("content") if isinstance(token, dict) else token
 
 
 def save_generation_config(folder: Path, assets: Path, ids: dict[str, int | None]) -> None:
-    """Have ``generate`` stop at the end of a text; the user's own settings are kept."""
-    given, end = read_json(assets / GENERATION), ids["eos_token_id"]
-    if not given:
+    """Write a generation configuration that stops at EOS, keeping the user's settings."""
+    settings, end = read_json(assets / GENERATION_CONFIG), ids["eos_token_id"]
+    if not settings:
         padding = end if ids["pad_token_id"] is None else ids["pad_token_id"]
-        ours = ids | {"pad_token_id": padding}
-        write_json(folder / GENERATION, {name: number for name, number in ours.items() if number is not None})
+        token_ids = ids | {"pad_token_id": padding}
+        write_json(
+            folder / GENERATION_CONFIG, {name: number for name, number in token_ids.items() if number is not None}
+        )
         return
-    stops = given.get("eos_token_id")
+    stops = settings.get("eos_token_id")
     stops = stops if isinstance(stops, list) else [] if stops is None else [stops]
     if end is not None and end not in stops:
-        given["eos_token_id"] = [*stops, end]
-    write_json(folder / GENERATION, given)
+        settings["eos_token_id"] = [*stops, end]
+    write_json(folder / GENERATION_CONFIG, settings)
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """The content of a file; nothing where it is not there."""
+    """Return the content of a JSON file, or an empty dict if the file does not exist."""
     return json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
 
 
 def write_json(path: Path, content: dict[str, Any]) -> None:
-    """Write a file as ``transformers`` does."""
+    """Write a JSON file in the style of ``transformers``."""
     path.write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 def _byte_tokenizer() -> Any:
-    """Ours as one of the library ``tokenizers``, which gives characters that it does not know, here all, as bytes."""
+    """Build the byte tokenizer with ``tokenizers``: a BPE in which every character falls back to bytes."""
     from tokenizers import AddedToken, Tokenizer, decoders, models, processors
 
     vocabulary = {f"<0x{byte:02X}>": byte for byte in range(NUM_BYTES)}
@@ -142,57 +153,47 @@ def _byte_tokenizer() -> Any:
     return tokenizer
 
 
-logger = logging.getLogger(__name__)
-
-LLAMA_POSITIONS = 131_072
-"""Of all published models with Llama's scaling: Llama 3.1 by a factor of 8 and 3.2 by one of 32, both from 8,192."""
-
-NOT_KEPT = (
-    *("_name_or_path", "auto_map", "dtype", "torch_dtype", "transformers_version"),
-    *("layer_types", "num_nextn_predict_layers", "quantization_config", "rope_parameters", "task_specific_params"),
-)
-"""What a published ``config.json`` says of its own weights: here they are others, and not quantized."""
-
-
 def complete(folder: Path, model: Any, tokenizer: Any, assets: str, dtype: str = "float32") -> bool:
-    """Put into a folder of weights what makes ``from_pretrained(folder)`` and ``generate`` work.
+    """Add the files that ``from_pretrained(folder)`` and ``generate`` need to a folder of weights.
 
-    False where there is no ``config.json``, because ``transformers`` has no such model.
+    Returns False if no ``config.json`` was written because ``transformers`` has no such model.
 
     Args:
-        model: TorchTitan's configuration of it.
+        model: TorchTitan's model configuration.
         assets: ``hf_assets_path``.
-        dtype: of the weights.
+        dtype: the dtype of the weights.
     """
-    given = Path(assets)
-    config = {name: value for name, value in read_json(given / "config.json").items() if name not in NOT_KEPT}
+    assets_folder = Path(assets)
+    config = {
+        name: value for name, value in read_json(assets_folder / "config.json").items() if name not in DROPPED_KEYS
+    }
     if not hasattr(model, "vocab_size"):  # not a language model, such as Flux
         if config:
             write_json(folder / "config.json", config)
         return bool(config)
-    ids = special_tokens(tokenizer, given, model.vocab_size)
-    if (ours := _described(model)) is not None:
-        config = config if config.get("model_type") == ours["model_type"] else {}
-        positions = max(ours["max_position_embeddings"], config.get("max_position_embeddings") or 0)
-        config |= ours | {"max_position_embeddings": positions}
+    ids = special_tokens(tokenizer, assets_folder, model.vocab_size)
+    if (derived := _try_describe(model)) is not None:
+        config = config if config.get("model_type") == derived["model_type"] else {}
+        positions = max(derived["max_position_embeddings"], config.get("max_position_embeddings") or 0)
+        config |= derived | {"max_position_embeddings": positions}
     if config:
         write_json(folder / "config.json", config | ids | {"dtype": dtype})
-    save_tokenizer(folder, tokenizer, given, ids, config.get("max_position_embeddings"))
-    save_generation_config(folder, given, ids)
+    save_tokenizer(folder, tokenizer, assets_folder, ids, config.get("max_position_embeddings"))
+    save_generation_config(folder, assets_folder, ids)
     return bool(config)
 
 
-def _described(model: Any) -> dict[str, Any] | None:
-    """As ``describe``; None also for a model of the user's own, which may have other parts under the same name."""
+def _try_describe(model: Any) -> dict[str, Any] | None:
+    """Call ``describe``, but return None for a custom model that has a known class name and different parts."""
     try:
         return describe(model)
     except (AttributeError, TypeError, ValueError):
-        logger.exception("the model cannot be described as one of transformers'")
+        logger.exception("cannot derive a transformers configuration from the model")
         return None
 
 
 def describe(model: Any) -> dict[str, Any] | None:
-    """The ``config.json`` of a model that TorchTitan has trained; None where ``transformers`` has no such model."""
+    """Return the ``config.json`` of a TorchTitan model, or None if ``transformers`` has no such model."""
     describers = {
         "Llama3Model.Config": _llama,
         "Qwen3Model.Config": _qwen,
@@ -214,14 +215,14 @@ def _common(model: Any, kind: str, architecture: str) -> dict[str, Any]:
         "num_attention_heads": layer.attention.n_heads,
         "rms_norm_eps": model.norm.eps,
         "tie_word_embeddings": model.enable_weight_tying,
-        "max_position_embeddings": _longest(layer.attention.rope),
+        "max_position_embeddings": _context_length(layer.attention.rope),
         "hidden_act": "silu",
         **_rope(layer.attention.rope),
     }
 
 
-def _longest(rope: Any) -> int:
-    """Positions that the model is made for: TorchTitan keeps those of a training's sequences only."""
+def _context_length(rope: Any) -> int:
+    """Return the model's context length. TorchTitan's ``max_seq_len`` only covers the training sequences."""
     scaled = {
         "llama": LLAMA_POSITIONS,
         "yarn": rope.rope_factor * rope.original_seq_len,
@@ -251,7 +252,7 @@ def _rope(rope: Any) -> dict[str, Any]:
     return {"rope_theta": float(rope.theta), "rope_scaling": scaling}
 
 
-def _grouped(model: Any) -> dict[str, Any]:
+def _grouped_attention(model: Any) -> dict[str, Any]:
     attention = model.layers[0].attention
     return {
         "num_key_value_heads": attention.n_kv_heads or attention.n_heads,
@@ -262,7 +263,7 @@ def _grouped(model: Any) -> dict[str, Any]:
 def _llama(model: Any) -> dict[str, Any]:
     return {
         **_common(model, "llama", "LlamaForCausalLM"),
-        **_grouped(model),
+        **_grouped_attention(model),
         "intermediate_size": model.layers[0].feed_forward.w1.out_features,
     }
 
@@ -271,11 +272,11 @@ def _qwen(model: Any) -> dict[str, Any]:
     layer = model.layers[0]
     if getattr(layer, "moe", None) is None:
         dense = {"intermediate_size": layer.feed_forward.w1.out_features}
-        return {**_common(model, "qwen3", "Qwen3ForCausalLM"), **_grouped(model), **dense}
+        return {**_common(model, "qwen3", "Qwen3ForCausalLM"), **_grouped_attention(model), **dense}
     router = layer.moe.router
     return {
         **_common(model, "qwen3_moe", "Qwen3MoeForCausalLM"),
-        **_grouped(model),
+        **_grouped_attention(model),
         "moe_intermediate_size": layer.moe.routed_experts.inner_experts.hidden_dim,
         "num_experts": router.num_experts,
         "num_experts_per_tok": router.top_k,
@@ -326,14 +327,14 @@ def _gpt_oss(model: Any) -> dict[str, Any]:
 
 
 class GptOssAdapter:
-    """TorchTitan's adapter for gpt_oss, in 0.3.0 without the experts: it looks for them under older names.
+    """A wrapper of TorchTitan's gpt_oss adapter that exports unquantized experts.
 
-    ``transformers`` has experts that are not quantized under another name again, and transposed.
+    ``transformers`` expects them transposed, and under different names than quantized experts.
     """
 
     def __init__(self, adapter: Any) -> None:
         self._adapter = adapter
-        self.fqn_to_index_mapping = None  # it is of the quantized files
+        self.fqn_to_index_mapping = None  # the original mapping describes the quantized files
 
     def to_hf(self, state: dict[str, Any]) -> dict[str, Any]:
         exported = {}
@@ -346,13 +347,13 @@ class GptOssAdapter:
 
 
 def find_experts(adapter: Any) -> None:
-    """Have TorchTitan's adapter for gpt_oss know the experts' names, without which it neither loads nor saves them."""
+    """Correct the experts' names in TorchTitan 0.3.0's gpt_oss adapter, which otherwise skips their weights."""
     shapes = {"mlp1_weight": "_EGD", "mlp1_bias": "_EG", "mlp2_weight": "_EDF", "mlp2_bias": "_ED"}
-    for theirs, ours in getattr(adapter, "from_hf_map", {}).items():
-        if (shape := shapes.get(str(ours).rpartition(".")[2])) is not None:
-            adapter.from_hf_map[theirs] = ours + shape
+    for hf_name, titan_name in getattr(adapter, "from_hf_map", {}).items():
+        if (shape := shapes.get(str(titan_name).rpartition(".")[2])) is not None:
+            adapter.from_hf_map[hf_name] = titan_name + shape
 
 
 def for_transformers(adapter: Any) -> Any:
-    """The adapter that gives weights the names under which ``transformers`` loads them."""
+    """Return an adapter that produces the weight names that ``transformers`` loads."""
     return GptOssAdapter(adapter) if type(adapter).__name__ == "GptOssStateDictAdapter" else adapter

@@ -125,24 +125,24 @@ class Facts:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Costs:
-    """What a token costs in a whole model: sums over its blocks."""
+    """The cost of one token in an unsharded model, summed over all blocks."""
 
     layers: int
     hidden: int
     matrices: float
-    """Elements of the matrices that it is multiplied with, those of the output layer left out."""
+    """Elements of the matrices that the token is multiplied by, excluding the output layer."""
     vocabulary: int
     attention: float
-    """Sizes of its queries and values, of all heads together."""
+    """Elements of the token's queries and values, over all heads."""
     between: float
     """Elements that a forward pass reads and writes between matrix products."""
     parameters: float
     experts: float = 0.0
-    """Of the parameters, those of routed experts."""
+    """Parameters of routed experts. They are included in ``parameters``."""
     dispatched: float = 0.0
-    """Elements of the hidden states that it sends to experts, one way."""
+    """Elements of hidden states sent to experts, in one direction."""
     top_k: int = 0
 
     def operations(self, seq_len: int) -> float:
-        """Floating-point operations of a forward and a backward pass, with attention to what came before only."""
+        """Return the FLOPs of a forward and a backward pass with causal attention."""
         return 6 * (self.matrices + self.vocabulary * self.hidden) + 3 * seq_len * self.attention

@@ -15,7 +15,7 @@ from monarch_titan.errors import ConfigError
 
 
 class LocalTextDataLoader(ParallelAwareDataloader):
-    """Batches of packed text from files on this machine; TorchTitan's trainer and validator build it.
+    """Batches of packed text from local files, for TorchTitan's trainer and validator.
 
     Yields ``({"input", "positions"}, labels)``, each an int64 tensor of shape ``[local_batch_size, seq_len]``.
 
@@ -26,16 +26,16 @@ class LocalTextDataLoader(ParallelAwareDataloader):
     @dataclass(kw_only=True, slots=True)
     class Config(ParallelAwareDataloader.Config):
         dataset: str = "local_text"
-        """Always ``local_text``: documents from files. ``dataset_path`` is a ``.txt``, ``.md`` or ``.py`` file (one
-        document), a ``.jsonl`` file (a document a line, in the field "text"), a ``.parquet`` file (a document a row,
-        in the column "text") or a folder with such files. Without it, documents are the sources of Python's standard
-        library."""
+        """Always ``local_text``. ``dataset_path`` is a ``.txt``, ``.md`` or ``.py`` file (one document), a ``.jsonl``
+        file (one document per line, in the field "text"), a ``.parquet`` file (one document per row, in the column
+        "text") or a folder of such files. It defaults to the sources of Python's standard library.
+        """
 
         encoding: str = UTF_8
-        """Of text and ``.jsonl`` files that do not begin with the mark of a Unicode encoding, such as ``cp1252``."""
+        """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
 
         infinite: bool = True
-        """Whether to start again, in another order, when all documents have been read."""
+        """Restart in a different order after all documents have been read."""
 
     def __init__(
         self,

@@ -65,8 +65,8 @@ def test_no_jump_is_named_in_a_warm_up():
 def test_options_of_the_first_start_are_named_where_they_are_not_applied(tmp_path):
     weights = f"checkpoint.initial_load_path={tmp_path}"
     assert lines([], ["debug.seed=7", weights]) == [
-        "debug.seed = 7 is not applied: random numbers continue as the checkpoint has them",
-        f'checkpoint.initial_load_path = "{tmp_path}" is not applied: the weights are those of the checkpoint',
+        "debug.seed = 7 is not applied: the random state comes from the checkpoint",
+        f'checkpoint.initial_load_path = "{tmp_path}" is not applied: the weights come from the checkpoint',
     ]
     assert lines([weights], []) == lines([weights, "debug.seed=7"], [weights, "debug.seed=7"]) == []
 
@@ -79,9 +79,9 @@ def test_other_ranks_begin_with_the_new_seed():
 def test_place_in_other_data_is_named_unless_it_is_left_out():
     path = "dataloader.dataset_path=docs"
     (line,) = lines([], [path])
-    assert line.startswith("dataloader.dataset_path was changed: the data is read from the place reached so far")
+    assert line.startswith("dataloader.dataset_path was changed: reading continues at the saved position")
     assert lines([], [path, "checkpoint.exclude_from_loading=[dataloader]"]) == [
-        "dataloader is not loaded and begins anew; leave it out of checkpoint.exclude_from_loading at the next start"
+        "dataloader is not loaded and is reset; remove it from checkpoint.exclude_from_loading at the next start"
     ]
 
 

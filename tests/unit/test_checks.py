@@ -20,7 +20,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
 from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.v3.cpu import adapt_to_device
-from monarch_titan.titan.v3.rules import warmed_up
+from monarch_titan.titan.v3.rules import schedule_notes
 from monarch_titan.titan.v3.trainer import adapt_float8_comm
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -238,7 +238,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ),
         (
             "checkpoint.folder=model",
-            'checkpoint.folder must be another folder than that of the last model, got "model".',
+            'checkpoint.folder must differ from the folder of the final model, got "model".',
         ),
         ("training.steps=0", "training.steps must be at least 1, got 0."),
         ("training.seq_len=0", "training.seq_len must be at least 1, got 0."),
@@ -248,7 +248,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ("comm.train_timeout_seconds=0", "comm.train_timeout_seconds must be greater than 0, got 0."),
         (
             "comm.mode=local_tensor",
-            'comm.mode must be a real backend, which replicas can be joined with, got "local_ten',
+            'comm.mode must be a real backend that can connect replicas, got "local_ten',
         ),
         (
             "checkpoint.create_seed_checkpoint=true",
@@ -265,7 +265,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ("parallelism.tensor_parallel_degree=0", "parallelism.tensor_parallel_degree must be at least 1, got 0."),
         (
             "parallelism.data_parallel_shard_degree=0",
-            "parallelism.data_parallel_shard_degree must be at least 1, or -1 for the ranks that are left, got 0.",
+            "parallelism.data_parallel_shard_degree must be at least 1, or -1 for the remaining ranks, got 0.",
         ),
         (
             "monarch.procs_per_host=3 parallelism.tensor_parallel_degree=2",
@@ -486,23 +486,23 @@ def test_parallelism_that_the_model_cannot_do(resolve, base, overrides, message)
         (
             "llama3.llama3_debugmodel",
             "training.enable_cpu_offload=true",
-            "training.enable_cpu_offload must be false without an accelerator to offload from, got true.",
+            "training.enable_cpu_offload must be false without a GPU to offload from, got true.",
         ),
         (
             "llama3.llama3_debugmodel",
             "checkpoint.async_mode=async_with_pinned_mem",
-            'checkpoint.async_mode must be "async" or "disabled" without an accelerator, got "async_with_pinned_mem".',
+            'checkpoint.async_mode must be "async" or "disabled" without a GPU, got "async_with_pinned_mem".',
         ),
         (
             "deepseek_v3.deepseek_v3_debugmodel_hybridep",
             f"{EP}=2",
-            "torchtitan.config must give a model without HybridEPTokenDispatcher, which needs an accelerator, got "
+            "torchtitan.config must give a model without HybridEPTokenDispatcher, which needs a GPU, got "
             '"deepseek_v3_debugmodel_hybridep".',
         ),
         (
             "llama3.llama3_debugmodel_dist_gemm",
             f"{TP}=2",
-            "torchtitan.config must give a model without AllGatherFusedFeedForward, which needs an accelerator, got "
+            "torchtitan.config must give a model without AllGatherFusedFeedForward, which needs a GPU, got "
             '"llama3_debugmodel_dist_gemm".',
         ),
     ],
@@ -628,7 +628,7 @@ def test_run_that_saves_nothing_is_told(resolve, options, told):
 )
 def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told):
     options = ("training.steps=60", f"lr_scheduler.warmup_steps={warmup}", f"lr_scheduler.decay_ratio={decay}")
-    lines = warmed_up(resolve(*options))
+    lines = schedule_notes(resolve(*options))
     assert len(lines) == bool(told)
     assert all(line.startswith(told) for line in lines)
 
@@ -705,7 +705,7 @@ def test_tokenizer_files_are_needed_by_a_tokenizer_that_reads_them(tmp_path):
     Tokenizer(WordLevel({"[UNK]": 0, "a": 2048}, "[UNK]")).save(str(tmp_path / "tokenizer.json"))
     with pytest.raises(ConfigError) as refused:
         check_here(load(file, *overrides, f"hf_assets_path={tmp_path}"))
-    rule = "hf_assets_path must be of a tokenizer with at most the 2048 tokens of the model's vocabulary"
+    rule = "hf_assets_path must hold a tokenizer with at most the 2048 tokens of the model's vocabulary"
     assert str(refused.value) == f"{rule}, got '{tmp_path}' with 2049."
 
 
@@ -721,7 +721,7 @@ def test_validation_data_matters_only_with_validation(resolve):
         ("monarch.scheduler=kubernetes", "monarch.kubernetes.image must name the image of the pods, or template"),
         (
             "torchtitan.converters.mxfp8_grouped_experts.enable=true",
-            "torchtitan.converters: this machine cannot convert the model: ",
+            "torchtitan.converters: this host cannot convert the model: ",
         ),
     ],
 )

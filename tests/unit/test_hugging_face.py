@@ -18,7 +18,7 @@ from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hugging_face import complete, describe, find_experts, for_transformers
 from monarch_titan.titan.v3 import cpu
-from monarch_titan.titan.v3.rules import never_ends
+from monarch_titan.titan.v3.rules import missing_eos_notes
 from monarch_titan.training.trainer import as_monarch
 from tests.integration.tiny import shrink
 
@@ -158,10 +158,10 @@ def test_missing_end_is_told_before_a_run(assets):
     folder = assets()
     config = as_monarch(llama3_debugmodel())
     config.hf_assets_path = str(folder)
-    (note,) = never_ends(config)
+    (note,) = missing_eos_notes(config)
     assert note.endswith(f"give {folder / 'tokenizer_config.json'} an eos_token")
     (folder / "tokenizer_config.json").write_text(json.dumps(NAMES))
-    assert never_ends(config) == []
+    assert missing_eos_notes(config) == []
 
 
 def test_settings_of_generate_are_kept(tmp_path, assets):

@@ -15,14 +15,15 @@ from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
 from monarch_titan.titan.v3 import compat
 
 BYTE_TOKENIZER = "byte_tokenizer"
-"""The ``hf_assets_path`` that stands for the project's tokenizer, which reads nothing."""
+"""The value of ``hf_assets_path`` that selects the byte tokenizer."""
 
 LOCAL_TEXT = "local_text"
-"""The dataset that stands for the project's own loader of text files."""
+"""The dataset name that selects the loader of local text files."""
 
-FRESH = "profiler metrics dataloader lr_scheduler training parallelism checkpoint compile comm validator debug override"
-"""Sections of a configuration around a bare model: the classes that the module's own configurations use there, each at
-its own defaults."""
+DEFAULT_SECTIONS = (
+    "profiler metrics dataloader lr_scheduler training parallelism checkpoint compile comm validator debug override"
+)
+"""Sections that, without a configuration function, get the module's usual class with its default values."""
 
 
 def base_config(base: Base) -> Any:
@@ -32,7 +33,7 @@ def base_config(base: Base) -> Any:
     """
     registry = _registry(base.module)
     if not base.config:
-        return _around(_model(base), registry)
+        return _default_config(_model(base), registry)
     config = _configuration(registry, base.config)
     _require_trainer_config(config)
     model = _model(base) if base.flavor else config.model_spec
@@ -57,7 +58,7 @@ def debug_config(module: str) -> Any:
     config.checkpoint = CheckpointManager.Config(enable=False)
     config.validator.enable = False
     config.debug.seed = 0
-    # The flight recorder's buffer costs memory in each of many processes on one machine.
+    # The flight recorder's buffer costs memory in each of many processes on one host.
     config.comm.trace_buf_size = 0
     return config
 
@@ -69,7 +70,7 @@ def extend_config(config: Any, extend: Callable[[type, type], Any]) -> Any:
     _require_trainer_config(config)
     trainer = compat.owner(type(config))
     if trainer.__module__ == "torchtitan.experiments.torchft.trainer":
-        return _of_torchft(config, extend(Trainer, Trainer.Config).Config)
+        return _from_torchft(config, extend(Trainer, Trainer.Config).Config)
     cls = extend(trainer, type(config)).Config
     if isinstance(config, cls):
         return config
@@ -84,21 +85,21 @@ def _require_trainer_config(config: object) -> None:
         raise ConfigError(f"torchtitan.config must give the Config of TorchTitan's Trainer or one derived, got {kind}.")
 
 
-def _of_torchft(config: Any, cls: type) -> Any:
-    """The same training as TorchTitan's own TorchFT trainer's, whose place ours takes."""
+def _from_torchft(config: Any, cls: type) -> Any:
+    """Convert a configuration of TorchTitan's TorchFT trainer to an equivalent one for ``MonarchTrainer``."""
     from torchtitan.components.checkpoint import CheckpointManager
     from torchtitan.components.optimizer import OptimizersContainer
     from torchtitan.config.override import derive
 
-    theirs = config.fault_tolerance
-    shared = {each.name for each in dataclasses.fields(FaultTolerance)} & {f.name for f in dataclasses.fields(theirs)}
+    torchft = config.fault_tolerance
+    shared = {each.name for each in dataclasses.fields(FaultTolerance)} & {f.name for f in dataclasses.fields(torchft)}
     return derive(
         config,
         cls,
         optimizer=derive(config.optimizer, OptimizersContainer.Config),
         checkpoint=derive(config.checkpoint, CheckpointManager.Config),
-        fault_tolerance=FaultTolerance(**{name: getattr(theirs, name) for name in shared - {"process_group"}}),
-        float8_comm=Float8Comm(between_replicas=theirs.should_quantize),
+        fault_tolerance=FaultTolerance(**{name: getattr(torchft, name) for name in shared - {"process_group"}}),
+        float8_comm=Float8Comm(between_replicas=torchft.should_quantize),
     )
 
 
@@ -106,11 +107,11 @@ def _of_torchft(config: Any, cls: type) -> Any:
 
 
 def _registry(module: str) -> ModuleType:
-    """The module with the configuration functions; TorchTitan's short names go before installed packages."""
+    """Import the module with the configuration functions. TorchTitan's short names shadow installed packages."""
     if not all(part.isidentifier() for part in module.split(".")):
         raise ConfigError(f"torchtitan.module must be the name of a module, got {module!r}.")
-    homes = ("torchtitan.models.", "torchtitan.experiments.", "")
-    for candidate in [f"{home}{module}.config_registry" for home in homes] + [module]:
+    prefixes = ("torchtitan.models.", "torchtitan.experiments.", "")
+    for candidate in [f"{prefix}{module}.config_registry" for prefix in prefixes] + [module]:
         try:
             return importlib.import_module(candidate)
         except ModuleNotFoundError as error:
@@ -120,13 +121,13 @@ def _registry(module: str) -> ModuleType:
             raise ConfigError(f"torchtitan.module: {module} cannot be imported: {error}") from error
     import torchtitan.models
 
-    models = [found.name for found in pkgutil.iter_modules(torchtitan.models.__path__)]
+    models = [member.name for member in pkgutil.iter_modules(torchtitan.models.__path__)]
     hint = _nearest(module, [*models, "monarch_titan"])
     raise ConfigError(f"torchtitan.module: there is no module {module!r} on the Python path{hint}")
 
 
 def _configuration(registry: ModuleType, name: str) -> Any:
-    functions = {name: found for name, found in vars(registry).items() if _makes_config(found)}
+    functions = {name: member for name, member in vars(registry).items() if _makes_config(member)}
     if name not in functions:
         raise ConfigError(f"torchtitan.config: {registry.__name__} has no function {name!r}{_nearest(name, functions)}")
     try:
@@ -135,11 +136,11 @@ def _configuration(registry: ModuleType, name: str) -> Any:
         raise ConfigError(f"torchtitan.config: {name} cannot be used here: {error}") from error
 
 
-def _makes_config(found: Any) -> bool:
-    """Whether something in a registry looks like a configuration function: one that can be called without arguments."""
-    if not inspect.isroutine(found) or found.__name__.startswith("_"):
+def _makes_config(member: Any) -> bool:
+    """Return whether a member of a registry is a public function that can be called without arguments."""
+    if not inspect.isroutine(member) or member.__name__.startswith("_"):
         return False
-    parameters = inspect.signature(found).parameters.values()
+    parameters = inspect.signature(member).parameters.values()
     return all(p.default is not p.empty or p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters)
 
 
@@ -147,15 +148,15 @@ def _makes_config(found: Any) -> bool:
 
 
 def _model(base: Base, **arguments: Any) -> Any:
-    """What the module's ``model_registry`` makes of a flavor."""
+    """Return the model that the module's ``model_registry`` builds for the flavor."""
     package = _registry(base.module).__name__.removesuffix(".config_registry")
     registry = getattr(importlib.import_module(package), "model_registry", None)
     if registry is None:
-        raise ConfigError(f"torchtitan.flavor: {base.module} has no model_registry, which makes a model of a flavor.")
-    takes = inspect.signature(registry).parameters
+        raise ConfigError(f"torchtitan.flavor: {base.module} has no model_registry, so it has no flavors.")
+    accepted = inspect.signature(registry).parameters
     for name in ("attn_backend", "moe_comm_backend"):
         if value := getattr(base, name):
-            if name not in takes:
+            if name not in accepted:
                 raise ConfigError(f"torchtitan.{name}: the models of {base.module} have no such choice, got {value!r}.")
             arguments[name] = value
     try:
@@ -168,20 +169,20 @@ def _model(base: Base, **arguments: Any) -> Any:
 
 
 def _flavors(package: str) -> list[str]:
-    """The flavors of a module of TorchTitan, which keeps them in a dictionary called ``..._configs``."""
+    """Return the flavors of a TorchTitan module: the keys of its dictionaries named ``*_configs``."""
     tables = {
         name: table for name, table in vars(importlib.import_module(package)).items() if name.endswith("_configs")
     }
     return [flavor for table in tables.values() if isinstance(table, dict) for flavor in table]
 
 
-def _around(model: Any, registry: ModuleType) -> Any:
-    """TorchTitan's defaults around a model."""
-    makers = [
-        found for found in vars(registry).values() if _makes_config(found) and found.__module__ == registry.__name__
+def _default_config(model: Any, registry: ModuleType) -> Any:
+    """Return a configuration with the model and TorchTitan's defaults."""
+    functions = [
+        member for member in vars(registry).values() if _makes_config(member) and member.__module__ == registry.__name__
     ]
-    sample = makers[0]()
-    sections = {name: type(getattr(sample, name))() for name in FRESH.split()}
+    sample = functions[0]()
+    sections = {name: type(getattr(sample, name))() for name in DEFAULT_SECTIONS.split()}
     from torchtitan.components.optimizer import default_adamw
 
     return type(sample)(
@@ -194,7 +195,7 @@ def _around(model: Any, registry: ModuleType) -> Any:
 
 
 def _loss_for(loss: Any, model: Any) -> Any:
-    """A loss made for another model's vocabulary, made for this one's."""
+    """Adapt a loss configuration to the model's vocabulary size."""
     from torchtitan.components.loss import ChunkedLossWrapper
     from torchtitan.models.common.decoder import Decoder
 

@@ -83,11 +83,11 @@ def _all_to_all(outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: 
 
 
 def install_cpu_device() -> None:
-    """Make TorchTitan use the CPU where there is no accelerator, and torch 2.13 everywhere.
+    """Make TorchTitan run on torch 2.13, and on the CPU if there is no GPU.
 
-    TorchTitan 0.3 decides its device at import, knows accelerators only, and its other modules copy the names: call
-    this before any other module of it is imported. It also calls ``torch.distributed.set_timeout`` after the first step
-    of a trainer, on any device, which torch has from 2.14 on.
+    TorchTitan 0.3 selects its device at import and supports only GPUs. Its modules copy the result, so call this before
+    importing any of them. On every device, it also calls ``torch.distributed.set_timeout`` after the first step, which
+    is new in torch 2.14.
     """
     import torch.distributed as dist
 
@@ -110,7 +110,7 @@ def install_cpu_device() -> None:
 
 
 def spmd_backend_needs_dtensor() -> bool:
-    """True where TorchTitan's default SPMD backend cannot shard: ``spmd_types`` needs torch 2.14."""
+    """Return whether torch is too old for TorchTitan's default SPMD backend: ``spmd_types`` needs 2.14."""
     import torch
     from packaging.version import Version
 
@@ -118,18 +118,18 @@ def spmd_backend_needs_dtensor() -> bool:
 
 
 def owner(config: type) -> Any:
-    """The class that a ``Config`` of TorchTitan 0.3 builds, which it keeps to itself."""
+    """Return the class that a ``Config`` builds. TorchTitan 0.3 keeps it in a private attribute."""
     return config._owner  # type: ignore[attr-defined]
 
 
 @contextlib.contextmanager
 def fake_world(rank: int, world_size: int, spmd_backend: str) -> Generator[None]:
-    """Be one rank of a job of ``world_size`` ranks whose collectives do nothing, on the CPU, and leave no trace.
+    """Act as one of ``world_size`` CPU ranks with no-op collectives, and restore all global state afterwards.
 
-    TorchTitan 0.3's fake backend alone would shard on the device it chose at import: on a CPU machine that is "cuda",
-    which fails, and on a GPU machine FSDP would open a CUDA context in a process that only wants to count. It also
-    logs each mesh. DTensor (torch 2.13 and 2.14) remembers the meshes of destroyed process groups and gives them out
-    for equal ones, which FSDP then refuses as foreign. Raises RuntimeError in a process that has joined a real job.
+    TorchTitan 0.3's fake backend shards on the device selected at import. Without a GPU that is "cuda" and fails; with
+    a GPU, FSDP would open a needless CUDA context. It also logs each mesh. DTensor (torch 2.13 and 2.14) caches the
+    meshes of destroyed process groups and returns them for equal meshes, which FSDP then rejects. Raises RuntimeError
+    if the process has joined a real job.
     """
     import torch.distributed as dist
     from torch.distributed.tensor.debug import _clear_sharding_prop_cache
@@ -154,9 +154,9 @@ def fake_world(rank: int, world_size: int, spmd_backend: str) -> Generator[None]
 
 
 def build_block_masks_with(build: Callable[..., Any]) -> None:
-    """Have attention masks built by another function than torch's ``create_block_mask``.
+    """Build attention masks with ``build`` instead of torch's ``create_block_mask``.
 
-    TorchTitan 0.3, and torch for context parallelism, compile that one, which costs seconds in every process.
+    TorchTitan 0.3 and torch's context parallelism compile that function, which takes seconds in every process.
     """
     from torch.distributed.tensor.experimental._context_parallel import _attention as context_parallel
     from torchtitan.models.common import attention
@@ -167,10 +167,10 @@ def build_block_masks_with(build: Callable[..., Any]) -> None:
 
 
 def take_microbatches(schedule: Any) -> None:
-    """Let a pipeline schedule be given microbatches that are already split.
+    """Make a pipeline schedule accept micro-batches that are already split.
 
-    TorchTitan 0.3 calls ``step(arg_mbs=..., kwarg_mbs=..., target_mbs=...)``, which torch 2.14 has. In 2.13 the public
-    ``step`` only splits whole batches, and what it hands its own ``_step_microbatches`` is what we exchange.
+    TorchTitan 0.3 calls ``step(arg_mbs=..., kwarg_mbs=..., target_mbs=...)``, which is new in torch 2.14. In 2.13,
+    ``step`` accepts only whole batches, so this replaces the arguments that it passes to ``_step_microbatches``.
     """
     if "arg_mbs" in inspect.signature(schedule.step).parameters:
         return
@@ -189,8 +189,8 @@ def take_microbatches(schedule: Any) -> None:
 def check_pipeline(config: Trainer.Config, dims: ParallelDims) -> None:
     """Raise ValueError for a pipeline that the first pipeline rank could not build; nothing is built.
 
-    TorchTitan 0.3 and torch know how many layers, stages and microbatches fit together, and say so only while they
-    build. Their private functions are given stages without modules here.
+    TorchTitan 0.3 and torch check the numbers of layers, stages and micro-batches only while they build a pipeline.
+    This calls their private functions with stages that have no modules.
     """
     from torchtitan.distributed import pipeline_parallel as titan
 
@@ -214,7 +214,7 @@ def check_pipeline(config: Trainer.Config, dims: ParallelDims) -> None:
 
 
 def save_full_state(checkpoints: CheckpointManager, folder: Path) -> None:
-    """Write everything that a training can go on from, before it returns, whatever else is configured."""
+    """Write the whole training state synchronously, regardless of the options."""
     from torchtitan.components.checkpointer.dcp import AsyncMode
 
     state = checkpoints._flattened_model_states_sd()
@@ -222,10 +222,9 @@ def save_full_state(checkpoints: CheckpointManager, folder: Path) -> None:
 
 
 def dispatch_with(dispatcher: Any, exchange: Callable[..., torch.Tensor]) -> None:
-    """Let a TorchTitan ``AllToAllTokenDispatcher`` send rows with ``exchange(rows, group, output_sizes, input_sizes)``.
+    """Make an ``AllToAllTokenDispatcher`` send rows with ``exchange(rows, group, output_sizes, input_sizes)``.
 
-    TorchTitan 0.3 has this exchange in a method of its own, a private one, between the sorting of tokens before it and
-    after it.
+    TorchTitan 0.3 does this exchange in a private method, between two permutations of the tokens.
     """
     dispatcher._dispatch_token_exchange = exchange
 

@@ -1,7 +1,7 @@
-"""Language models on a machine without a GPU.
+"""Run TorchTitan's language models without a GPU.
 
-TorchTitan's language models know only attention kernels for CUDA and ROCm. Its own override mechanism swaps in ones
-that take the same masks and are exact, with a dense mask: memory and time grow with length squared.
+Their attention kernels need CUDA or ROCm. TorchTitan's override mechanism replaces them with exact equivalents that
+accept the same masks. These use a dense mask, so memory and time are quadratic in the sequence length.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from torchtitan.trainer import Trainer
 
 OVERRIDES = tuple(f"{__name__}.{name}" for name in ("sdpa_attention", "sdpa_varlen_attention", "gpt_oss_experts"))
-"""For ``override.imports`` on a CPU machine."""
+"""The entries for ``override.imports`` on a host without a GPU."""
 
 OutTransform: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 MaskMod: TypeAlias = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor], torch.Tensor]
-"""Whether queries see keys, from integers: the sample, the head, the query and the key."""
+"""A function of sample, head, query and key indices that returns whether the query attends to the key."""
 
 
 def block_mask(
@@ -42,8 +42,10 @@ def block_mask(
     BLOCK_SIZE: int | tuple[int, int] = 128,  # noqa: N803
     **_: object,
 ) -> BlockMask:
-    """What torch's ``create_block_mask`` returns, with no block left out: only kernels for GPUs gain by that, and
-    finding those that are empty takes longer than the attention of a short sequence."""
+    """Build a mask like torch's ``create_block_mask``, but keep the empty blocks.
+
+    Only GPU kernels skip them, and finding them takes longer than the attention of a short sequence.
+    """
     q_size, kv_size = (BLOCK_SIZE, BLOCK_SIZE) if isinstance(BLOCK_SIZE, int) else BLOCK_SIZE
     rows, columns = -(-Q_LEN // q_size), -(-KV_LEN // kv_size)
     shape = (B or 1, H or 1, rows)
@@ -60,7 +62,7 @@ def block_mask(
 def dense_mask(
     mask_mod: MaskMod, batch: int, length: int, kv_length: int, device: torch.device | str = "cpu"
 ) -> torch.Tensor:
-    """Where queries see keys, the same for all heads: bool (batch, 1, length, length of keys)."""
+    """Return the mask for all heads as a bool tensor of shape (batch, 1, length, kv_length)."""
     with torch.device(device):
         head, query, key = torch.tensor(0), torch.arange(length).unsqueeze(1), torch.arange(kv_length)
         samples = [mask_mod(sample, head, query, key).expand(length, kv_length) for sample in torch.arange(batch)]
@@ -77,16 +79,16 @@ def attend(
     enable_gqa: bool = False,
     out_transform: OutTransform | None = None,
 ) -> torch.Tensor:
-    """Attention with a dense mask.
+    """Compute attention with a dense mask.
 
     Args:
-        q_BLNH, k_BLNH, v_BLNH: (batch, length, heads, head size), any float dtype. With ``enable_gqa`` keys and values
-            may have fewer heads, each for several heads of the query.
-        mask: bool, broadcast to (batch, heads, length of q, length of k); True where a query sees a key, which every
-            query does.
-        scale: of the scores, one over the root of the query's head size by default.
-        out_transform: is given the output and the logarithm of the softmax's denominator, float32 (batch, length,
-            heads), and its result is returned; attention sinks are made of it.
+        q_BLNH, k_BLNH, v_BLNH: (batch, length, heads, head size), any float dtype. With ``enable_gqa``, keys and values
+            may have fewer heads than queries.
+        mask: bool, broadcast to (batch, heads, query length, key length). True where a query attends to a key. Every
+            query must attend to at least one.
+        scale: the factor of the scores, by default 1 / sqrt(query head size).
+        out_transform: computes the result from the output and the float32 log-sum-exp of shape (batch, length, heads).
+            It implements attention sinks.
 
     Returns (batch, length, heads, head size) in the dtype of the query.
     """
@@ -95,7 +97,7 @@ def attend(
         return F.scaled_dot_product_attention(q, k, v, attn_mask=mask, scale=scale, enable_gqa=enable_gqa).transpose(
             1, 2
         )
-    # No kernel for the CPU gives the denominator together with its gradient.
+    # No CPU kernel returns a differentiable log-sum-exp.
     if enable_gqa:
         k, v = (x.repeat_interleave(q.shape[1] // x.shape[1], dim=1) for x in (k, v))
     scores = q.float() @ k.float().transpose(-2, -1) * (q.shape[-1] ** -0.5 if scale is None else scale)
@@ -112,7 +114,7 @@ class SdpaAttention(FlexAttention):
     class Config(FlexAttention.Config):
         pass
 
-    # All layers of a step are given the same few mask objects: one dense copy of each serves them all.
+    # The layers of a step share a few mask objects, so each is made dense only once.
     _dense: ClassVar[WeakKeyDictionary[BlockMask, torch.Tensor]] = WeakKeyDictionary()
 
     def forward(
@@ -131,8 +133,8 @@ class SdpaAttention(FlexAttention):
 
         Raises NotImplementedError for an option of FlexAttention that has no equivalent here.
         """
-        if given := [name for name, value in unsupported.items() if value is not None]:
-            raise NotImplementedError(f"attention on CPU does not support {', '.join(given)}.")
+        if names := [name for name, value in unsupported.items() if value is not None]:
+            raise NotImplementedError(f"attention on CPU does not support {', '.join(names)}.")
         mask = self._dense.get(attention_masks)
         if mask is None:
             batch, length = q_BLNH.shape[:2]
@@ -157,17 +159,17 @@ class SdpaVarlenAttention(VarlenAttention):
         attention_masks: VarlenMetadata,
         **options: object,
     ) -> torch.Tensor:
-        """Attend within documents, whose first tokens ``attention_masks`` counts over the whole batch."""
+        """Attend within documents. ``attention_masks`` holds their offsets in the flattened batch."""
         batch, length = q_BLNH.shape[:2]
         tokens = torch.arange(batch * length, dtype=torch.int32, device=q_BLNH.device).view(batch, length)
         document = torch.searchsorted(attention_masks.cu_seq_q, tokens, right=True)
         mask = document.unsqueeze(2) == document.unsqueeze(1)
-        back = tokens[0].unsqueeze(1) - tokens[0]  # from each query to each key
+        distance = tokens[0].unsqueeze(1) - tokens[0]  # from each query to each key
         left, right = self.window_size  # -1: no limit
         if left >= 0:
-            mask &= back <= left
+            mask &= distance <= left
         if right >= 0:
-            mask &= back >= -right
+            mask &= distance >= -right
         return attend(q_BLNH, k_BLNH, v_BLNH, mask.unsqueeze(1), **options)  # type: ignore[arg-type]
 
 
@@ -184,14 +186,14 @@ def sdpa_varlen_attention(config: VarlenAttention.Config) -> SdpaVarlenAttention
 
 
 class GptOssExperts(GptOssGroupedExperts):
-    """GPT-OSS's experts for activations of any dtype: TorchTitan's give bfloat16 and expect the same beside it."""
+    """GPT-OSS experts for activations of any dtype. TorchTitan's always return bfloat16."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(GptOssGroupedExperts.Config):
         pass
 
     def forward(self, x_RD: torch.Tensor, num_tokens_per_expert_E: torch.Tensor) -> torch.Tensor:  # noqa: N803
-        """TorchTitan's result in the dtype of ``x_RD``."""
+        """Return TorchTitan's result in the dtype of ``x_RD``."""
         return super().forward(x_RD, num_tokens_per_expert_E).to(x_RD.dtype)
 
 
@@ -202,11 +204,11 @@ def gpt_oss_experts(config: GptOssGroupedExperts.Config) -> GptOssExperts.Config
 
 
 def adapt_to_device(config: Trainer.Config) -> None:
-    """Rewrite a configuration in place for the device and the torch at hand; a second call changes nothing."""
+    """Adapt a configuration in place to the device and the torch version. A second call changes nothing."""
     if compat.spmd_backend_needs_dtensor():
         config.parallelism.spmd_backend = "partial_dtensor"
     device = upstream.accelerator()
-    if device == "cuda":  # as torch calls ROCm, too
+    if device == "cuda":  # includes ROCm
         return
     config.training.disable_cuda_graphs = True
     if device is None:

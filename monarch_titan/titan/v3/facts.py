@@ -1,4 +1,4 @@
-"""Where TorchTitan 0.3 keeps each of the port's ``Facts``."""
+"""The port's ``Facts``, read from the options of TorchTitan 0.3."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Tokens on their way to the experts of other ranks, in FP8: TorchTitan's token dispatcher with one exchange swapped.
+"""Token dispatchers that send tokens to the experts on other ranks in FP8.
 
-Each token is a row, quantized alone in blocks of 128 numbers, so that it can go to any rank: 7,168 numbers are 7,392
-bytes instead of 14,336. Experts compute with what arrived. Their results come back in the dtype they have, and so do
-gradients in both directions: sums over experts and over tokens are made of those.
+Each token is quantized separately, in blocks of 128 elements, so it can go to any rank: 7,168 elements take 7,392 bytes
+instead of 14,336. Experts compute on the dequantized values. Their outputs, and the gradients in both directions, keep
+their dtype because they are summed over experts and tokens.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from monarch_titan.float8.token_exchange import exchange
 from monarch_titan.titan.v3 import compat
 
 OVERRIDE = f"{__name__}.float8_dispatch"
-"""For ``override.imports``, with ``element``."""
+"""The entry for ``override.imports``. It takes the argument ``element``."""
 
 
 class Float8TokenDispatcher(AllToAllTokenDispatcher):
-    """TorchTitan's own dispatcher in FP8."""
+    """TorchTitan's standard dispatcher with an FP8 exchange."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(AllToAllTokenDispatcher.Config):
@@ -33,7 +33,7 @@ class Float8TokenDispatcher(AllToAllTokenDispatcher):
 
 
 class Float8PaddedTokenDispatcher(TorchAOTokenDispatcher):
-    """The one of experts that compute in low precision, which pads what each of them gets."""
+    """The dispatcher for low-precision experts, which pads each expert's input, with an FP8 exchange."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(TorchAOTokenDispatcher.Config):
@@ -55,6 +55,6 @@ def float8_dispatch(config: AllToAllTokenDispatcher.Config, *, element: str) -> 
     """Swap the dispatcher of every layer with experts."""
     if type(config) not in KINDS:
         raise ValueError(
-            f"float8_comm.expert_dispatch must be false with {type(config).__qualname__}, whose way is its own."
+            f"float8_comm.expert_dispatch must be false with {type(config).__qualname__}, which has its own exchange."
         )
     return derive(config, KINDS[type(config)], element=element)

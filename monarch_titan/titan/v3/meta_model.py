@@ -1,15 +1,15 @@
-"""What one rank of a replica holds, by doing to the model on the meta device what TorchTitan does to the real one.
+"""Build and shard a model on the meta device to find each rank's part of it.
 
-Nothing is computed by a rule of ours: the fake process group makes this process any rank of any replica,
-``build_mesh`` builds that replica's meshes, and the model's own pipelining and parallelizing functions split it and
-shard it over them. Meta tensors have shapes and no memory: a rank of the 671B model over 256 costs half a second.
+No sharding rule is reimplemented. A fake process group lets this process act as any rank, ``build_mesh`` builds the
+replica's meshes, and the model's pipelining and parallelizing functions split and shard it. Meta tensors use no memory:
+one of 256 ranks of the 671B model takes half a second.
 
     model = MetaModel(config)
     with model.on_rank(32) as part:
         sum(parameter.to_local().numel() for module in part.modules for parameter in module.parameters())
 
-Left out is what does not change what a rank holds: activation checkpointing and compilation, which set global state,
-and symmetric memory, which needs the GPU.
+Three features that do not affect sharding are disabled: activation checkpointing and compilation, which set global
+state, and symmetric memory, which needs a GPU.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Part:
-    """One rank's part of the model, on the meta device, valid while the rank is."""
+    """One rank's part of the model on the meta device. It is valid only inside ``MetaModel.on_rank``."""
 
     rank: int
     coordinates: dict[str, int]
-    """The rank's index along each axis of the dense mesh, slowest first, then of the experts' (``efsdp``, ``ep``)."""
+    """The rank's index on each axis of the dense mesh, outermost first, and then on ``efsdp`` and ``ep``."""
     modules: list[Any]
     """TorchTitan's model, or its part in each pipeline stage of this rank."""
     schedule: Any
@@ -61,9 +61,9 @@ class Part:
 
 
 class MetaModel:
-    """The whole model of a configuration, and what becomes of it on each rank of a replica.
+    """The unsharded model of a configuration, and its part on each rank of a replica.
 
-    The configuration is copied. Raises ConfigError where TorchTitan refuses it.
+    The configuration is copied. Raises ConfigError if TorchTitan rejects it.
     """
 
     def __init__(self, config: MonarchTrainer.Config) -> None:
@@ -73,7 +73,7 @@ class MetaModel:
             config.parallelism.spmd_backend = "partial_dtensor"
         config.parallelism.enable_fsdp_symm_mem = False
         self.dims = ParallelDims.from_config(config.parallelism, self.world_size)
-        with _refusals():
+        with _as_config_errors():
             config.model_spec.model.update_from_config(config=config)
             if config.override.imports:
                 apply_overrides(config.override, config)
@@ -81,19 +81,19 @@ class MetaModel:
                 self.whole: Any = config.model_spec.model.build()
 
     def first_ranks(self) -> list[int]:
-        """The first rank of each pipeline rank: it holds most of those that share its stages.
+        """Return the first rank of each group that shares pipeline stages. It holds the group's largest shards.
 
-        ``torch.chunk``, by which both DTensor and FSDP2 shard, gives the first ranks the larger pieces.
+        DTensor and FSDP2 shard with ``torch.chunk``, which gives the larger pieces to the first ranks.
         """
         return [index * self.world_size // self.dims.pp for index in range(self.dims.pp)]
 
     @contextlib.contextmanager
     def on_rank(self, rank: int) -> Generator[Part]:
-        """Split and shard the model as on ``rank`` of a replica, which this process is until the block ends."""
+        """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
         backend = self.config.parallelism.spmd_backend
         with compat.fake_world(rank, self.world_size, backend):
             dims = ParallelDims.from_config(self.config.parallelism, self.world_size)
-            with _refusals():
+            with _as_config_errors():
                 dims.build_mesh()
                 modules, schedule = self._split(dims)
             yield Part(rank=rank, coordinates=_coordinates(dims), modules=modules, schedule=schedule)
@@ -122,14 +122,14 @@ class MetaModel:
 
 
 @contextlib.contextmanager
-def _refusals() -> Generator[None]:
-    """TorchTitan's refusals as the user's mistakes that they are."""
+def _as_config_errors() -> Generator[None]:
+    """Convert the errors with which TorchTitan rejects a configuration to ConfigError."""
     try:
         yield
     except ImportError as error:
         raise ConfigError(f"override.imports cannot be imported here: {error}.") from error
     except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"TorchTitan refuses this model on these ranks: {error}") from error
+        raise ConfigError(f"TorchTitan rejects this model on these ranks: {error}") from error
 
 
 def _coordinates(dims: ParallelDims) -> dict[str, int]:
@@ -148,12 +148,12 @@ def _coordinates(dims: ParallelDims) -> dict[str, int]:
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's shard of a tensor, or the tensor itself."""
+    """Return this rank's shard of a DTensor, or a plain tensor unchanged."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def gathered_numel(parameter: torch.Tensor) -> int:
-    """Elements of a parameter on this rank while FSDP has gathered it: tensor and expert parallelism still shard it."""
+    """Return a parameter's local size after FSDP's all-gather. Tensor and expert parallelism still shard it."""
     shape = list(parameter.shape)
     for axis in ("tp", "ep"):
         if (dim := sharded_dim(parameter, axis)) is not None:
@@ -162,24 +162,24 @@ def gathered_numel(parameter: torch.Tensor) -> int:
 
 
 def sharded_dim(parameter: torch.Tensor, axis: str) -> int | None:
-    """The dimension of a parameter that is cut along a mesh axis; None if it is not."""
+    """Return the dimension of a parameter that is sharded along a mesh axis, or None."""
     if not isinstance(parameter, DTensor):
         return None
     placements = dict(zip(parameter.device_mesh.mesh_dim_names or (), parameter.placements, strict=True))
-    return getattr(placements.get(axis), "dim", None)  # which every way of sharding has, and replication has not
+    return getattr(placements.get(axis), "dim", None)  # all sharded placements have a dim; Replicate has none
 
 
 def axis_size(parameter: torch.Tensor, axis: str) -> int:
-    """Ranks along a mesh axis that a parameter is cut along."""
+    """Return the number of ranks along an axis of the parameter's mesh."""
     assert isinstance(parameter, DTensor)
     return parameter.device_mesh[axis].size()
 
 
 def fsdp_units(module: torch.nn.Module) -> Iterator[tuple[str, list[torch.nn.Parameter]]]:
-    """Name and parameters of every module that FSDP gathers and reshards as one; a tied parameter once."""
+    """Yield the name and parameters of each FSDP unit. A tied parameter appears once."""
     units = {name: unit for name, unit in module.named_modules() if isinstance(unit, FSDPModule)}
     owner: dict[torch.nn.Parameter, str] = {}
-    for name, unit in units.items():  # parents come before their children, which are what gathers a parameter
+    for name, unit in units.items():  # parents come first, so the innermost unit owns the parameter
         owner.update(dict.fromkeys(unit.parameters(), name))
     for name in units:
         if parameters := [parameter for parameter, owned_by in owner.items() if owned_by == name]:
@@ -187,7 +187,7 @@ def fsdp_units(module: torch.nn.Module) -> Iterator[tuple[str, list[torch.nn.Par
 
 
 def is_short(parameter: torch.Tensor) -> bool:
-    """Whether a parameter has fewer rows than ranks to share them, so that some hold nothing but FSDP2's padding."""
+    """Return whether a parameter has fewer rows than shards, so that some ranks hold only padding."""
     if not isinstance(parameter, DTensor):
         return False
     ranks: dict[int, int] = {}

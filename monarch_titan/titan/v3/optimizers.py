@@ -1,4 +1,4 @@
-"""Options of the inner optimizers after a checkpoint was loaded: the user's new values go before the stored ones."""
+"""Keep changed optimizer options when a checkpoint is loaded, and set learning rates."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 FROM_IMPLEMENTATION = {"fused", "foreach"}
-"""Options of each group that TorchTitan makes of ``optimizer.implementation``."""
+"""The options of a parameter group that TorchTitan derives from ``optimizer.implementation``."""
 
 
 class ChangedOptions:
-    """Has optimizers keep the options that were changed since the checkpoint that they load.
+    """A hook that keeps the optimizer options that the user changed since the checkpoint.
 
-    TorchTitan stores the options of each parameter group with the optimizer's state, and loads both. Other values of a
-    group are the optimizer's own, and those that a callback has set are the run's: they are loaded.
+    TorchTitan saves and loads each parameter group's options together with the optimizer state. All other values of a
+    group, set by the optimizer or by a callback, are still loaded.
 
     Args:
-        optimizers: as built from the configuration.
-        section: ``[optimizer]`` of it, as JSON has it.
+        optimizers: the optimizers built from the configuration.
+        section: the configuration's ``[optimizer]`` as JSON values.
     """
 
     def __init__(self, optimizers: Iterable[Optimizer], section: Mapping[str, Any]) -> None:
         self._section = section
         self.stored: Mapping[str, Any] = {}
-        """``[optimizer]`` that the checkpoint was written with; empty if that is not known."""
+        """The ``[optimizer]`` section that the checkpoint was written with; empty if unknown."""
         for optimizer in optimizers:
             optimizer.register_load_state_dict_pre_hook(self._keep_changed)
 
@@ -38,7 +38,7 @@ class ChangedOptions:
         return state | {"param_groups": [stored | self._changed(optimizer, group) for group, stored in pairs]}
 
     def _changed(self, optimizer: Optimizer, group: dict[str, Any]) -> dict[str, Any]:
-        """Names and present values of the options of a group that were changed."""
+        """Return the current values of a group's changed options."""
         if self.stored == self._section or not group["params"]:
             return {}
         before, now = (_group(section, group["param_names"][0]) for section in (self.stored, self._section))
@@ -55,27 +55,27 @@ class ChangedOptions:
 
 
 def _group(section: Mapping[str, Any], parameter: str) -> Mapping[str, Any]:
-    """The entry of ``optimizer.param_groups`` that a parameter belongs to, which is the first that matches."""
+    """Return the first entry of ``optimizer.param_groups`` that matches a parameter."""
     groups = section.get("param_groups") or []
     return next((group for group in groups if re.search(group["pattern"], parameter)), {})
 
 
 def _arguments(kind: type[Optimizer]) -> set[str]:
-    """Names of the options of an optimizer, those of its base classes included: AdamW's are also Adam's."""
+    """Return the argument names of an optimizer and its base classes. AdamW, for example, derives from Adam."""
     return {name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters}
 
 
 def follow_schedules(schedulers: Iterable[LRScheduler]) -> None:
     """Set the learning rates that the schedules have reached.
 
-    A checkpoint has the rate of the next step as it was planned when it was written.
+    A checkpoint holds the next step's rate according to the old schedule.
     """
     for scheduler in schedulers:
         set_rates(scheduler.optimizer, scheduler.get_last_lr())
 
 
 def set_rates(optimizer: Optimizer, rates: Iterable[float | torch.Tensor]) -> None:
-    """Set the learning rate of each parameter group; one that is a tensor stays the same tensor."""
+    """Set the learning rate of each parameter group. A tensor is updated in place."""
     for group, rate in zip(optimizer.param_groups, rates, strict=True):
         if isinstance(group["lr"], torch.Tensor):
             group["lr"].fill_(rate)

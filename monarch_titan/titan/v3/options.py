@@ -3,8 +3,8 @@
 TOML holds values, but TorchTitan's configurations hold classes. Values such as ``dataset = "local_text"`` and
 ``mode = "full"`` are therefore replaced by the classes that they select.
 
-Wrong keys and types are found without importing TorchTitan, on an outline made from ``schema.py``. The outline is used
-only if the schema was generated from the installed TorchTitan, and it never rejects an option that could be right.
+Wrong keys and types are found without importing TorchTitan, using ``schema.py``. The schema is used only if it was
+generated from the installed TorchTitan, and it never rejects an option that could be valid.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from monarch_titan.titan.v3.quantization import check_converters
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Classes:
-    """The classes that a file chooses by a name of ours, such as ``dataset = "local_text"`` or ``mode = "full"``."""
+    """The classes that a file selects by name, as in ``dataset = "local_text"`` or ``mode = "full"``."""
 
     local_text: Any
     streamed_text: Any
     byte_tokenizer: Any
     tokenizer: Any
     checkpointing: Mapping[str, Any]
-    """By ``activation_checkpoint.mode``."""
+    """The class for each ``activation_checkpoint.mode``."""
     derive: Callable[[Any, Any], Any]
-    """Makes one class's configuration of another's."""
+    """Converts a configuration to another class."""
 
 
 CLASSES = Classes(
@@ -54,12 +54,12 @@ CLASSES = Classes(
     },
     derive=lambda config, cls: cls(),
 )
-"""The classes that a file chooses by name, with their options only."""
+"""The schema's stand-ins for the selectable classes."""
 
 
 def check_keys(base: Base, given: SourcedValue) -> bool:
     """Raise ConfigError for a wrong key or type, without loading TorchTitan. Return whether the options are known."""
-    if (config := outline(base)) is not None:
+    if (config := schema_config(base)) is not None:
         _apply(config, given, CLASSES, vars(schema))
     return config is not None
 
@@ -71,31 +71,31 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
 
 def _apply(config: Any, given: SourcedValue, classes: Classes, converters: Mapping[str, Any] | None) -> Any:
     content = given.plain()
-    if (mode := _at(content, "activation_checkpoint.mode")) not in (None, *classes.checkpointing):
+    if (mode := _lookup(content, "activation_checkpoint.mode")) not in (None, *classes.checkpointing):
         where = given.value["activation_checkpoint"].value["mode"].where
         choices = ", ".join(f'"{name}"' for name in classes.checkpointing)
         raise ConfigError(f"{where}: activation_checkpoint.mode must be one of {choices}, got {mode!r}.")
     select_components(config, content, classes)
     if (tables := given.value["torchtitan"].value.get("converters")) is not None:
         check_converters(tables, converters)
-    return apply(config, _with_model_alone(_without_mode(given)))
+    return apply(config, _with_model_only(_without_mode(given)))
 
 
 @functools.cache
 def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozenset[str]:
     """Return the dotted paths of all options of a model's configuration."""
     base = Base(module=module, flavor=flavor)
-    if (config := outline(base)) is not None:
+    if (config := schema_config(base)) is not None:
         modes = CLASSES.checkpointing
     else:
         config, modes = base_config(base), checkpointing_modes()
     kinds = [mode for mode in modes.values() if dataclasses.is_dataclass(mode)]
-    of_modes = [f"activation_checkpoint.{path}" for mode in kinds for path in ["mode", *paths(mode())]]
-    return frozenset([*paths(config), *of_modes, *paths({name: section() for name, section in SECTIONS.items()})])
+    mode_paths = [f"activation_checkpoint.{path}" for mode in kinds for path in ["mode", *paths(mode())]]
+    return frozenset([*paths(config), *mode_paths, *paths({name: section() for name, section in SECTIONS.items()})])
 
 
 def extra_keys(config: Any) -> dict[str, dict[str, str]]:
-    """Return the keys, by section, that a file needs to select the configuration's classes and that are no fields."""
+    """Return the keys, by section, that select the configuration's classes in a file but are not fields."""
     mode = {kind: name for name, kind in checkpointing_modes().items()}.get(type(config.activation_checkpoint))
     return {"activation_checkpoint": {"mode": mode}} if mode is not None else {}
 
@@ -112,24 +112,24 @@ def match_components(base: Any, config: Any) -> None:
 
 
 @functools.cache
-def sources() -> str:
-    """A digest of the installed TorchTitan's code, which a fork of it does not share; empty without one."""
-    found, digest = importlib.util.find_spec("torchtitan"), hashlib.blake2b(digest_size=16)
-    for folder in found.submodule_search_locations or () if found is not None else ():
+def source_digest() -> str:
+    """Return a digest of the installed TorchTitan's source files, which also tells forks apart."""
+    spec, digest = importlib.util.find_spec("torchtitan"), hashlib.blake2b(digest_size=16)
+    for folder in spec.submodule_search_locations or () if spec is not None else ():
         for path in sorted(Path(folder).rglob("*.py")):
             digest.update(path.relative_to(folder).as_posix().encode() + b"\0" + path.read_bytes())
     return digest.hexdigest()
 
 
-def outline(base: Base) -> Any:
-    """A configuration with the options of the one that ``base`` names, or None if they are not known for certain."""
+def schema_config(base: Base) -> Any:
+    """Return the schema's stand-in for the configuration that ``base`` names, or None if the schema may not apply."""
     name = f"{base.module}:{base.config}"
-    made = next((make for names, make in schema.CONFIGURATIONS if name in names.split()), None)
-    return made() if made is not None and sources() == schema.SOURCES else None
+    factory = next((make for names, make in schema.CONFIGURATIONS if name in names.split()), None)
+    return factory() if factory is not None and source_digest() == schema.SOURCES else None
 
 
 def checkpointing_modes() -> dict[str, Any]:
-    """``activation_checkpoint.mode`` and the policy that it stands for."""
+    """Return the configuration class for each ``activation_checkpoint.mode``."""
     from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
     return {
@@ -141,7 +141,7 @@ def checkpointing_modes() -> dict[str, Any]:
 
 
 def torchtitan_classes() -> Classes:
-    """The classes that stand behind names, TorchTitan's and our own."""
+    """Import and return the real selectable classes."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
     from torchtitan.config.override import derive
     from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
@@ -160,43 +160,44 @@ def torchtitan_classes() -> Classes:
 
 
 def select_components(config: Any, content: Mapping[str, Any], classes: Classes | None = None) -> None:
-    """Exchange in place what ``content``, plain tables to be laid over, names: data, tokenizer, checkpointing.
+    """Switch in place to the dataloaders, tokenizer and activation checkpointing that ``content`` selects.
 
     Args:
-        classes: those to take, TorchTitan's unless they are given.
+        content: the user's options as plain tables.
+        classes: the classes to select from, by default the real ones.
     """
     classes = classes or torchtitan_classes()
 
-    def reading(loader: Any, dataset: str | None) -> Any:
+    def loader_for(loader: Any, dataset: str | None) -> Any:
         local = isinstance(loader, classes.local_text)
         if dataset is None or local == (dataset == LOCAL_TEXT):
             return loader
         return classes.derive(loader, classes.streamed_text if local else classes.local_text)
 
-    config.dataloader = reading(config.dataloader, _at(content, "dataloader.dataset"))
-    if (dataset := _at(content, "validator.dataloader.dataset")) is not None:
-        loader = reading(getattr(config.validator, "dataloader", None), dataset)
+    config.dataloader = loader_for(config.dataloader, _lookup(content, "dataloader.dataset"))
+    if (dataset := _lookup(content, "validator.dataloader.dataset")) is not None:
+        loader = loader_for(getattr(config.validator, "dataloader", None), dataset)
         config.validator = dataclasses.replace(config.validator, dataloader=loader)
     assets = content.get("hf_assets_path")
     if assets == BYTE_TOKENIZER:
         config.tokenizer = classes.byte_tokenizer()
     elif assets is not None and type(config.tokenizer) is classes.byte_tokenizer:
         config.tokenizer = classes.tokenizer()
-    if (mode := _at(content, "activation_checkpoint.mode")) is not None:
+    if (mode := _lookup(content, "activation_checkpoint.mode")) is not None:
         modes = classes.checkpointing
         if type(config.activation_checkpoint) is not modes[mode]:
             config.activation_checkpoint = modes[mode]()
 
 
-def _at(content: Mapping[str, Any], path: str) -> Any:
-    found: Any = content
+def _lookup(content: Mapping[str, Any], path: str) -> Any:
+    value: Any = content
     for name in path.split("."):
-        found = found.get(name) if isinstance(found, Mapping) else None
-    return found
+        value = value.get(name) if isinstance(value, Mapping) else None
+    return value
 
 
 def _without_mode(given: SourcedValue) -> SourcedValue:
-    """``given`` without ``activation_checkpoint.mode``, which chose a class and is no field of it."""
+    """Return the options without ``activation_checkpoint.mode``, which selects a class and is not a field."""
     section = given.value.get("activation_checkpoint")
     if section is None or not isinstance(section.value, dict) or "mode" not in section.value:
         return given
@@ -210,10 +211,10 @@ def _without_mode(given: SourcedValue) -> SourcedValue:
     return dataclasses.replace(given, value=value)
 
 
-def _with_model_alone(given: SourcedValue) -> SourcedValue:
-    """``given`` with ``checkpoint.last_save_model_only`` where a model is to be exported: TorchTitan asks for both.
+def _with_model_only(given: SourcedValue) -> SourcedValue:
+    """Add ``checkpoint.last_save_model_only`` if a model is to be exported, because TorchTitan requires both.
 
-    Nothing is lost by it, because a run saves a state to continue from as well.
+    The run still saves a full checkpoint to continue from.
     """
     section = given.value.get("checkpoint")
     exported = section.value.get("last_save_in_hf") if section and isinstance(section.value, dict) else None

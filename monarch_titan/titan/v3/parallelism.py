@@ -1,6 +1,6 @@
-"""Whether a replica's degrees of parallelism fit its ranks, its model and its batch, before any process starts.
+"""Check a replica's degrees of parallelism against its ranks, model and batch before any process starts.
 
-TorchTitan's rules, which it applies inside the trainers, after minutes; and the few that it does not know it has.
+TorchTitan checks most of these rules only in the trainers, minutes after the launch, and a few not at all.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def check_parallelism(config: MonarchTrainer.Config) -> None:
-    """TorchTitan's rules for one replica, whose ranks are a world of their own."""
+    """Raise ConfigError for invalid parallelism. The world size is the number of ranks of one replica."""
     from torchtitan.distributed import ParallelDims
 
     degrees, monarch = config.parallelism, config.monarch
@@ -28,7 +28,7 @@ def check_parallelism(config: MonarchTrainer.Config) -> None:
     names = ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel", "expert_parallel")
     at_least(1, degrees, path, *(f"{name}_degree" for name in names))
     shard = degrees.data_parallel_shard_degree
-    rule = "be at least 1, or -1 for the ranks that are left"
+    rule = "be at least 1, or -1 for the remaining ranks"
     require(shard == -1 or shard >= 1, f"{path}.data_parallel_shard_degree", rule, shard)
     try:
         dims = ParallelDims.from_config(degrees, world)
@@ -72,8 +72,8 @@ def _check_shapes(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
     require(size < 0 or (size > 0 and size % (batch * ranks) == 0), "training.global_batch_size", rule, size)
 
 
-def _parts(config: MonarchTrainer.Config, *kinds: Any) -> list[Any]:
-    """Configurations of these kinds of module, and of kinds derived from them, anywhere in the model."""
+def _module_configs(config: MonarchTrainer.Config, *kinds: Any) -> list[Any]:
+    """Return the configurations of all modules of these classes, or of their subclasses, in the model."""
     return [part for kind in kinds for _, part, *_ in config.model_spec.model.traverse(kind.Config)]
 
 
@@ -89,18 +89,18 @@ def _check_heads(config: MonarchTrainer.Config) -> None:
 
 
 def _check_model(config: MonarchTrainer.Config) -> None:
-    """The model's own rules: longest sequence, tied weights in a pipeline and whatever else."""
+    """Run the model's checks, such as the maximum sequence length and tied weights in a pipeline."""
     spec, backend = config.model_spec, config.parallelism.spmd_backend
-    only = spec.name == "muse_glimmer"
-    rule = f'be "spmd_types" for {spec.name}, which knows no other, and torch be 2.14 or newer'
-    require(not only or backend == "spmd_types", "parallelism.spmd_backend", rule, backend)
+    needs_spmd_types = spec.name == "muse_glimmer"
+    rule = f'be "spmd_types" for {spec.name}, which needs this backend and torch 2.14 or newer'
+    require(not needs_spmd_types or backend == "spmd_types", "parallelism.spmd_backend", rule, backend)
     try:
         copy.deepcopy(spec.model).update_from_config(config=config)
     except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {_one_line(error)}") from error
+        raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {_flat_message(error)}") from error
 
 
-def _one_line(error: Exception) -> str:
+def _flat_message(error: Exception) -> str:
     return " ".join(str(error).split())
 
 
@@ -110,7 +110,7 @@ def _check_experts(config: MonarchTrainer.Config) -> None:
     degrees, path, spec = config.parallelism, "parallelism", config.model_spec
     if degrees.expert_parallel_degree == 1:
         return
-    experts = {dispatcher.num_experts for dispatcher in _parts(config, LocalTokenDispatcher)}
+    experts = {dispatcher.num_experts for dispatcher in _module_configs(config, LocalTokenDispatcher)}
     rule = f"be 1 for {spec.name} {spec.flavor}, which has no experts"
     require(bool(experts), f"{path}.expert_parallel_degree", rule, degrees.expert_parallel_degree)
     for number in experts:
@@ -131,18 +131,18 @@ def _check_context_parallel(config: MonarchTrainer.Config) -> None:
 
     degrees, path, spec = config.parallelism, "parallelism", config.model_spec
     degree, balancer = degrees.context_parallel_degree, degrees.context_parallel_load_balancer
-    whole = spec.name in ("kimi_k2_5", "qwen3_5") or bool(_parts(config, VarlenAttention))
+    unsupported = spec.name in ("kimi_k2_5", "qwen3_5") or bool(_module_configs(config, VarlenAttention))
     rule = f"be 1 for {spec.name} {spec.flavor}, whose attention TorchTitan cannot divide along the sequence"
-    require(not whole, f"{path}.context_parallel_degree", rule, degree)
+    require(not unsupported, f"{path}.context_parallel_degree", rule, degree)
     rule = 'be "headtail", "ptrr" or null'
     require(balancer in (None, "headtail", "ptrr"), f"{path}.context_parallel_load_balancer", rule, balancer)
     masks, key = ("basic_mask", "sliding_window_mask"), degrees.context_parallel_ptrr_mask_key
     rule = f'be one of {", ".join(masks)} for {spec.name} with context_parallel_load_balancer "ptrr"'
-    known = spec.name != "gpt_oss" or balancer != "ptrr" or key in masks
-    require(known, f"{path}.context_parallel_ptrr_mask_key", rule, key)
+    valid = spec.name != "gpt_oss" or balancer != "ptrr" or key in masks
+    require(valid, f"{path}.context_parallel_ptrr_mask_key", rule, key)
     block = degree * upstream.CONTEXT_PARALLEL_BLOCK
     rule = f"be divisible by {block} for context_parallel_degree ({degree}) with flex attention, which masks by blocks"
-    fits = config.training.seq_len % block == 0 or not _parts(config, FlexAttention)
+    fits = config.training.seq_len % block == 0 or not _module_configs(config, FlexAttention)
     require(fits, "training.seq_len", rule, config.training.seq_len)
 
 
@@ -160,20 +160,20 @@ def _check_pipeline_parallel(config: MonarchTrainer.Config, dims: ParallelDims) 
         raise ConfigError(
             f'{path}.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({dims.pp}), '
             f"{spec.name} {spec.flavor} and training.local_batch_size ({config.training.local_batch_size}): "
-            f"{_one_line(error)}"
+            f"{_flat_message(error)}"
         ) from error
-    whole = schedule.lower() not in ("dualpipev", "interleavedzerobubble", "zbvzerobubble")
+    unsplit = schedule.lower() not in ("dualpipev", "interleavedzerobubble", "zbvzerobubble")
     rule = 'be one of "1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split the backward pass, with '
     reason = "selective activation checkpointing, which forbids a second pass"
     selective = isinstance(config.activation_checkpoint, SelectiveAC.Config)
-    require(whole or not selective, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
+    require(unsplit or not selective, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
     reason = "a ChunkedLossWrapper, through which the last norm would get no gradient"
     chunked = isinstance(config.loss, ChunkedLossWrapper.Config)
-    require(whole or not chunked, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
+    require(unsplit or not chunked, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
 
 
 def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
-    """The rules of pipelines that can be told better than torch tells them."""
+    """Check the pipeline rules for which torch's messages are unclear."""
     from torch.distributed.pipelining.schedules import PipelineScheduleSingle, Schedule1F1B, get_schedule_class
 
     degrees, path, batch = config.parallelism, "parallelism", config.training.local_batch_size
@@ -181,7 +181,7 @@ def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
     rule = f"be a positive divisor of training.local_batch_size ({batch})"
     require(micro >= 1 and batch % micro == 0, f"{path}.pipeline_parallel_microbatch_size", rule, micro)
     if degrees.pipeline_parallel_schedule_csv:
-        return  # the file says how many stages there are
+        return  # the file defines the stages
     try:
         kind = get_schedule_class(schedule)
     except ValueError as error:
@@ -204,12 +204,12 @@ def check_without_accelerator(config: MonarchTrainer.Config) -> None:
     from torchtitan.models.common import dist_gemm, token_dispatcher
 
     offload = config.training.enable_cpu_offload
-    require(not offload, "training.enable_cpu_offload", "be false without an accelerator to offload from", offload)
+    require(not offload, "training.enable_cpu_offload", "be false without a GPU to offload from", offload)
     mode, pinned = getattr(config.checkpoint, "async_mode", None), "async_with_pinned_mem"
-    require(mode != pinned, "checkpoint.async_mode", 'be "async" or "disabled" without an accelerator', mode)
+    require(mode != pinned, "checkpoint.async_mode", 'be "async" or "disabled" without a GPU', mode)
     dispatchers = [getattr(token_dispatcher, f"{name}EPTokenDispatcher") for name in ("Deep", "Hybrid", "MinimalAsync")]
     gemms = [dist_gemm.AllGatherFusedFeedForward, dist_gemm.AllGatherFusedQKVLinear, dist_gemm.RowParallelLinear]
-    for part in _parts(config, *dispatchers, *gemms):
+    for part in _module_configs(config, *dispatchers, *gemms):
         kind = type(part).__qualname__.removesuffix(".Config")
-        rule = f"give a model without {kind}, which needs an accelerator"
+        rule = f"give a model without {kind}, which needs a GPU"
         require(False, "torchtitan.config", rule, config.torchtitan.config)

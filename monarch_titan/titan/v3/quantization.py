@@ -1,7 +1,7 @@
 """``[torchtitan.converters.NAME]``: TorchTitan's low-precision versions of a model's layers.
 
-TorchTitan converts a model where its configuration function is called, which needs torchao and an accelerator. Here the
-tables are checked where the file is read, and the model is converted in the trainers.
+TorchTitan converts a model inside its configuration function, which then needs torchao and a GPU. This module checks
+the tables when the file is read, and converts the model only in the trainers.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ CONVERTERS = {
 """The tables' names and TorchTitan's classes, in the order in which they are applied."""
 
 ENABLE = "enable"
-"""The one key of ours in such a table: false keeps the settings and switches the converter off."""
+"""The only key that this package adds to a converter's table. False disables the converter but keeps its settings."""
 
 OPTION = "torchtitan.converters"
 
 
 def check_converters(given: SourcedValue, classes: Mapping[str, Any] | None = None) -> None:
-    """Raise ConfigError for a table that is no converter, or a key or value that is none of its options.
+    """Raise ConfigError for an unknown converter or an invalid option of one.
 
     Args:
-        classes: the classes with these options by their names in ``CONVERTERS``, TorchTitan's unless they are given.
+        classes: the configuration classes by the class names in ``CONVERTERS``, by default TorchTitan's.
     """
     for name, table in given.value.items():
         if name not in CONVERTERS:
             raise ConfigError(f"{table.where}: {OPTION}.{name} must be one of {', '.join(CONVERTERS)}.")
-        _configured(name, table, model_compile_enabled=False, classes=classes)
+        _converter_config(name, table, model_compile_enabled=False, classes=classes)
 
 
 def compiles_model(config: MonarchTrainer.Config) -> bool:
@@ -48,16 +48,16 @@ def compiles_model(config: MonarchTrainer.Config) -> bool:
 
 
 def enabled_converters(config: MonarchTrainer.Config) -> list[Any]:
-    """TorchTitan's configurations of the converters that are switched on."""
+    """Return TorchTitan's configurations of the enabled converters."""
     tables = config.torchtitan.converters
     return [
-        _configured(name, give(tables[name], "configuration"), model_compile_enabled=compiles_model(config))
+        _converter_config(name, give(tables[name], "configuration"), model_compile_enabled=compiles_model(config))
         for name in CONVERTERS
         if name in tables and tables[name].get(ENABLE, True)
     ]
 
 
-def _configured(
+def _converter_config(
     name: str, table: SourcedValue, model_compile_enabled: bool, classes: Mapping[str, Any] | None = None
 ) -> Any:
     path = f"{OPTION}.{name}"
@@ -78,16 +78,16 @@ def _configured(
     return apply(config, SourcedValue(value=given, source=table.source, line=table.line), path)
 
 
-def skipped_in_vain(config: MonarchTrainer.Config) -> list[str]:
-    """A line for every name in ``filter_fqns`` that no layer of the model has: nothing is left out for it.
+def unmatched_filter_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note for each entry of ``filter_fqns`` that matches no layer.
 
-    Layers were called otherwise in other versions of TorchTitan, and a layer that is not left out is converted.
+    Layer names differ between versions of TorchTitan, so an old filter can let a layer be converted by accident.
     """
     from torchtitan.models.common.linear import Linear
 
     layers = [fqn for fqn, *_ in config.model_spec.model.traverse(Linear.Config)]
     return [
-        f"{OPTION}.{name}.filter_fqns: {part!r} is in the name of no layer of this model and leaves out nothing"
+        f"{OPTION}.{name}.filter_fqns: {part!r} matches no layer of this model"
         for name, table in config.torchtitan.converters.items()
         for part in table.get("filter_fqns", [])
         if part != "auto_filter_small_kn" and not any(part in fqn for fqn in layers)
@@ -95,7 +95,7 @@ def skipped_in_vain(config: MonarchTrainer.Config) -> list[str]:
 
 
 def convert_model(config: MonarchTrainer.Config) -> None:
-    """Exchange the layers of ``config.model_spec`` in place; called where the model is built.
+    """Convert the layers of ``config.model_spec`` in place, in the process that builds the model.
 
     Raises ImportError without torchao and ValueError on a device that cannot compute in the format.
     """

@@ -16,21 +16,18 @@ from monarch_titan.control.checkpoints import MODELS
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER
-from monarch_titan.titan.v3.quantization import enabled_converters, skipped_in_vain
+from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 
 OPTIMIZERS = ("Adam", "AdamW", "DistMuon")
-"""What TorchTitan 0.3 knows by name."""
+"""The optimizer names that TorchTitan 0.3 accepts."""
 
 
-PATH = "float8_comm"
-
-
-BLOCK = 128
-"""Numbers that share a scale."""
+FLOAT8_BLOCK = 128
+"""Elements per FP8 scale."""
 
 
 def check_training(config: MonarchTrainer.Config) -> None:
@@ -48,23 +45,23 @@ def check_training(config: MonarchTrainer.Config) -> None:
         require(value is None or 0 <= value <= 1, f"{path}.{name}", "be between 0 and 1", value)
     positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
     real = config.comm.mode in ("default", "torchcomms")
-    require(real, "comm.mode", "be a real backend, which replicas can be joined with", config.comm.mode)
+    require(real, "comm.mode", "be a real backend that can connect replicas", config.comm.mode)
     seed = config.checkpoint.create_seed_checkpoint
     rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
     require(not seed, "checkpoint.create_seed_checkpoint", rule, seed)
     kind = type(config.checkpoint).__qualname__
-    ours = not config.checkpoint.enable or kind == "CheckpointManager.Config"
-    require(ours, "checkpoint", "be TorchTitan's CheckpointManager, which replicas can be resumed from", kind)
+    supported = not config.checkpoint.enable or kind == "CheckpointManager.Config"
+    require(supported, "checkpoint", "be TorchTitan's CheckpointManager, which replicas can be resumed from", kind)
     folder = config.checkpoint.folder
     below = not (os.path.isabs(folder) or "://" in folder or ".." in Path(folder).parts)
     require(below, "checkpoint.folder", "be a path below the folder of each replica", folder)
-    other = os.path.normpath(folder) != MODELS
-    require(other, "checkpoint.folder", "be another folder than that of the last model", folder)
+    distinct = os.path.normpath(folder) != MODELS
+    require(distinct, "checkpoint.folder", "differ from the folder of the final model", folder)
     _check_optimizer(config)
 
 
 def _check_optimizer(config: MonarchTrainer.Config) -> None:
-    """Each group's arguments, by giving them to the optimizer that they are for."""
+    """Check the arguments of each parameter group by passing them to its optimizer."""
     for index, group in enumerate(config.optimizer.param_groups):
         path = f"optimizer.param_groups.{index}"
         name, arguments = group.optimizer_name, group.optimizer_kwargs
@@ -78,7 +75,7 @@ def _check_optimizer(config: MonarchTrainer.Config) -> None:
         require("lr" in arguments, f"{path}.optimizer_kwargs", "hold lr", arguments)
         optimizer = getattr(torch.optim, name, None)
         if optimizer is None:
-            continue  # TorchTitan's own, with arguments that only a model on its meshes can check
+            continue  # an optimizer of TorchTitan's, whose arguments can only be checked with a sharded model
         known = inspect.signature(optimizer).parameters
         for option in arguments:
             if option not in known or option == "params":
@@ -88,17 +85,17 @@ def _check_optimizer(config: MonarchTrainer.Config) -> None:
             try:
                 optimizer([torch.zeros(1, requires_grad=True)], **{option: value})
             except (TypeError, ValueError, RuntimeError) as error:
-                place = f"{path}.optimizer_kwargs.{option}"
-                raise ConfigError(f"{place} must be what {name} takes ({error}), got {value!r}.") from error
+                option_path = f"{path}.optimizer_kwargs.{option}"
+                raise ConfigError(f"{option_path} must be valid for {name} ({error}), got {value!r}.") from error
 
 
 def check_converters_here(config: MonarchTrainer.Config) -> None:
-    """TorchTitan checks this too, inside the trainers."""
+    """Raise ConfigError if this host cannot run the converters. TorchTitan checks this only in the trainers."""
     try:
         for converter in enabled_converters(config):
             converter.build()
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.converters: this machine cannot convert the model: {error}") from error
+        raise ConfigError(f"torchtitan.converters: this host cannot convert the model: {error}") from error
 
 
 def check_float8_comm(config: MonarchTrainer.Config, paths: Iterable[str]) -> None:
@@ -112,7 +109,7 @@ def check_float8_comm(config: MonarchTrainer.Config, paths: Iterable[str]) -> No
 
 def _check_fsdp(config: MonarchTrainer.Config, path: str) -> None:
     symmetric = config.parallelism.enable_fsdp_symm_mem
-    rule = f"be false with {PATH}.{path}, whose messages lie in memory of their own"
+    rule = f"be false with float8_comm.{path}, which uses its own buffers"
     require(not symmetric, "parallelism.enable_fsdp_symm_mem", rule, symmetric)
 
 
@@ -123,32 +120,32 @@ def _check_dispatch(config: MonarchTrainer.Config) -> None:
         TorchAOTokenDispatcher,
     )
 
-    spec, path = config.model_spec, f"{PATH}.expert_dispatch"
+    spec, path = config.model_spec, "float8_comm.expert_dispatch"
     dispatchers = [part for _, part, *_ in spec.model.traverse(LocalTokenDispatcher.Config)]
     require(bool(dispatchers), path, f"be false for {spec.name} {spec.flavor}, which has no experts", True)
     for dispatcher in dispatchers:
-        ours = type(dispatcher) in (AllToAllTokenDispatcher.Config, TorchAOTokenDispatcher.Config)
+        supported = type(dispatcher) in (AllToAllTokenDispatcher.Config, TorchAOTokenDispatcher.Config)
         name = type(dispatcher).__qualname__.removesuffix(".Config")
-        require(ours, path, f'be false with {name}: it needs torchtitan.moe_comm_backend "standard"', True)
-    columns = getattr(spec.model, "dim", BLOCK)
-    rule = f"be false for {spec.name} {spec.flavor}, whose width {columns} is not a multiple of {BLOCK}"
-    require(columns % BLOCK == 0, path, rule, True)
+        require(supported, path, f'be false with {name}: it needs torchtitan.moe_comm_backend "standard"', True)
+    columns = getattr(spec.model, "dim", FLOAT8_BLOCK)
+    rule = f"be false for {spec.name} {spec.flavor}, whose width {columns} is not a multiple of {FLOAT8_BLOCK}"
+    require(columns % FLOAT8_BLOCK == 0, path, rule, True)
     checked = config.debug.spmd_typechecking
-    require(not checked, "debug.spmd_typechecking", f"be false with {path}, which it knows no types of", checked)
+    require(not checked, "debug.spmd_typechecking", f"be false with {path}, which has no SPMD types", checked)
 
 
 def check_tokenizer(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError where the tokenizer is not there, or gives ids that the model has no embedding for."""
+    """Raise ConfigError if the tokenizer is missing or has more tokens than the model's vocabulary."""
     if (tokenizer := _tokenizer(config)) is None:
         return
-    ids, room = max(tokenizer.get_vocab().values()) + 1, getattr(config.model_spec.model, "vocab_size", None)
-    rule = f"be of a tokenizer with at most the {room} tokens of the model's vocabulary"
-    if room is not None and ids > room:
+    ids, vocab_size = max(tokenizer.get_vocab().values()) + 1, getattr(config.model_spec.model, "vocab_size", None)
+    rule = f"hold a tokenizer with at most the {vocab_size} tokens of the model's vocabulary"
+    if vocab_size is not None and ids > vocab_size:
         raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
 
 
 def _tokenizer(config: MonarchTrainer.Config) -> Any:
-    """TorchTitan's, or None for others, such as the byte tokenizer: they are given the path and read nothing."""
+    """Build the Hugging Face tokenizer. Returns None for other kinds, such as the byte tokenizer."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
     if not isinstance(config.tokenizer, HuggingFaceTokenizer.Config):
@@ -159,17 +156,17 @@ def _tokenizer(config: MonarchTrainer.Config) -> Any:
     try:
         return config.tokenizer.build(tokenizer_path=path)
     except Exception as error:
-        why = str(error).strip().splitlines()[0]
-        raise ConfigError(f"hf_assets_path must hold a tokenizer, got {path!r}: {why}") from error
+        reason = str(error).strip().splitlines()[0]
+        raise ConfigError(f"hf_assets_path must hold a tokenizer, got {path!r}: {reason}") from error
 
 
 def notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    return [*skipped_in_vain(config), *warmed_up(config), *never_ends(config)]
+    return [*unmatched_filter_notes(config), *schedule_notes(config), *missing_eos_notes(config)]
 
 
-def warmed_up(config: MonarchTrainer.Config) -> list[str]:
-    """A schedule of the learning rate that does not fit the run, which TorchTitan shortens or the run cuts off."""
+def schedule_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if the warm-up takes the whole run or shortens the decay."""
     schedule, steps = config.lr_scheduler, config.training.steps
     total, warmup = schedule.total_steps or steps, schedule.warmup_steps
     if warmup >= steps:
@@ -178,25 +175,27 @@ def warmed_up(config: MonarchTrainer.Config) -> list[str]:
             "(training.steps)"
         ]
     ratio = schedule.decay_ratio
-    if ratio is None or not 0 <= ratio <= 1 or warmup + (falling := round(total * ratio)) <= total:
+    if ratio is None or not 0 <= ratio <= 1 or warmup + (decay_steps := round(total * ratio)) <= total:
         return []
     return [
         f"lr_scheduler.decay_ratio = {ratio}: the learning rate falls in {total - warmup} steps, not in "
-        f"{falling}, because {warmup} of {total} steps are for lr_scheduler.warmup_steps"
+        f"{decay_steps}, because {warmup} of {total} steps are for lr_scheduler.warmup_steps"
     ]
 
 
-def never_ends(config: MonarchTrainer.Config) -> list[str]:
-    """A line where no token ends a document, from which the model would learn to end a text."""
-    from monarch_titan.titan.hugging_face import around_documents
+def missing_eos_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if documents have no EOS token, without which the model never learns to stop."""
+    from monarch_titan.titan.hugging_face import document_delimiters
 
-    about = Path(config.hf_assets_path or "") / "tokenizer_config.json"
+    settings = Path(config.hf_assets_path or "") / "tokenizer_config.json"
     try:
-        if about.is_file() and json.loads(about.read_text(encoding="utf-8")).get("eos_token"):
+        if settings.is_file() and json.loads(settings.read_text(encoding="utf-8")).get("eos_token"):
             return []
         tokenizer = _tokenizer(config)
-    except ValueError:  # also a ConfigError; check_tokenizer tells the user
+    except ValueError:  # includes ConfigError, which check_tokenizer reports
         return []
-    if tokenizer is None or around_documents(tokenizer)[1] is not None:
+    if tokenizer is None or document_delimiters(tokenizer)[1] is not None:
         return []
-    return [f"hf_assets_path: no token ends a document, so the model never learns to stop: give {about} an eos_token"]
+    return [
+        f"hf_assets_path: no token ends a document, so the model never learns to stop: give {settings} an eos_token"
+    ]

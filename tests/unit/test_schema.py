@@ -9,9 +9,8 @@ from monarch_titan.config import loader
 from monarch_titan.config.loader import build, check_keys, find
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v3 import options as outline
-from monarch_titan.titan.v3 import schema
-from tests.outline import configurations, described, on_any_gpu
+from monarch_titan.titan.v3 import options, schema
+from tests.schema import configurations, described, on_any_gpu
 
 NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -27,7 +26,7 @@ def write(tmp_path):
 
 
 def test_it_was_made_from_the_torchtitan_that_is_installed():
-    assert outline.sources() == schema.SOURCES, "python -m tests.outline writes it again"
+    assert options.source_digest() == schema.SOURCES, "python -m tests.schema writes it again"
 
 
 @pytest.mark.slow
@@ -35,9 +34,9 @@ def test_it_has_the_names_and_types_of_every_configuration():
     compared = 0
     with on_any_gpu():
         for module, name, config in configurations():
-            known = outline.outline(Base(module=module, config=name))
+            known = options.schema_config(Base(module=module, config=name))
             if known is not None:
-                assert described(known) == described(config), f"{module} {name}: python -m tests.outline"
+                assert described(known) == described(config), f"{module} {name}: python -m tests.schema"
                 compared += 1
     assert compared > 40
 
@@ -79,14 +78,14 @@ def test_the_message_is_the_one_that_torchtitan_would_lead_to(write, text):
 
 
 def test_another_torchtitan_is_asked_itself(write, monkeypatch):
-    monkeypatch.setattr(outline, "sources", lambda: "a fork")
+    monkeypatch.setattr(options, "source_digest", lambda: "a fork")
     given = find(write(NEW + "[training]\nstepz = 5\n"))
     assert not check_keys(given)
     with pytest.raises(ConfigError, match=r"run\.toml:5: unknown option training\.stepz; did you mean training\.steps"):
         loader.load_given(given)
-    outline.native_paths.cache_clear()
-    assert "training.steps" in outline.native_paths()
-    outline.native_paths.cache_clear()
+    options.native_paths.cache_clear()
+    assert "training.steps" in options.native_paths()
+    options.native_paths.cache_clear()
 
 
 def test_a_users_own_functions_are_asked_themselves(write):
