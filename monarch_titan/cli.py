@@ -129,16 +129,16 @@ def validate(options: argparse.Namespace) -> int:
     from rich.console import Console
 
     from monarch_titan.config.loader import find
-    from monarch_titan.validate import examine, print_examination
+    from monarch_titan.validate import print_validation, validate_options
 
     given = find(options.config, options.overrides)
-    examination = examine(given)
-    print_examination(examination, given.source, Console(highlight=False))
-    for error in examination.errors:
+    validation = validate_options(given)
+    print_validation(validation, given.source, Console(highlight=False))
+    for error in validation.errors:
         fail(error, 2)
-    if examination.lacks:
-        print(f"It cannot be trained here: {examination.lacks}")
-    return 2 if examination.errors else 0
+    if validation.host_error:
+        print(f"It cannot be trained here: {validation.host_error}")
+    return 2 if validation.errors else 0
 
 
 def plan(options: argparse.Namespace) -> int:
@@ -148,13 +148,13 @@ def plan(options: argparse.Namespace) -> int:
     """
     from rich.console import Console
 
-    from monarch_titan.estimate.plan import Assumed, divided, plan, render
+    from monarch_titan.estimate.plan import Assumptions, alternatives, plan, render
 
     network = None if options.network is None else options.network * 1e9 / 8
-    assumed = Assumed(days=options.days, recovery=options.recovery, network=network, speed=options.speed)
+    assumed = Assumptions(days=options.days, recovery=options.recovery, network=network, speed=options.speed)
     with _described(options) as config:
         estimate = plan(config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
-    others = [] if assumed.speed else divided(config, estimate)  # a measured speed holds for one layout only
+    others = [] if assumed.speed else alternatives(config, estimate)  # a measured speed holds for one layout only
     Console(highlight=False, soft_wrap=True).print(render(estimate, others))
     return 0
 

@@ -1,4 +1,4 @@
-"""What ``monarch-titan validate`` says: every key as applied, not applied or refused, then whether it all fits."""
+"""``monarch-titan validate``: report the status of every key, then check the configuration and estimate its memory."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ STYLES = {"applied": "green", "default": "dim", "not applied": "yellow", "refuse
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Examination:
-    """Everything that is to be said about what a user gave."""
+class Validation:
+    """The result of validating a user's options."""
 
     dialect: str
     config: MonarchTrainer.Config | None
@@ -35,29 +35,29 @@ class Examination:
 
     rows: list[OptionStatus]
     errors: list[str]
-    """What makes the run impossible, a line each."""
+    """One line for each error that prevents the run."""
 
     notes: list[str]
-    """What was applied and may not do what it seems to."""
+    """Notes on options that were applied but may not have the expected effect."""
 
     estimate: Estimate | None
-    """The job at its full size; None if it cannot be built, or is no language model."""
+    """The memory estimate; None if the model cannot be built or is not a language model."""
 
-    lacks: str
-    """What this machine lacks to train it; empty if nothing."""
+    host_error: str
+    """The reason why this host cannot run the job; empty if it can."""
 
 
-def examine(given: SourcedValue) -> Examination:
-    """Apply what was given key by key; unlike ``load`` it goes on after the first mistake.
+def validate_options(given: SourcedValue) -> Validation:
+    """Validate the options key by key. Unlike ``load``, this continues after the first error.
 
-    As long as there are wrong keys or types, nothing else is looked for: TorchTitan takes long to load.
+    If a key or a type is wrong, the remaining checks are skipped, because TorchTitan is slow to import.
     """
     dialect, rows, errors = "TorchTitan 0.3", [], []
     loaded: Loaded | None = None
     native = given
     try:
         if legacy.is_legacy(given):
-            dialect = "TOML era (TorchTitan 0.1 to 0.2)"
+            dialect = "TorchTitan 0.1 and 0.2"
             translation = legacy.translate(given)
             native, rows = translation.native, translation.rows
         else:
@@ -68,45 +68,45 @@ def examine(given: SourcedValue) -> Examination:
         refused = [row for row in rows if row.status == "refused"]
         errors = [f"{row.where}: {row.reason}" for row in refused] or [str(error)]
     if loaded is None:
-        none = {"config": None, "notes": [], "estimate": None, "lacks": ""}
-        return Examination(dialect=dialect, rows=rows, errors=errors, **none)
+        none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
+        return Validation(dialect=dialect, rows=rows, errors=errors, **none)
     config, notes = loaded.config, loaded.notes
-    estimate, errors = _measured(config, rows, given.source)
-    lacks = "" if errors else _missing(config)
-    return Examination(
-        dialect=dialect, config=config, rows=rows, errors=errors, notes=notes, estimate=estimate, lacks=lacks
+    estimate, errors = _check_and_measure(config, rows, given.source)
+    host_error = "" if errors else _host_error(config)
+    return Validation(
+        dialect=dialect, config=config, rows=rows, errors=errors, notes=notes, estimate=estimate, host_error=host_error
     )
 
 
 def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[OptionStatus]:
-    """The rows, with those refused that cannot be applied by themselves to what ``[torchtitan]`` names."""
+    """Apply each option separately to the base configuration, and mark the failing ones as refused."""
     values = dict(leaves(native))
-    chosen = {name: item for name, item in native.value.items() if name == "torchtitan"}
-    apply = _least(native, any(row.status == "refused" for row in rows))
-    if _reason(apply, dataclasses.replace(native, value=chosen)):
-        return rows  # there is nothing to apply them to
+    base = {name: item for name, item in native.value.items() if name == "torchtitan"}
+    apply = _fastest_check(native, any(row.status == "refused" for row in rows))
+    if _error_of(apply, dataclasses.replace(native, value=base)):
+        return rows  # the base configuration itself is invalid
     result = []
     for row in rows:
-        alone, reason = values.get(row.new), ""
-        if row.status == "applied" and alone is not None and not row.new.startswith("torchtitan."):
+        option, reason = values.get(row.new), ""
+        if row.status == "applied" and option is not None and not row.new.startswith("torchtitan."):
             for name in reversed(row.new.split(".")):
-                alone = SourcedValue(value={name: alone}, source=alone.source, line=alone.line)
-            one = dataclasses.replace(native, value=chosen | alone.value)
-            reason = _reason(apply, one).removeprefix(f"{row.where}: ")
+                option = SourcedValue(value={name: option}, source=option.source, line=option.line)
+            single = dataclasses.replace(native, value=base | option.value)
+            reason = _error_of(apply, single).removeprefix(f"{row.where}: ")
         result.append(dataclasses.replace(row, status="refused", reason=reason) if reason else row)
     return result
 
 
-def _least(given: SourcedValue, refused: bool) -> Callable[[SourcedValue], object]:
-    """The fastest way to find mistakes: without TorchTitan, if it is known that there are some to be found so."""
+def _fastest_check(given: SourcedValue, refused: bool) -> Callable[[SourcedValue], object]:
+    """Return ``check_keys``, which does not import TorchTitan, if it is enough to report an error; else ``build``."""
     try:
         return check_keys if check_keys(given) and refused else build
     except ConfigError:
         return check_keys
 
 
-def _reason(apply: Callable[[SourcedValue], object], given: SourcedValue) -> str:
-    """Why something cannot be applied; empty if it can."""
+def _error_of(apply: Callable[[SourcedValue], object], given: SourcedValue) -> str:
+    """Return the error from applying the options, or an empty string."""
     try:
         apply(given)
     except ConfigError as error:
@@ -114,10 +114,10 @@ def _reason(apply: Callable[[SourcedValue], object], given: SourcedValue) -> str
     return ""
 
 
-def _measured(
+def _check_and_measure(
     config: MonarchTrainer.Config, rows: list[OptionStatus], source: str
 ) -> tuple[Estimate | None, list[str]]:
-    """The job at its full size, and what makes it impossible."""
+    """Check the configuration and return its estimate and its errors."""
     from monarch_titan.config.checks import check
     from monarch_titan.estimate.job import measure
 
@@ -134,7 +134,7 @@ def _measured(
     return estimate, []
 
 
-def _missing(config: MonarchTrainer.Config) -> str:
+def _host_error(config: MonarchTrainer.Config) -> str:
     from monarch_titan.config.checks import check_here
     from monarch_titan.estimate.job import check_memory
 
@@ -147,32 +147,29 @@ def _missing(config: MonarchTrainer.Config) -> str:
     return ""
 
 
-def print_examination(found: Examination, source: str, console: Console) -> None:
-    """The rows, a summary line and what is wrong."""
+def print_validation(result: Validation, source: str, console: Console) -> None:
+    """Print the status of each key, the notes, the estimate and a summary line."""
     model = ""
-    if found.config is not None and (name := titan.facts(found.config).model_name):
+    if result.config is not None and (name := titan.facts(result.config).model_name):
         model = f", {name}"
-    console.print(Text(f"{source}: {found.dialect}{model}", style="bold"), soft_wrap=True)
-    for row in found.rows:
-        console.print(_line(row), soft_wrap=True)
-    for note in found.notes:
+    console.print(Text(f"{source}: {result.dialect}{model}", style="bold"), soft_wrap=True)
+    for row in result.rows:
+        console.print(_format_row(row), soft_wrap=True)
+    for note in result.notes:
         console.print(Text.assemble(("note        ", "yellow"), note), soft_wrap=True)
-    if found.estimate is not None:
+    if result.estimate is not None:
         from monarch_titan.estimate.job import render
 
-        console.print(render(found.estimate))
-    count = {status: sum(row.status == status for row in found.rows) for status in STYLES}
+        console.print(render(result.estimate))
+    count = {status: sum(row.status == status for row in result.rows) for status in STYLES}
     console.print(Text(", ".join(f"{number} {status}" for status, number in count.items()) + "."), soft_wrap=True)
 
 
-def _line(row: OptionStatus) -> Text:
-    """One row: ``applied  training.dataset -> dataloader.dataset = "c4"  (reason)``."""
+def _format_row(row: OptionStatus) -> Text:
+    """Format a row as ``applied  training.dataset -> dataloader.dataset = "c4"  (reason)``."""
     name = row.old if not row.new or row.old == row.new else f"{row.old} -> {row.new}" if row.old else row.new
-    text = Text.assemble((f"{row.status:<12}", STYLES[row.status]), f"{name} = {_shown(row.value)}")
+    value = json.dumps(row.value, ensure_ascii=False, default=str)
+    text = Text.assemble((f"{row.status:<12}", STYLES[row.status]), f"{name} = {value}")
     if row.reason:
         text.append(f"   {row.reason}", style="red" if row.status == "refused" else "dim")
     return text
-
-
-def _shown(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, default=str)

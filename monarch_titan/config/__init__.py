@@ -1,1 +1,1 @@
-"""The project's own configuration sections and the loader that reads them from TOML."""
+"""Turn a TOML file, a recipe or arguments into one checked configuration, and write it back as TOML."""

@@ -1,6 +1,6 @@
-"""Whether the options of a configuration fit together, before any process starts.
+"""Check that the options of a configuration are consistent, before any process starts.
 
-TorchTitan and TorchFT check much of this too, but inside the trainers, after minutes, and once a rank.
+TorchTitan and TorchFT repeat many of these checks, but only in the trainers, minutes later and once per rank.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 
 CLIENTS = {"kubernetes": ("kubernetes", "kubernetes"), "skypilot": ("sky", "skypilot")}
-"""Scheduler -> the module that speaks with it, and what it is installed as."""
+"""The module and the pip package of each scheduler's client."""
 
 
 def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
-    """Raise ConfigError for the first option that contradicts another or is out of its range, wherever it would run.
+    """Raise ConfigError for the first option that is out of range or contradicts another.
 
     Args:
-        files: whether its data is to be looked at, too, which may be somewhere else.
+        files: also check the data files. All other checks are independent of this host.
     """
     _check_monarch(config)
     titan.check_training(config)
@@ -49,9 +49,9 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
 
 
 def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
-    """Raise ConfigError for the first thing that this machine lacks to train it.
+    """Raise ConfigError for the first requirement of the run that this host does not meet.
 
-    Creates ``dump_folder``, as the run would, if ``create``: whether it can be is found by doing it.
+    With ``create``, this also creates ``dump_folder`` and tests that it is writable.
     """
     scheduler = config.monarch.scheduler
     _check_client(scheduler)
@@ -60,7 +60,7 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
     try:
         os.close(os.pidfd_open(os.getpid()))
     except OSError as error:
-        raise ConfigError(f"Linux must be 5.3 or newer here, to see processes end: {error.strerror}.") from error
+        raise ConfigError(f"Linux must be 5.3 or newer here, to detect process exits: {error.strerror}.") from error
     if scheduler == "local":
         _check_devices(config)
         titan.check_converters_here(config)
@@ -70,7 +70,7 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
 
 
 def _check_client(scheduler: str) -> None:
-    """What speaks with it is there."""
+    """Check that the scheduler's client is installed."""
     if scheduler not in CLIENTS:
         return
     module, package = CLIENTS[scheduler]
@@ -79,31 +79,31 @@ def _check_client(scheduler: str) -> None:
 
 
 def _check_kubernetes(options: Kubernetes) -> None:
-    """Pods have an image."""
+    """Check that the pods have an image or a template."""
     if options.template:
         rule = "be a YAML file with a pod template"
         require(Path(options.template).is_file(), "monarch.kubernetes.template", rule, options.template)
     else:
-        rule = "name the image of the pods, or template a file that does"
+        rule = "name the image of the pods, unless template is set"
         require(bool(options.image), "monarch.kubernetes.image", rule, options.image)
 
 
 def _check_devices(config: MonarchTrainer.Config) -> None:
-    """Each rank has an accelerator of its own, or can do without."""
+    """Check that there is a GPU for each rank, or that the configuration can run without GPUs."""
     if upstream.accelerator() is None:
         titan.check_without_accelerator(config)
-    if (own := own_devices()) is None:
+    if (visible := own_devices()) is None:
         return
-    monarch, devices = config.monarch, len(own.names)
-    each, spares = monarch.procs_per_host, f" and monarch.spares {monarch.spares}" if monarch.spares else ""
-    rule = f"be at most {devices}, the accelerators of this machine"
-    require(each <= devices, "monarch.procs_per_host", rule, each)
-    most = devices // each - monarch.spares
-    fit = f"{devices // each} replica{'s' if devices // each > 1 else ''} of {each}"
-    rule = f"be 0: {devices} accelerators are enough for {fit}, spares included"
-    require(most >= 1, "monarch.spares", rule, monarch.spares)
-    rule = f"be at most {most} on {devices} accelerators, with monarch.procs_per_host {each}{spares}"
-    require(monarch.num_replicas <= most, "monarch.num_replicas", rule, monarch.num_replicas)
+    monarch, devices = config.monarch, len(visible.names)
+    procs, spares = monarch.procs_per_host, f" and monarch.spares {monarch.spares}" if monarch.spares else ""
+    rule = f"be at most {devices}, the GPUs of this host"
+    require(procs <= devices, "monarch.procs_per_host", rule, procs)
+    max_replicas = devices // procs - monarch.spares
+    fit = f"{devices // procs} replica{'s' if devices // procs > 1 else ''} of {procs}"
+    rule = f"be 0: {devices} GPUs are enough for {fit}, spares included"
+    require(max_replicas >= 1, "monarch.spares", rule, monarch.spares)
+    rule = f"be at most {max_replicas} on {devices} GPUs, with monarch.procs_per_host {procs}{spares}"
+    require(monarch.num_replicas <= max_replicas, "monarch.num_replicas", rule, monarch.num_replicas)
     check_kernels(config)
 
 
@@ -116,17 +116,17 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
     at_least(0, monarch, "monarch", "spares")
     rule = f"be at least monarch.num_replicas ({monarch.num_replicas})"
     require(monarch.shards >= monarch.num_replicas, "monarch.max_replicas", rule, monarch.max_replicas)
-    rule = 'be 1 with monarch.scheduler "local", which is one machine'
+    rule = 'be 1 with monarch.scheduler "local", which has one host'
     local = monarch.scheduler == "local"
     require(not local or monarch.hosts_per_replica == 1, "monarch.hosts_per_replica", rule, monarch.hosts_per_replica)
     if names := monarch.ssh.names:
         needed = (monarch.num_replicas + monarch.spares) * monarch.hosts_per_replica
         rule = f"name at least {needed} hosts, for all replicas and spares, or none"
         require(len(names) >= needed, "monarch.ssh.names", rule, names)
-    given = {name: getattr(monarch.tls, name) for name in ("cert", "key", "ca")}
-    for name, file in given.items():
-        rule = "name a file that is there, as the others of monarch.tls must"
-        require(not any(given.values()) or Path(file).is_file(), f"monarch.tls.{name}", rule, file)
+    tls_files = {name: getattr(monarch.tls, name) for name in ("cert", "key", "ca")}
+    for name, file in tls_files.items():
+        rule = "name an existing file if any option of monarch.tls is set"
+        require(not any(tls_files.values()) or Path(file).is_file(), f"monarch.tls.{name}", rule, file)
     positive(monarch, "monarch", "log_megabytes", "quorum_timeout_seconds")
     positive(monarch.lighthouse, "monarch.lighthouse", "heartbeat_timeout_ms", "quorum_tick_ms")
     if monarch.lighthouse.join_timeout_ms is not None:
@@ -140,8 +140,8 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
     path = "monarch.recovery"
     at_least(1, recovery, path, "max_failures")
     rule = f"be between 1 and max_failures ({recovery.max_failures})"
-    most = max(recovery.max_failures, RecoveryPolicy().respawns)  # a program may have set max_failures alone
-    require(1 <= recovery.respawns <= most, f"{path}.respawns", rule, recovery.respawns)
+    limit = max(recovery.max_failures, RecoveryPolicy().respawns)  # a program may have set only max_failures
+    require(1 <= recovery.respawns <= limit, f"{path}.respawns", rule, recovery.respawns)
     at_least(0, recovery, path, "backoff_seconds", "max_backoff_seconds", "commit_retries")
     positive(recovery, path, "hang_timeout_seconds", "stall_timeout_seconds")
     at_least(1, recovery, path, "hang_timeout_factor", "straggler_factor")
@@ -154,32 +154,35 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
     require(isinstance(action, Action), f"{path}.policy", rule, recovery.policy)
 
 
-def _check_outer_optimizer(ours: FaultTolerance) -> None:
-    path, outer = "fault_tolerance.outer_optimizer", ours.outer_optimizer
+def _check_outer_optimizer(section: FaultTolerance) -> None:
+    path, outer = "fault_tolerance.outer_optimizer", section.outer_optimizer
     require(
-        ours.semi_sync_method == "diloco", f"{path}.optimizer", "be empty unless the method is diloco", outer.optimizer
+        section.semi_sync_method == "diloco",
+        f"{path}.optimizer",
+        "be empty unless the method is diloco",
+        outer.optimizer,
     )
     try:
-        made = own_optimizer(ours)([torch.zeros(1)])
+        optimizer = own_optimizer(section)([torch.zeros(1)])
     except Exception as error:
         rule = f"name an optimizer that takes lr={outer.lr} and {path}.options ({outer.options})"
         raise ConfigError(f"{path}.optimizer must {rule}, got {outer.optimizer!r}: {one_line(error)}") from error
     rule = "name a class derived from torch.optim.Optimizer"
-    require(isinstance(made, torch.optim.Optimizer), f"{path}.optimizer", rule, outer.optimizer)
+    require(isinstance(optimizer, torch.optim.Optimizer), f"{path}.optimizer", rule, outer.optimizer)
 
 
 def _check_callbacks(monarch: Monarch) -> None:
     for index, path in enumerate(monarch.callbacks):
-        place, rule = f"monarch.callbacks.{index}", "name a class derived from monarch_titan.Callback"
+        option_path, rule = f"monarch.callbacks.{index}", "name a class derived from monarch_titan.Callback"
         try:
             callback = callbacks.load_callback(path)
         except Exception as error:
-            raise ConfigError(f"{place} must {rule}, got {path!r}: {one_line(error)}") from error
+            raise ConfigError(f"{option_path} must {rule}, got {path!r}: {one_line(error)}") from error
         options, arguments = callbacks.options(monarch, path), inspect.signature(callback)
         try:
             arguments.bind(**options)
         except TypeError as error:
-            rule = f"be keyword arguments of it, {arguments}"
+            rule = f"match the signature {arguments}"
             raise ConfigError(f"monarch.callback_options.{callback.__name__} must {rule}, got {options}.") from error
     names = {path.rpartition(".")[2] for path in monarch.callbacks}
     for name in monarch.callback_options:
@@ -192,52 +195,52 @@ def _check_faults(config: MonarchTrainer.Config) -> None:
     rule = f"be a list of {', '.join(KINDS)}"
     require(bool(faults.kinds) and set(faults.kinds) <= set(KINDS), f"{path}.kinds", rule, faults.kinds)
     for index, text in enumerate(faults.schedule):
-        place = f"{path}.schedule.{index}"
+        option_path = f"{path}.schedule.{index}"
         try:
             fault = Fault.parse(text)
         except ValueError as error:
             rule = f'read as "SIGKILL replica 1 rank 0 at step 30", the kind being one of {", ".join(KINDS)}'
-            raise ConfigError(f"{place} must {rule}, got {text!r}.") from error
-        within = [("replica", fault.replica, monarch.num_replicas), ("rank", fault.rank, monarch.ranks_per_replica)]
-        for what, number, count in within:
-            require(number is None or number < count, place, f"name a {what} below {count}", text)
+            raise ConfigError(f"{option_path} must {rule}, got {text!r}.") from error
+        limits = [("replica", fault.replica, monarch.num_replicas), ("rank", fault.rank, monarch.ranks_per_replica)]
+        for noun, number, count in limits:
+            require(number is None or number < count, option_path, f"name a {noun} below {count}", text)
 
 
 def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
-    ours, replicas, most = config.fault_tolerance, config.monarch.num_replicas, config.monarch.shards
+    section, replicas, max_replicas = config.fault_tolerance, config.monarch.num_replicas, config.monarch.shards
     path, method = "fault_tolerance", config.fault_tolerance.semi_sync_method
-    rule = f"be true to join the replicas when monarch.num_replicas is greater than 1 (it is {replicas})"
-    require(ours.enable or replicas == 1, f"{path}.enable", rule, ours.enable)
-    rule = f"be true to join the replicas when monarch.max_replicas is greater than 1 (it is {most})"
-    require(ours.enable or most == 1, f"{path}.enable", rule, ours.enable)
-    at_least(1, ours, path, "sync_steps", "num_fragments")
-    positive(ours, path, "process_group_timeout_ms")
+    rule = f"be true when monarch.num_replicas is greater than 1 (it is {replicas})"
+    require(section.enable or replicas == 1, f"{path}.enable", rule, section.enable)
+    rule = f"be true when monarch.max_replicas is greater than 1 (it is {max_replicas})"
+    require(section.enable or max_replicas == 1, f"{path}.enable", rule, section.enable)
+    at_least(1, section, path, "sync_steps", "num_fragments")
+    positive(section, path, "process_group_timeout_ms")
     rule = f'be 1 with {path}.semi_sync_method "{method}", because only "diloco" has fragments'
-    require(ours.num_fragments == 1 or method == "diloco", f"{path}.num_fragments", rule, ours.num_fragments)
-    alpha, outer = ours.fragment_update_alpha, ours.outer_optimizer
+    require(section.num_fragments == 1 or method == "diloco", f"{path}.num_fragments", rule, section.num_fragments)
+    alpha, outer = section.fragment_update_alpha, section.outer_optimizer
     require(0 <= alpha < 1, f"{path}.fragment_update_alpha", "be at least 0 and below 1", alpha)
     rule = f'be 0 with {path}.semi_sync_method "{method}", because only "diloco" mixes'
     require(alpha == 0 or method == "diloco", f"{path}.fragment_update_alpha", rule, alpha)
     positive(outer, f"{path}.outer_optimizer", "lr")
     if outer.optimizer:
-        _check_outer_optimizer(ours)
+        _check_outer_optimizer(section)
     require(0 <= outer.momentum < 1, f"{path}.outer_optimizer.momentum", "be at least 0 and below 1", outer.momentum)
     rule = f"be false with {path}.outer_optimizer.momentum 0"
     require(outer.momentum > 0 or not outer.nesterov, f"{path}.outer_optimizer.nesterov", rule, outer.nesterov)
-    rule = f"be divisible by {path}.num_fragments ({ours.num_fragments})"
-    require(ours.sync_steps % ours.num_fragments == 0, f"{path}.sync_steps", rule, ours.sync_steps)
-    _check_delay(ours)
+    rule = f"be divisible by {path}.num_fragments ({section.num_fragments})"
+    require(section.sync_steps % section.num_fragments == 0, f"{path}.sync_steps", rule, section.sync_steps)
+    _check_delay(section)
     facts = titan.facts(config)
     if config.monarch.shard_validation and facts.validates:
-        rule = f"be a multiple of {path}.sync_steps ({ours.sync_steps}) with monarch.shard_validation"
-        require(facts.validation_interval % ours.sync_steps == 0, "validator.freq", rule, facts.validation_interval)
+        rule = f"be a multiple of {path}.sync_steps ({section.sync_steps}) with monarch.shard_validation"
+        require(facts.validation_interval % section.sync_steps == 0, "validator.freq", rule, facts.validation_interval)
 
 
-def _check_delay(ours: FaultTolerance) -> None:
-    delay, interval = ours.fragment_sync_delay, ours.interval
+def _check_delay(section: FaultTolerance) -> None:
+    delay, interval = section.fragment_sync_delay, section.interval
     path = "fault_tolerance.fragment_sync_delay"
-    rule = f'be 0 with fault_tolerance.semi_sync_method "{ours.semi_sync_method}", because only "diloco" can wait'
-    require(delay == 0 or ours.semi_sync_method == "diloco", path, rule, delay)
+    rule = f'be 0 with fault_tolerance.semi_sync_method "{section.semi_sync_method}", because only "diloco" can delay'
+    require(delay == 0 or section.semi_sync_method == "diloco", path, rule, delay)
     rule = f"be at least 0 and below the {interval} steps between two outer steps"
     require(0 <= delay < interval, path, rule, delay)
 
@@ -250,11 +253,11 @@ def _check_dump_folder(folder: str) -> None:
             pass
     except OSError as error:
         value = f"{folder!r}: {error.strerror}"
-        raise ConfigError(f"dump_folder must be a folder that can be written, got {value}.") from error
+        raise ConfigError(f"dump_folder must be a writable folder, got {value}.") from error
 
 
 def check_float8_comm(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError if ``[float8_comm]`` does not fit the replica, whose parallelism was checked before."""
+    """Raise ConfigError if ``[float8_comm]`` does not fit the replica. Check the parallelism first."""
     at_least(0, config.float8_comm, "float8_comm", "min_numel")
     _check_regions(config)
     titan.check_float8_comm(config, _float8_paths(config))
@@ -268,22 +271,22 @@ def _float8_paths(config: MonarchTrainer.Config) -> list[str]:
 
 
 def _check_regions(config: MonarchTrainer.Config) -> None:
-    ours, path = config.fault_tolerance, "fault_tolerance"
-    at_least(0, ours, path, "replicas_per_region")
-    if ours.replicas_per_region:
-        rule = f"be true with {path}.replicas_per_region ({ours.replicas_per_region})"
+    section, path = config.fault_tolerance, "fault_tolerance"
+    at_least(0, section, path, "replicas_per_region")
+    if section.replicas_per_region:
+        rule = f"be true with {path}.replicas_per_region ({section.replicas_per_region})"
         require(
             config.float8_comm.between_replicas,
             "float8_comm.between_replicas",
             rule,
             config.float8_comm.between_replicas,
         )
-        rule = f"be gloo with {path}.replicas_per_region ({ours.replicas_per_region})"
-        require(ours.process_group != "nccl", f"{path}.process_group", rule, ours.process_group)
+        rule = f"be gloo with {path}.replicas_per_region ({section.replicas_per_region})"
+        require(section.process_group != "nccl", f"{path}.process_group", rule, section.process_group)
 
 
 def check_kernels(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError where a path needs code for this machine's GPU, and there is neither any nor a compiler."""
+    """Raise ConfigError if FP8 kernels for this host's GPU are needed, not built and cannot be compiled."""
     from monarch_titan.float8 import compiled
 
     paths = _float8_paths(config)
@@ -297,7 +300,7 @@ def check_kernels(config: MonarchTrainer.Config) -> None:
 
 def _check_data(config: MonarchTrainer.Config, *, files: bool) -> None:
     facts = titan.facts(config)
-    rule = "be true with several replicas, or the first whose data ends would end the training of the others"
+    rule = "be true with several replicas, or the first to run out of data would stop the others"
     require(facts.data.infinite or config.monarch.shards == 1, "dataloader.infinite", rule, False)
     for dataset in filter(None, (facts.data, facts.validation_data)):
         if dataset.name == "local_text" and files:

@@ -1,8 +1,8 @@
-"""Translate a file of the TOML era, TorchTitan 0.1 to 0.2.2, into 0.3.0's own names.
+"""Translate a legacy file, written for TorchTitan 0.1 to 0.2.2, to the option names of TorchTitan 0.3.
 
-Every key of the file ends in a row: applied under its new name, not applied for a reason, or refused. The rules are in
-``legacy_options``. Names of 0.3.0 may stand beside the old ones and win over them, so that options
-the era did not have can be set in the same file, and on the command line either name works.
+Every key gets a status: applied under its new name, not applied with a reason, or refused. The rules are in
+``legacy_options.py``. New names may be mixed with legacy names and take precedence, so a legacy file can set newer
+options and the command line accepts both.
 """
 
 from __future__ import annotations
@@ -19,25 +19,27 @@ from monarch_titan import titan
 from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, merge
 
-ERA = "TOML era"
+LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
+"""The source that messages name for a legacy default."""
+
 OLD_NAMES = {key for key, rule in TABLE.items() if rule.to != key}
-"""Keys that only a file of the era holds."""
+"""Keys that identify a legacy file, unless they are in ``SHARED``."""
 
 TYPES = {bool: "true or false", int: "a number", str: "a string", list: "a list"}
-"""The types of the table in words."""
+"""The description of each type in messages."""
 
 SHARED = {"activation_checkpoint.mode", "fault_tolerance.replica_id", "fault_tolerance.group_size"}
-OWN_SECTIONS = ("monarch", "torchtitan")
-CUSTOM = ("job.custom_config_module", "experimental.custom_args_module", "experimental.custom_import")
+NATIVE_SECTIONS = ("monarch", "torchtitan")
+CUSTOM_MODULE_KEYS = ("job.custom_config_module", "experimental.custom_args_module", "experimental.custom_import")
 
 
 @dataclass(kw_only=True, slots=True)
 class Translation:
     native: SourcedValue
-    """The same in 0.3.0's names."""
+    """The options under their new names."""
 
     rows: list[OptionStatus] = field(default_factory=list)
 
@@ -49,7 +51,7 @@ class Translation:
 
 
 def is_legacy(given: SourcedValue) -> bool:
-    """Whether a file is of the TOML era; raises ConfigError if it names its model in both dialects."""
+    """Return whether the options come from a legacy file. Raises ConfigError if the model is named in both ways."""
     chosen = given.value.get("torchtitan")
     if chosen is not None:
         if model := given.value.get("model"):
@@ -60,14 +62,14 @@ def is_legacy(given: SourcedValue) -> bool:
 
 
 def translate(given: SourcedValue) -> Translation:
-    """The same configuration in TorchTitan 0.3.0's names, with the era's defaults under it."""
+    """Translate the options to their new names and add the legacy defaults."""
     return _Translator(given).run()
 
 
 class _Translator:
     def __init__(self, given: SourcedValue) -> None:
         self._given = given
-        empty = {key.rpartition(".")[0] for key in TABLE | FLUX}  # a table that holds nothing says nothing
+        empty = {key.rpartition(".")[0] for key in TABLE | FLUX}  # these tables are ignored if they are empty
         self._items = {key: item for key, item in leaves(given) if item.value != {} or key not in empty}
         self._flux = self._plain("model.name", "llama3") == "flux"
         self._rules = TABLE | FLUX if self._flux else TABLE
@@ -76,39 +78,42 @@ class _Translator:
 
     def run(self) -> Translation:
         for path, value in self._defaults().items():
-            self._put(path, give(value, ERA))
+            self._put(path, give(value, LEGACY_SOURCE))
             self._rows.append(
-                OptionStatus(old="", new=path, value=value, status="default", reason=f"default of the {ERA}")
+                OptionStatus(old="", new=path, value=value, status="default", reason=f"default of {LEGACY_SOURCE}")
             )
-        self._converters()
-        passed = []
-        # The command line goes over files, whatever the names on both.
+        self._translate_converters()
+        native_items = []
+        # The command line overrides files, whichever names they use.
         for key, item in sorted(self._items.items(), key=lambda pair: pair[1].source == COMMAND_LINE):
             if key in self._rules:
-                self._one(key, item, self._rules[key])
-            elif self._native(key, item):
-                passed.append((key, item))
-        for key, item in passed:  # new names win over old ones
-            self._refuse_older_layer(key, item)
+                self._translate_key(key, item, self._rules[key])
+            elif self._accept_native(key, item):
+                native_items.append((key, item))
+        for key, item in native_items:  # new names win over old ones
+            self._refuse_ambiguous(key, item)
             self._put(key, item)
             self._rows.append(OptionStatus.applied(key, key, item))
-        said = {row.new for row in self._rows if row.status == "applied"}
-        rows = [row for row in self._rows if row.status != "default" or row.new not in said]
+        applied = {row.new for row in self._rows if row.status == "applied"}
+        rows = [row for row in self._rows if row.status != "default" or row.new not in applied]
         return Translation(native=self._layer, rows=rows)
 
     def _plain(self, key: str, default: Any = None) -> Any:
         return self._items[key].plain() if key in self._items else default
 
-    def _of_era(self, key: str) -> Any:
-        """The value of an option on which others depend, as the file's version of TorchTitan took it."""
-        joined = "monarch" in self._given.value
+    def _legacy_value(self, key: str) -> Any:
+        """Return the value, or the legacy default, of an option that others depend on."""
+        has_replicas = "monarch" in self._given.value
         method = "none" if legacy_options.METHOD in self._defaults() else "diloco"
-        absent = legacy_options.ABSENT | {legacy_options.METHOD: method, "fault_tolerance.enable": joined}
+        absent = legacy_options.CONDITION_DEFAULTS | {
+            legacy_options.METHOD: method,
+            "fault_tolerance.enable": has_replicas,
+        }
         value = self._plain(key, absent[key])
-        return legacy_options.or_none(value) if key == legacy_options.METHOD else value
+        return legacy_options.method_name(value) if key == legacy_options.METHOD else value
 
     def _without_tensor_parallel(self) -> bool:
-        """Whether a model is neither divided nor compiled: 0.3.0 refuses async tensor parallelism even then."""
+        """Return whether tensor parallelism and compilation are both off. 0.3 rejects async TP even then."""
         compiled = self._plain("compile.enable") or self._plain("training.compile")
         return not compiled and self._plain("parallelism.tensor_parallel_degree", 1) == 1
 
@@ -119,29 +124,29 @@ class _Translator:
 
     # One key ---------------------------------------------------------------------------------------------------------
 
-    def _one(self, key: str, item: SourcedValue, rule: Rule) -> None:
-        if rule.when is not None and (now := self._of_era(rule.when[0])) not in rule.when[1]:
-            return self._not_applied(key, item, f"it means nothing with {rule.when[0]} = {json.dumps(now)}")
+    def _translate_key(self, key: str, item: SourcedValue, rule: Rule) -> None:
+        if rule.when is not None and (current := self._legacy_value(rule.when[0])) not in rule.when[1]:
+            return self._not_applied(key, item, f"it has no effect with {rule.when[0]} = {json.dumps(current)}")
         match key:
             case "model.name":
-                return self._model(item)
+                return self._translate_model(item)
             case "model.flavor":
-                return self._flavor(item)
+                return self._translate_flavor(item)
             case "model.converters":
-                return None  # done for all converters together
+                return None  # handled by _translate_converters
             case "fault_tolerance.group_size":
-                return self._group_size(item)
+                return self._check_group_size(item)
             case "checkpoint.initial_load_in_hf_quantized":
-                self._path_of_quantized(item)
+                self._default_quantized_path(item)
             case "parallelism.enable_async_tensor_parallel" if self._without_tensor_parallel():
-                return self._not_applied(key, item, "it means nothing with parallelism.tensor_parallel_degree = 1")
+                return self._not_applied(key, item, "it has no effect with parallelism.tensor_parallel_degree = 1")
         value = item.plain()
         if key == "model.tokenizer_path" and "model.hf_assets_path" in self._items:
             return self._not_applied(key, item, "model.hf_assets_path replaced it")
         if rule.types and type(value) not in rule.types:
             return self._refuse(key, item, f"be {TYPES[rule.types[0]]}")
         if value and rule.converter and rule.converter not in self._named_converters():
-            return self._not_applied(key, item, "model.converters does not name the float8 of linear layers")
+            return self._not_applied(key, item, "model.converters does not enable float8 for linear layers")
         if rule.only is not None and not any(value == allowed for allowed in rule.only):
             return self._refuse(key, item, rule.reason)
         if not rule.to:
@@ -172,15 +177,17 @@ class _Translator:
 
     def _refuse(self, key: str, item: SourcedValue, rule: str) -> None:
         value = item.plain()
-        said = f"{key} must {rule}, got {value!r}."
-        self._rows.append(OptionStatus(old=key, new="", value=value, status="refused", reason=said, where=item.where))
+        message = f"{key} must {rule}, got {value!r}."
+        self._rows.append(
+            OptionStatus(old=key, new="", value=value, status="refused", reason=message, where=item.where)
+        )
 
     # Keys that are not in the table ----------------------------------------------------------------------------------
 
-    def _native(self, key: str, item: SourcedValue) -> bool:
-        """Whether a key that the era did not know goes on as one of 0.3.0's; the others end in a row here."""
+    def _accept_native(self, key: str, item: SourcedValue) -> bool:
+        """Return whether a key without a rule is a native option. If it is not, record its status."""
         section = key.split(".", maxsplit=1)[0]
-        if section in OWN_SECTIONS:
+        if section in NATIVE_SECTIONS:
             return True
         sections = {name.split(".")[0] for name in self._rules}
         native = titan.native_paths("flux", "flux-dev") if self._flux else titan.native_paths()
@@ -196,23 +203,22 @@ class _Translator:
         if (custom := self._custom_module()) and (section not in sections or not near):
             self._not_applied(key, item, f"it belongs to {custom}, which TorchTitan 0.3.0 does not read")
             return False
-        near = near or difflib.get_close_matches(key, known, n=1)
-        hint = f"did you mean {near[0]}?" if near else f"there are the sections {', '.join(sorted(sections))}."
-        said = f"unknown option {key}; {hint}"
+        hint = did_you_mean(key, near or known, f"there are the sections {', '.join(sorted(sections))}.")
+        message = f"unknown option {key}; {hint}"
         self._rows.append(
-            OptionStatus(old=key, new="", value=item.plain(), status="refused", reason=said, where=item.where)
+            OptionStatus(old=key, new="", value=item.plain(), status="refused", reason=message, where=item.where)
         )
         return False
 
     def _custom_module(self) -> str:
-        """The third party's module that reads sections of its own; TorchTitan's own are in the table."""
-        modules = [self._plain(key) or "" for key in CUSTOM]
+        """Return the third-party module that defines extra sections, if any. TorchTitan's extensions have rules."""
+        modules = [self._plain(key) or "" for key in CUSTOM_MODULE_KEYS]
         return next(
             (name for name in modules if isinstance(name, str) and name and not name.startswith("torchtitan.")), ""
         )
 
-    def _refuse_older_layer(self, key: str, item: SourcedValue) -> None:
-        """An old name on the command line over the new one in a file: which is meant is not for us to say."""
+    def _refuse_ambiguous(self, key: str, item: SourcedValue) -> None:
+        """Refuse a legacy name on the command line if a file sets the new name, because precedence is ambiguous."""
         for old, rule in self._rules.items():
             if rule.to == key and old in self._items and item.source != COMMAND_LINE == self._items[old].source:
                 self._refuse(old, self._items[old], f"be written {key}, as in {item.where}")
@@ -225,22 +231,22 @@ class _Translator:
             defaults["torchtitan.attn_backend"] = "flex"
         if any(key.startswith("optimizer.beta") for key in self._items):
             defaults["optimizer.param_groups.0.optimizer_kwargs.betas"] = [0.9, 0.95]
-        if self._says("fault_tolerance"):
+        if self._file_sets("fault_tolerance"):
             defaults |= FAULT_TOLERANCE_DEFAULTS
             if "fault_tolerance.sync_steps" in self._items or "monarch" in self._given.value:
-                del defaults["fault_tolerance.semi_sync_method"]  # who asks for outer steps means ours
+                del defaults["fault_tolerance.semi_sync_method"]  # these options imply this package's default, DiLoCo
         if "monarch" not in self._given.value:
             defaults["fault_tolerance.enable"] = False
         return defaults
 
-    def _says(self, section: str) -> bool:
-        """Whether the file itself has an option of this section that its time knew, and so means what that left out."""
+    def _file_sets(self, section: str) -> bool:
+        """Return whether a file sets a legacy option of the section, which activates the section's legacy defaults."""
         given = (key for key, item in self._items.items() if item.source != COMMAND_LINE)
         return any(key.startswith(f"{section}.") and key in self._rules for key in given)
 
-    def _model(self, item: SourcedValue) -> None:
+    def _translate_model(self, item: SourcedValue) -> None:
         name = item.plain()
-        if reason := legacy_options.NO_MODELS.get(name):
+        if reason := legacy_options.UNSUPPORTED_MODELS.get(name):
             return self._refuse("model.name", item, f"be one of {', '.join(legacy_options.MODELS)}: {reason}")
         if name not in legacy_options.MODELS:
             near = difflib.get_close_matches(str(name), legacy_options.MODELS, n=1)
@@ -249,16 +255,16 @@ class _Translator:
         module = dataclasses.replace(item, value=legacy_options.MODELS[name])
         return self._apply("model.name", "torchtitan.module", module)
 
-    def _flavor(self, item: SourcedValue) -> None:
-        """``8B_flex`` is the flavor ``8B`` with the attention kernel ``flex``."""
+    def _translate_flavor(self, item: SourcedValue) -> None:
+        """Split a flavor such as ``8B_flex`` into the flavor ``8B`` and the attention backend ``flex``."""
         kernel = re.fullmatch(r"(.+?)_(flex|varlen)(_attn)?", str(item.plain()))
         if kernel is None:
             return self._apply("model.flavor", "torchtitan.flavor", item)
         self._apply("model.flavor", "torchtitan.attn_backend", dataclasses.replace(item, value=kernel[2]))
         return self._apply("model.flavor", "torchtitan.flavor", dataclasses.replace(item, value=kernel[1]))
 
-    def _converters(self) -> None:
-        """Switch on the converters that ``model.converters`` names, and off those that are only set up."""
+    def _translate_converters(self) -> None:
+        """Enable the converters in ``model.converters``, and disable converters that are only configured."""
         key = "model.converters"
         item = self._items.get(key)
         named = item.plain() if item is not None else []
@@ -268,7 +274,7 @@ class _Translator:
         chosen = []
         for name in named:
             assert item is not None
-            if reason := legacy_options.NO_CONVERTERS.get(name):
+            if reason := legacy_options.UNSUPPORTED_CONVERTERS.get(name):
                 self._refuse(key, item, f"name no {name}: {reason}")
             elif name not in legacy_options.CONVERTERS:
                 self._refuse(key, item, f"name only {', '.join(legacy_options.CONVERTERS)}")
@@ -279,9 +285,9 @@ class _Translator:
                 self._apply(
                     key, f"torchtitan.converters.{table}.enable", dataclasses.replace(item, value=True, text=None)
                 )
-            elif any(self._sets_up(table)):
+            elif any(self._configures(table)):
                 path = f"torchtitan.converters.{table}.enable"
-                self._put(path, give(False, ERA))
+                self._put(path, give(False, LEGACY_SOURCE))
                 reason = "model.converters does not name it"
                 self._rows.append(OptionStatus(old="", new=path, value=False, status="default", reason=reason))
         if item is not None and not named:
@@ -292,27 +298,27 @@ class _Translator:
             self._not_applied(key, item, "without a recipe_name float8 scaled whole tensors; 0.3.0 scales their rows")
         return None
 
-    def _path_of_quantized(self, item: SourcedValue) -> None:
-        """Quantized weights came from the tokenizer's folder unless a path was given; 0.3.0 wants a path."""
+    def _default_quantized_path(self, item: SourcedValue) -> None:
+        """Default the path of quantized weights to the tokenizer's folder. TorchTitan 0.3 requires a path."""
         assets, path = self._items.get("model.hf_assets_path"), "checkpoint.initial_load_path"
         if item.plain() and assets is not None and path not in self._items:
-            whole = dataclasses.replace(assets, value=legacy_options.absolute(assets.plain()))
-            self._apply("model.hf_assets_path", path, whole)
+            absolute = dataclasses.replace(assets, value=legacy_options.absolute(assets.plain()))
+            self._apply("model.hf_assets_path", path, absolute)
 
     def _named_converters(self) -> set[str]:
         named = self._plain("model.converters", [])
         named = named if isinstance(named, list) else [named]
         return {table for name, table in legacy_options.CONVERTERS.items() if name in named}
 
-    def _sets_up(self, table: str) -> Iterable[bool]:
+    def _configures(self, table: str) -> Iterable[bool]:
         return (
             self._rules[key].to.startswith(f"torchtitan.converters.{table}.")
             for key in self._items
             if key in self._rules
         )
 
-    def _group_size(self, item: SourcedValue) -> None:
-        """``fault_tolerance.group_size`` is often taken for the ranks of a replica; it is the number of replicas."""
+    def _check_group_size(self, item: SourcedValue) -> None:
+        """Check that ``fault_tolerance.group_size`` is the number of replicas. It is often mistaken for their size."""
         key, replicas = "fault_tolerance.group_size", self._plain("monarch.num_replicas", 1)
         if type(item.plain()) is int and item.plain() in (0, replicas):
             return self._not_applied(key, item, f"it is derived: the number of replica groups, {replicas}")

@@ -1,8 +1,7 @@
-"""Every option of the TOML era, TorchTitan 0.1 to 0.2.2, and where it went in 0.3.0: one line each.
+"""Every option of TorchTitan 0.1 to 0.2.2 and its equivalent in TorchTitan 0.3.
 
-Read it beside TorchTitan's own ``JobConfig`` of 0.2.2 and ``config_manager.py`` of 0.1.0: all of their keys are here,
-and those of the Flux and TorchFT extensions, which TorchTitan published itself. It is a long file because there are so
-many of them.
+The tables cover all keys of ``JobConfig`` in 0.2.2, of ``config_manager.py`` in 0.1.0, and of TorchTitan's Flux and
+TorchFT extensions.
 """
 
 from __future__ import annotations
@@ -15,51 +14,51 @@ from typing import Any
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Rule:
-    """What becomes of one option."""
+    """The translation of one legacy option."""
 
     to: str = ""
-    """Where it went: a path of 0.3.0's configuration. Empty if it has no place there."""
+    """The path of the new option; empty if there is none."""
 
     types: tuple[type, ...] = ()
-    """What the value must be where 0.3.0 does not check it; anything if empty."""
+    """The accepted types, if TorchTitan 0.3 does not check them. Empty accepts all."""
 
     value: Callable[[Any], Any] | None = None
-    """The new value for the old one; raises ValueError with the rule that the old one breaks."""
+    """Converts the old value to the new one. Raises ValueError with the rule that the old value breaks."""
 
     only: tuple[Any, ...] | None = None
-    """The values that can be had; any other is refused. None if all can."""
+    """The supported values; others are refused. None accepts all."""
 
     when: tuple[str, tuple[Any, ...]] | None = None
-    """Another option of ``ABSENT`` and the values of it with which this one means anything."""
+    """Another option, and the values that it must have for this option to take effect."""
 
     converter: str = ""
-    """The table of a converter that ``model.converters`` must name for this option to mean anything."""
+    """The converter that ``model.converters`` must enable for this option to take effect."""
 
     reason: str = ""
-    """Why a value is not applied or refused, or a remark about one that is."""
+    """The reason why a value is refused or not applied, or a remark on a converted value."""
 
 
-def to(path: str, **more: Any) -> Rule:
-    return Rule(to=path, **more)
+def to(path: str, **fields: Any) -> Rule:
+    return Rule(to=path, **fields)
 
 
-def gone(*types: type, reason: str) -> Rule:
-    """An option without a place whose loss changes no training."""
+def removed(*types: type, reason: str) -> Rule:
+    """Return the rule of a removed option that does not affect training."""
     return Rule(types=types, reason=reason)
 
 
 def only(value: Any, reason: str) -> Rule:
-    """An option without a place, of which one value asks for nothing and no other can be had."""
+    """Return the rule of a removed option that is accepted only with its neutral value."""
     return Rule(only=(value,), types=(int, float) if type(value) is int else (type(value),), reason=reason)
 
 
 def same(section: str, names: str) -> dict[str, Rule]:
-    """Options that kept their section and name."""
+    """Return the rules of options that kept their section and name."""
     return {f"{section}.{name}": Rule(to=f"{section}.{name}") for name in names.split()}
 
 
 def moved(old: str, new: str, names: str) -> dict[str, Rule]:
-    """Options that kept their name in another section."""
+    """Return the rules of options that moved to another section under the same name."""
     return {f"{old}.{name}": Rule(to=f"{new}.{name}") for name in names.split()}
 
 
@@ -67,56 +66,54 @@ def moved(old: str, new: str, names: str) -> dict[str, Rule]:
 
 
 def folder_of(path: Any) -> Any:
-    """The folder of a tokenizer's file: 0.3.0 wants the folder."""
+    """Convert the path of a tokenizer file to its folder."""
     is_file = isinstance(path, str) and os.path.splitext(path)[1] in (".model", ".json")
     return os.path.dirname(path) or "." if is_file else path
 
 
 def renamed_modules(names: Any) -> Any:
-    """Names of modules, in lists of any depth: the model's last layer was called ``output`` and is ``lm_head``."""
+    """Rename the module ``output`` to ``lm_head`` in lists of any depth."""
     if isinstance(names, list):
         return [renamed_modules(name) for name in names]
     return "lm_head" if names == "output" else names
 
 
-def or_none(method: Any) -> Any:
-    """No method was null; it has a name now. Capitals did not matter."""
+def method_name(method: Any) -> Any:
+    """Normalize a method's name: null becomes "none", and case is ignored."""
     return "none" if method is None else method.lower() if isinstance(method, str) else method
 
 
 def group_for(backend: Any) -> Any:
-    """``nccl`` becomes ``auto``: NCCL or RCCL with an accelerator, gloo on a machine without."""
+    """Convert ``nccl`` to ``auto``, which means NCCL or RCCL with GPUs and gloo without."""
     return "auto" if backend == "nccl" else backend
 
 
 def rowwise(recipe: Any) -> Any:
-    """The recipe, unless it is the one that is gone."""
+    """Reject the float8 recipe ``tensorwise``, which was removed."""
     if recipe == "tensorwise":
         raise ValueError('be "rowwise" or "rowwise_with_gw_hp": TorchTitan 0.3.0 has no tensorwise scaling')
     return recipe
 
 
 def absolute(path: Any) -> Any:
-    """The same place, which 0.3.0 wants in full unless it is remote."""
-    stays = not isinstance(path, str) or not path or path.startswith("~/") or "://" in path
-    return path if stays else os.path.abspath(path)
+    """Make a relative local path absolute, as TorchTitan 0.3 requires."""
+    unchanged = not isinstance(path, str) or not path or path.startswith("~/") or "://" in path
+    return path if unchanged else os.path.abspath(path)
 
 
 ADAMW = "optimizer.param_groups.0"
-LINEAR, EXPERTS = "torchtitan.converters.float8_linear", "torchtitan.converters.float8_grouped_experts"
-MX = "torchtitan.converters.mxfp8_grouped_experts"
+LINEAR = "torchtitan.converters.float8_linear"
 MODE, METHOD = "activation_checkpoint.mode", "fault_tolerance.semi_sync_method"
-ABSENT = {MODE: "selective", "model.name": "llama3", "validation.enable": False}
-"""What the era took where a file leaves out an option on which others depend. Those of ``[fault_tolerance]`` depend on
-the rest of the file, see era.py."""
+CONDITION_DEFAULTS = {MODE: "selective", "model.name": "llama3", "validation.enable": False}
+"""Legacy defaults of options that others depend on. ``legacy.py`` derives the ones of ``[fault_tolerance]``."""
 
 
-SCALES = "float8_comm.all_gather scales every 128 numbers alone: there is no scale of a whole tensor to precompute"
+SCALES = "float8_comm.all_gather has one scale per 128 elements: there is no per-tensor scale to precompute"
 SKIPPED_NOT_CHOSEN = (
     "MXFP8 of 0.3.0 takes the modules to convert, not those to skip: [torchtitan.converters.mxfp8_linear] fqns"
 )
 ALL_EXPERTS = "0.3.0 converts all routed experts: [torchtitan.converters.{}_grouped_experts]"
-DERIVED = "the plugin gives each replica its own"
+DERIVED = "the controller assigns replica ids"
 
 
 def _float8_linear(section: str) -> dict[str, Rule]:
@@ -127,8 +124,8 @@ def _float8_linear(section: str) -> dict[str, Rule]:
         f"{section}.enable_fsdp_float8_all_gather": to(
             "float8_comm.all_gather", types=(bool,), converter="float8_linear"
         ),
-        f"{section}.precompute_float8_dynamic_scale_for_fsdp": gone(bool, reason=SCALES),
-        f"{section}.force_recompute_fp8_weight_in_bwd": gone(bool, reason="torchao does this by itself"),
+        f"{section}.precompute_float8_dynamic_scale_for_fsdp": removed(bool, reason=SCALES),
+        f"{section}.force_recompute_fp8_weight_in_bwd": removed(bool, reason="torchao does this automatically"),
     }
 
 
@@ -139,13 +136,15 @@ TABLE: dict[str, Rule] = {
     "job.print_config": to("debug.print_config"),
     "job.print_args": to("debug.print_config"),  # 0.1
     "job.save_config_file": to("debug.save_config_file"),
-    "job.config_file": gone(str, reason="the file is what you named"),
-    "job.use_for_integration_test": gone(bool, reason="it selected TorchTitan's own tests"),
-    "job.custom_config_module": gone(str, reason="0.3.0 has configuration functions for this: [torchtitan] module"),
-    "experimental.custom_args_module": gone(
+    "job.config_file": removed(str, reason="the file is named on the command line"),
+    "job.use_for_integration_test": removed(bool, reason="it selected TorchTitan's own tests"),
+    "job.custom_config_module": removed(str, reason="0.3.0 has configuration functions for this: [torchtitan] module"),
+    "experimental.custom_args_module": removed(
         str, reason="0.3.0 has configuration functions for this: [torchtitan] module"
     ),
-    "experimental.custom_import": gone(str, reason="0.3.0 has configuration functions for this: [torchtitan] module"),
+    "experimental.custom_import": removed(
+        str, reason="0.3.0 has configuration functions for this: [torchtitan] module"
+    ),
     # [profiling]
     **moved(
         "profiling",
@@ -158,13 +157,13 @@ TABLE: dict[str, Rule] = {
         "metrics",
         "log_freq enable_tensorboard disable_color_printing save_tb_folder save_for_all_ranks enable_wandb",
     ),
-    # [model]: name, flavor and converters are read together, in era.py
+    # [model]: name, flavor and converters are read together, in legacy.py
     "model.name": to("torchtitan.module"),
     "model.flavor": to("torchtitan.flavor"),
     "model.converters": to("torchtitan.converters"),
     "model.hf_assets_path": to("hf_assets_path"),
     "model.tokenizer_path": to("hf_assets_path", value=folder_of, reason="a folder now"),
-    "model.print_after_conversion": gone(bool, reason="TorchTitan 0.3.0 logs the model by itself"),
+    "model.print_after_conversion": removed(bool, reason="TorchTitan 0.3.0 logs the model automatically"),
     # [optimizer]
     "optimizer.name": to(f"{ADAMW}.optimizer_name"),
     "optimizer.lr": to(f"{ADAMW}.optimizer_kwargs.lr", types=(int, float)),
@@ -210,10 +209,10 @@ TABLE: dict[str, Rule] = {
     "parallelism.pipeline_parallel_split_points": only(
         [], reason="be empty: 0.3.0 takes whole stages, parallelism.module_fqns_per_model_part"
     ),
-    "parallelism.disable_loss_parallel": gone(bool, reason="TorchTitan 0.3.0 decides this by itself"),
-    "parallelism.enable_compiled_autograd": gone(bool, reason="TorchTitan 0.3.0 does not use compiled autograd"),
-    "parallelism.context_parallel_rotate_method": gone(str, reason="TorchTitan 0.3.0 has one method"),
-    "parallelism.pipeline_parallel_expert_parallel_overlap": gone(
+    "parallelism.disable_loss_parallel": removed(bool, reason="TorchTitan 0.3.0 decides this automatically"),
+    "parallelism.enable_compiled_autograd": removed(bool, reason="TorchTitan 0.3.0 does not use compiled autograd"),
+    "parallelism.context_parallel_rotate_method": removed(str, reason="TorchTitan 0.3.0 has one method"),
+    "parallelism.pipeline_parallel_expert_parallel_overlap": removed(
         bool, reason="TorchTitan 0.3.0 decides this by its schedule"
     ),
     # [checkpoint]
@@ -228,7 +227,7 @@ TABLE: dict[str, Rule] = {
     "checkpoint.last_save_model_weights_only": to("checkpoint.last_save_model_only"),  # 0.1
     "checkpoint.model_weights_only": to("checkpoint.last_save_model_only"),  # 0.1
     "checkpoint.initial_load_model_weights_only": to("checkpoint.initial_load_model_only"),  # 0.1
-    "checkpoint.enable_ft_dataloader_checkpoints": gone(
+    "checkpoint.enable_ft_dataloader_checkpoints": removed(
         bool, reason="healed replicas take their data position from their peers"
     ),
     # [activation_checkpoint]
@@ -241,7 +240,7 @@ TABLE: dict[str, Rule] = {
     "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": to(
         "activation_checkpoint.force_recompute_mm_shapes_by_fqns", when=(MODE, ("selective",))
     ),
-    "activation_checkpoint.early_stop": gone(bool, reason="0.3.0 leaves this to torch"),
+    "activation_checkpoint.early_stop": removed(bool, reason="0.3.0 leaves this to torch"),
     **{
         f"activation_checkpoint.{name}": to(f"activation_checkpoint.{name}", when=(MODE, ("memory_budget",)))
         for name in ("memory_budget", "visualize_memory_budget_pareto")
@@ -257,42 +256,42 @@ TABLE: dict[str, Rule] = {
     # [quantize], and [float8] and [mx] of 0.1
     **_float8_linear("quantize.linear.float8"),
     **_float8_linear("float8"),
-    "quantize.grouped_mm.float8.fqns": gone(list, str, reason=ALL_EXPERTS.format("float8")),
-    "quantize.grouped_mm.mx.fqns": gone(list, str, reason=ALL_EXPERTS.format("mxfp8")),
-    "quantize.grouped_mm.mx.recipe_name": gone(str, reason="0.3.0 has one recipe"),
-    "float8.moe_fqns_prototype": gone(list, str, reason=ALL_EXPERTS.format("float8")),  # before 0.2
-    "mx.moe_fqns_prototype": gone(list, str, reason=ALL_EXPERTS.format("mxfp8")),  # before 0.2
-    "mx.mxfp8_dim1_cast_kernel_choice": gone(str, reason="0.3.0 chooses the kernel by itself"),  # before 0.2
-    "quantize.linear.mx.filter_fqns": gone(list, reason=SKIPPED_NOT_CHOSEN),
-    "quantize.linear.mx.recipe_name": gone(str, reason="0.3.0 has one recipe"),
-    "quantize.linear.mx.mxfp8_dim1_cast_kernel_choice": gone(str, reason="0.3.0 chooses the kernel by itself"),
-    "mx.filter_fqns": gone(list, reason=SKIPPED_NOT_CHOSEN),
-    "mx.recipe_name": gone(str, reason="0.3.0 has one recipe"),
-    "mx.use_fp8_dim1_cast_triton_kernel": gone(bool, reason="0.3.0 chooses the kernel by itself"),
+    "quantize.grouped_mm.float8.fqns": removed(list, str, reason=ALL_EXPERTS.format("float8")),
+    "quantize.grouped_mm.mx.fqns": removed(list, str, reason=ALL_EXPERTS.format("mxfp8")),
+    "quantize.grouped_mm.mx.recipe_name": removed(str, reason="0.3.0 has one recipe"),
+    "float8.moe_fqns_prototype": removed(list, str, reason=ALL_EXPERTS.format("float8")),  # before 0.2
+    "mx.moe_fqns_prototype": removed(list, str, reason=ALL_EXPERTS.format("mxfp8")),  # before 0.2
+    "mx.mxfp8_dim1_cast_kernel_choice": removed(str, reason="0.3.0 chooses the kernel automatically"),  # before 0.2
+    "quantize.linear.mx.filter_fqns": removed(list, reason=SKIPPED_NOT_CHOSEN),
+    "quantize.linear.mx.recipe_name": removed(str, reason="0.3.0 has one recipe"),
+    "quantize.linear.mx.mxfp8_dim1_cast_kernel_choice": removed(str, reason="0.3.0 chooses the kernel automatically"),
+    "mx.filter_fqns": removed(list, reason=SKIPPED_NOT_CHOSEN),
+    "mx.recipe_name": removed(str, reason="0.3.0 has one recipe"),
+    "mx.use_fp8_dim1_cast_triton_kernel": removed(bool, reason="0.3.0 chooses the kernel automatically"),
     # [comm]
     **same(
         "comm",
         "init_timeout_seconds train_timeout_seconds trace_buf_size save_traces_folder save_traces_file_prefix mode",
     ),
     # [memory_estimation]
-    "memory_estimation.enable": gone(bool, reason="monarch-titan validate estimates memory"),
-    "memory_estimation.enabled": gone(bool, reason="monarch-titan validate estimates memory"),  # 0.1
-    "memory_estimation.disable_fake_mode": gone(bool, reason="monarch-titan validate estimates memory"),
+    "memory_estimation.enable": removed(bool, reason="monarch-titan validate estimates memory"),
+    "memory_estimation.enabled": removed(bool, reason="monarch-titan validate estimates memory"),  # 0.1
+    "memory_estimation.disable_fake_mode": removed(bool, reason="monarch-titan validate estimates memory"),
     # [fault_tolerance]
     **same("fault_tolerance", "enable sync_steps process_group_timeout_ms"),
     **{
         f"fault_tolerance.{name}": to(f"fault_tolerance.{name}", when=(METHOD, ("diloco",)))
         for name in ("num_fragments", "fragment_update_alpha", "fragment_sync_delay")
     },
-    METHOD: to(METHOD, value=or_none),
+    METHOD: to(METHOD, value=method_name),
     "fault_tolerance.process_group": to(
-        "fault_tolerance.process_group", value=group_for, reason="auto is nccl with an accelerator and gloo without"
+        "fault_tolerance.process_group", value=group_for, reason="auto is nccl with GPUs and gloo without"
     ),
     "fault_tolerance.min_replica_size": to("monarch.min_replicas", when=("fault_tolerance.enable", (True,))),
     "fault_tolerance.replica_id": only(0, reason=f"be left out: {DERIVED}"),
-    "fault_tolerance.group_size": gone(
+    "fault_tolerance.group_size": removed(
         int, reason="it is the number of replica groups: monarch.num_replicas"
-    ),  # checked in era.py
+    ),  # checked in legacy.py
     "fault_tolerance.should_quantize": to(
         "float8_comm.between_replicas", reason="blocks of 128 instead of rows of a matrix"
     ),
@@ -306,12 +305,12 @@ TABLE: dict[str, Rule] = {
         "validator.dataloader",
         "num_workers persistent_workers pin_memory prefetch_factor",
     ),
-    "validation.local_batch_size": gone(int, reason="0.3.0 validates with training.local_batch_size"),
-    "validation.seq_len": gone(int, reason="0.3.0 validates with training.seq_len"),
-    # Of TorchTitan's experiments, whose models are refused by name.
-    "hf_transformers.model": gone(str, reason="only transformers_modeling_backend reads it"),
+    "validation.local_batch_size": removed(int, reason="0.3.0 validates with training.local_batch_size"),
+    "validation.seq_len": removed(int, reason="0.3.0 validates with training.seq_len"),
+    # Options of TorchTitan's experiments, whose models are refused by name.
+    "hf_transformers.model": removed(str, reason="only transformers_modeling_backend reads it"),
     **{
-        f"data.{name}": gone(int, reason="only vlm reads it")
+        f"data.{name}": removed(int, reason="only vlm reads it")
         for name in (
             "max_images_per_batch",
             "max_patches_per_image",
@@ -320,12 +319,12 @@ TABLE: dict[str, Rule] = {
             "packing_buffer_size",
         )
     },
-    "compile.model_backend_override": gone(str, reason="only simple_fsdp reads it"),
-    "compile.graph_passes": gone(str, reason="only simple_fsdp reads it"),
-    "compile.passes": gone(list, reason="only compiler_toolkit reads it"),
-    "compile.joint_passes": gone(list, reason="only compiler_toolkit reads it"),
-    "experimental.comms_bucket_reorder_strategy": gone(str, reason="only autoparallel reads it"),
-    "experimental.autop_force_bf16": gone(bool, reason="only autoparallel reads it"),
+    "compile.model_backend_override": removed(str, reason="only simple_fsdp reads it"),
+    "compile.graph_passes": removed(str, reason="only simple_fsdp reads it"),
+    "compile.passes": removed(list, reason="only compiler_toolkit reads it"),
+    "compile.joint_passes": removed(list, reason="only compiler_toolkit reads it"),
+    "experimental.comms_bucket_reorder_strategy": removed(str, reason="only autoparallel reads it"),
+    "experimental.autop_force_bf16": removed(bool, reason="only autoparallel reads it"),
     # [debug]
     **same("debug", "seed deterministic deterministic_warn_only moe_force_load_balance"),
 }
@@ -346,7 +345,7 @@ FLUX: dict[str, Rule] = {
     **moved("validation", "validator", "save_img_count save_img_folder all_timesteps"),
     "validation.eval_freq": to("validator.freq"),
     "eval.dataset": to("validator.dataloader.dataset"),  # 0.1
-    "eval.batch_size": gone(int, reason="0.3.0 validates with training.local_batch_size"),  # 0.1
+    "eval.batch_size": removed(int, reason="0.3.0 validates with training.local_batch_size"),  # 0.1
     **{
         f"eval.{old}": to(f"validator.{new}", when=("validation.enable", (True,)))
         for old, new in {
@@ -355,7 +354,7 @@ FLUX: dict[str, Rule] = {
             "denoising_steps": "sampling.denoising_steps",
             "enable_classifier_free_guidance": "sampling.enable_classifier_free_guidance",
             "classifier_free_guidance_scale": "sampling.classifier_free_guidance_scale",
-            # As 0.1 spelled them.
+            # The spellings of 0.1.
             "enable_classifer_free_guidance": "sampling.enable_classifier_free_guidance",  # codespell:ignore
             "classifer_free_guidance_scale": "sampling.classifier_free_guidance_scale",  # codespell:ignore
         }.items()
@@ -363,23 +362,23 @@ FLUX: dict[str, Rule] = {
     "training.classifer_free_guidance_prob": to("dataloader.prompt_dropout_prob"),  # codespell:ignore
     **same("inference", "save_img_folder prompts_path local_batch_size img_size"),
 }
-"""More options, with ``[model] name = "flux"``."""
+"""Additional options with ``[model] name = "flux"``."""
 
 ENCODERS = {
     "encoder.t5_encoder": "tokenizer.t5_tokenizer_path",
     "encoder.clip_encoder": "tokenizer.clip_tokenizer_path",
 }
-"""Flux's encoders chose their tokenizers too."""
+"""Flux's encoder options, which also selected the tokenizers."""
 
 MODELS = {name: name for name in ("llama3", "deepseek_v3", "qwen3", "gpt_oss", "flux")} | {"llama3_ft": "llama3"}
-"""``model.name`` and TorchTitan 0.3.0's module."""
+"""The module of TorchTitan 0.3 for each ``model.name``."""
 
-NO_MODELS = {
+UNSUPPORTED_MODELS = {
     "llama4": "TorchTitan 0.3.0 has no Llama 4",
-    "transformers_modeling_backend": "TorchTitan 0.3.0 has a trainer of its own for it, which makes no replicas",
+    "transformers_modeling_backend": "TorchTitan 0.3.0 has a separate trainer for it, without replicas",
     "vlm": "TorchTitan 0.3.0 has no such vision-language model; qwen3_5 and kimi_k2_7 are its multimodal ones",
 }
-"""Models that cannot be had, and why."""
+"""Unsupported models, each with the reason."""
 
 CONVERTERS = {
     "float8": "float8_linear",  # 0.1, and files that kept the name
@@ -387,17 +386,17 @@ CONVERTERS = {
     "quantize.grouped_mm.float8": "float8_grouped_experts",
     "quantize.grouped_mm.mx": "mxfp8_grouped_experts",
 }
-"""``model.converters`` and ours."""
+"""The table of ``[torchtitan.converters]`` for each entry of ``model.converters``."""
 
-NO_CONVERTERS = {"mx": SKIPPED_NOT_CHOSEN, "quantize.linear.mx": SKIPPED_NOT_CHOSEN}
+UNSUPPORTED_CONVERTERS = {"mx": SKIPPED_NOT_CHOSEN, "quantize.linear.mx": SKIPPED_NOT_CHOSEN}
 
 DEFAULTS: dict[str, Any] = {
     "dataloader.dataset": "c4_test",
     "profiler.save_traces_folder": "profile_traces",
     "profiler.save_memory_snapshot_folder": "memory_snapshot",
-    "training.disable_cuda_graphs": True,  # the era had no CUDA graphs
+    "training.disable_cuda_graphs": True,  # 0.1 and 0.2 had no CUDA graphs
 }
-"""What the era meant by silence, where 0.3.0 means something else."""
+"""Legacy defaults that differ from the defaults of TorchTitan 0.3."""
 
 FAULT_TOLERANCE_DEFAULTS: dict[str, Any] = {
     "fault_tolerance.semi_sync_method": "none",
@@ -405,4 +404,4 @@ FAULT_TOLERANCE_DEFAULTS: dict[str, Any] = {
     "fault_tolerance.process_group": "gloo",
     "fault_tolerance.process_group_timeout_ms": 10_000,
 }
-"""The same, for a file that has a section ``[fault_tolerance]``."""
+"""Additional legacy defaults for a file that has a ``[fault_tolerance]`` section."""

@@ -1,9 +1,7 @@
-"""From a TOML file and ``key=value`` arguments to one ``MonarchTrainer.Config``.
+"""Load a TOML file and ``key=value`` arguments into a ``MonarchTrainer.Config``.
 
-Precedence: the base configuration or the TOML era's defaults < ``extends`` < the file < the command line. What can be
-checked without TorchTitan is checked before it is imported, which takes seconds.
-
-Defaults that follow other options: one that the user has not given does not contradict one that is given.
+Precedence: the base configuration or the legacy defaults < ``extends`` < the file < the command line. Importing
+TorchTitan takes seconds, so all checks that do not need it come first.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
 from monarch_titan.config import legacy
-from monarch_titan.config.legacy import ERA
+from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import gather, with_overrides
 from monarch_titan.errors import ConfigError
@@ -30,38 +28,38 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 
-OWN = {"fault_tolerance", "monarch"}
-"""Those that ask for replicas to be joined."""
+REPLICA_SECTIONS = {"fault_tolerance", "monarch"}
+"""Sections whose presence enables fault tolerance."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Loaded:
-    """A configuration and how each key of its file became a part of it."""
+    """A configuration and the status of each key of its file."""
 
     config: MonarchTrainer.Config
     rows: list[OptionStatus]
     notes: list[str]
-    """What was applied and may not do what it seems to."""
+    """Notes on options that were applied but may not have the expected effect."""
 
 
 @upstream.without_remarks()
 def load(path: str | os.PathLike[str], *overrides: str) -> MonarchTrainer.Config:
-    """The configuration that a TOML file of either dialect or a recipe describes, every key and every type checked.
+    """Load a recipe, or a TOML file for any version of TorchTitan, and check every key and type.
 
     Args:
         path: the file, or the name of a recipe.
-        overrides: ``key=value`` each, laid over it in turn, values in Hydra's grammar; ``group=option`` for a recipe.
+        overrides: ``key=value`` arguments in Hydra's grammar, applied in order; for a recipe also ``group=option``.
 
-    Raises ConfigError, whose message is one line that names the file or the command line, the option and the rule.
-    Whether the options fit together is for :func:`monarch_titan.config.checks.check`.
+    Raises ConfigError with a one-line message that names the source, the option and the rule. Conflicts between options
+    are left to :func:`monarch_titan.config.checks.check`.
     """
     return load_given(find(path, overrides)).config
 
 
 def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> SourcedValue:
-    """What a file or a recipe says, with ``key=value`` arguments laid over it.
+    """Read the options of a file or a recipe and apply ``key=value`` arguments.
 
-    Raises ConfigError if it is neither.
+    Raises ConfigError if there is no such file or recipe.
     """
     path = Path(name)
     if path.suffix == ".toml" or path.exists() or len(path.parts) > 1:
@@ -74,28 +72,27 @@ def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Sourced
 
 
 def load_given(given: SourcedValue) -> Loaded:
-    """The configuration of what was given, in either dialect."""
+    """Build the configuration from options with native or legacy names."""
     if legacy.is_legacy(given):
         translation = legacy.translate(given)
-        _check_own_sections(translation.native)
+        _check_sections(translation.native)
         translation.raise_refused()
         given, rows = translation.native, translation.rows
     else:
         rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
-        _check_own_sections(given)
+        _check_sections(given)
     check_keys(given)
     config = build(given)
     return Loaded(config=config, rows=rows, notes=notes(config))
 
 
 def check_keys(given: SourcedValue) -> bool:
-    """Raise ConfigError for a wrong key or type without loading TorchTitan; 0.3.0's names only.
+    """Raise ConfigError for a wrong key or type without loading TorchTitan. Legacy names are not accepted.
 
-    Returns whether that could be done: of a configuration function that is not TorchTitan's own, only ``build`` knows
-    the options.
+    Returns whether the check was possible. The options of a user's configuration function are known only to ``build``.
     """
-    chosen = given.value.get("torchtitan")
-    return chosen is not None and titan.check_keys(apply(Base(), chosen, "torchtitan"), given)
+    base_table = given.value.get("torchtitan")
+    return base_table is not None and titan.check_keys(apply(Base(), base_table, "torchtitan"), given)
 
 
 def base_config(base: Base) -> MonarchTrainer.Config:
@@ -107,51 +104,54 @@ def base_config(base: Base) -> MonarchTrainer.Config:
 
 
 def build(given: SourcedValue) -> MonarchTrainer.Config:
-    """The base configuration that ``[torchtitan]`` names, with everything laid over it; 0.3.0's names only."""
-    given = _with_home(given)
-    chosen = given.value.get("torchtitan")
-    base = apply(Base(), chosen, "torchtitan") if chosen else Base()
+    """Apply the options to the base configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
+    given = _expand_home(given)
+    base_table = given.value.get("torchtitan")
+    base = apply(Base(), base_table, "torchtitan") if base_table else Base()
     if not (base.module and (base.config or base.flavor)):
         raise ConfigError(
-            f'{given.source}: add what to start from: a table [torchtitan] with module = "llama3" and '
+            f'{given.source}: add a base configuration: a table [torchtitan] with module = "llama3" and '
             'config = "llama3_debugmodel", TorchTitan\'s --module and --config, or flavor = "8B" for a bare model.'
         )
-    assert chosen is not None
-    with _blamed_on(chosen):
+    assert base_table is not None
+    with _located_in(base_table):
         config = base_config(base)
-    if not OWN & given.value.keys() and (config.monarch, config.fault_tolerance) == (Monarch(), FaultTolerance()):
-        config.fault_tolerance = FaultTolerance(enable=False)  # nobody spoke of replicas: plain TorchTitan
+    if not REPLICA_SECTIONS & given.value.keys() and (config.monarch, config.fault_tolerance) == (
+        Monarch(),
+        FaultTolerance(),
+    ):
+        config.fault_tolerance = FaultTolerance(enable=False)  # no replica option is set: plain TorchTitan
     config = titan.apply_options(config, given)
-    follow(config, given)
+    _adjust_defaults(config, given)
     return _with_ranks(config, given)
 
 
-def _with_home(given: SourcedValue) -> SourcedValue:
-    """``~/`` at the beginning of a value is the user's home, as in a shell, whichever option it is."""
+def _expand_home(given: SourcedValue) -> SourcedValue:
+    """Expand a leading ``~/`` in every string value, as a shell would."""
     value = given.value
     if isinstance(value, dict):
-        value = {name: _with_home(item) for name, item in value.items()}
+        value = {name: _expand_home(item) for name, item in value.items()}
     elif isinstance(value, list):
-        value = [_with_home(item) for item in value]
+        value = [_expand_home(item) for item in value]
     elif isinstance(value, str) and value.startswith("~/"):
         value = os.path.expanduser(value)
     return dataclasses.replace(given, value=value)
 
 
 def _with_ranks(config: MonarchTrainer.Config, given: SourcedValue) -> MonarchTrainer.Config:
-    """As many ranks as the degrees of parallelism need, where nobody says how many there are: torchrun did before."""
+    """Derive ``monarch.procs_per_host`` from the degrees of parallelism if it is not set."""
     section = given.value.get("monarch")
     if (section is not None and "procs_per_host" in section.value) or config.monarch.ranks_per_replica > 1:
         return config
     facts = titan.facts(config)
     ranks = max(facts.dp_replicate * facts.tp * facts.pp * facts.cp, 1) * max(facts.dp_shard, 1)
-    if facts.dp_shard == -1:  # the experts' ranks are those of the others, so there must be enough
+    if facts.dp_shard == -1:  # expert parallelism reuses the ranks of the other axes, so there must be enough
         ranks *= max(1, facts.ep // ranks)
     config.monarch = dataclasses.replace(config.monarch, procs_per_host=ranks)
     return config
 
 
-def _check_own_sections(given: SourcedValue) -> None:
+def _check_sections(given: SourcedValue) -> None:
     for name, section in SECTIONS.items():
         item = given.value.get(name)
         if item is not None and not isinstance(item.value, dict):
@@ -161,8 +161,8 @@ def _check_own_sections(given: SourcedValue) -> None:
 
 
 @contextlib.contextmanager
-def _blamed_on(table: SourcedValue) -> Generator[None]:
-    """Put the place of the option that a message begins with before it."""
+def _located_in(table: SourcedValue) -> Generator[None]:
+    """Prefix a ConfigError with the location of the option that its message begins with."""
     try:
         yield
     except ConfigError as error:
@@ -172,18 +172,18 @@ def _blamed_on(table: SourcedValue) -> Generator[None]:
         raise ConfigError(f"{where}: {error}") from error
 
 
-def follow(config: MonarchTrainer.Config, given: SourcedValue) -> None:
-    """Adapt in place the defaults of our sections to the options that were given.
+def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None:
+    """Adjust the defaults of this package's sections in place, so they do not contradict the options that are set.
 
-    An option counts as given where a file, the command line or a configuration function sets it. A run's
-    ``config.toml`` holds defaults, too: they follow options that are laid over that file.
+    An option is set by a file, the command line or a configuration function. A run's ``config.toml`` also contains
+    default values. These are adjusted too if the conflicting option comes from another source.
     """
 
-    def free(path: str, *leaders: str) -> bool:
-        """Whether an option has its default, while some of those that lead it were given."""
-        followed, leading = _at(given, path), {name: _at(given, name) for name in leaders}
+    def adjustable(path: str, *leaders: str) -> bool:
+        """Return whether an option is at its default while one of the options that it depends on is set."""
+        followed, leading = _lookup(given, path), {name: _lookup(given, name) for name in leaders}
         sources = {item.source for name, item in leading.items() if item is not None and item.plain() != _default(name)}
-        if followed is not None and followed.source == ERA:
+        if followed is not None and followed.source == LEGACY_SOURCE:
             return bool(sources)
         return (
             _value(config, path) == _default(path)
@@ -191,34 +191,40 @@ def follow(config: MonarchTrainer.Config, given: SourcedValue) -> None:
             and (followed is None or followed.source not in sources)
         )
 
-    recovery, ours = config.monarch.recovery, config.fault_tolerance
-    if free("monarch.recovery.respawns", "monarch.recovery.max_failures") and recovery.max_failures > 0:
+    recovery, fault_tolerance = config.monarch.recovery, config.fault_tolerance
+    if adjustable("monarch.recovery.respawns", "monarch.recovery.max_failures") and recovery.max_failures > 0:
         recovery.respawns = min(recovery.respawns, recovery.max_failures)
-    if free("monarch.recovery.max_backoff_seconds", "monarch.recovery.backoff_seconds"):
+    if adjustable("monarch.recovery.max_backoff_seconds", "monarch.recovery.backoff_seconds"):
         recovery.max_backoff_seconds = max(recovery.max_backoff_seconds, recovery.backoff_seconds)
-    if free("monarch.recovery.stall_timeout_seconds", "monarch.recovery.hang_timeout_seconds"):
+    if adjustable("monarch.recovery.stall_timeout_seconds", "monarch.recovery.hang_timeout_seconds"):
         recovery.stall_timeout_seconds = max(recovery.stall_timeout_seconds, recovery.hang_timeout_seconds)
     outer = "fault_tolerance.outer_optimizer"
-    if free(f"{outer}.nesterov", f"{outer}.momentum") and ours.outer_optimizer.momentum == 0:
-        ours.outer_optimizer.nesterov = False
-    fragments, delay = ours.num_fragments, ours.fragment_sync_delay
+    if adjustable(f"{outer}.nesterov", f"{outer}.momentum") and fault_tolerance.outer_optimizer.momentum == 0:
+        fault_tolerance.outer_optimizer.nesterov = False
+    fragments, delay = fault_tolerance.num_fragments, fault_tolerance.fragment_sync_delay
     leaders = ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay")
-    if free("fault_tolerance.sync_steps", *leaders) and ours.semi_sync_method == "diloco" and fragments > 0:
-        interval = max(-(-ours.sync_steps // fragments), delay + 1)  # steps between two fragments
-        ours.sync_steps = interval * fragments
+    if (
+        adjustable("fault_tolerance.sync_steps", *leaders)
+        and fault_tolerance.semi_sync_method == "diloco"
+        and fragments > 0
+    ):
+        interval = max(-(-fault_tolerance.sync_steps // fragments), delay + 1)  # steps between two fragments
+        fault_tolerance.sync_steps = interval * fragments
     facts = titan.facts(config)
-    shared = config.monarch.shard_validation and facts.validates and ours.sync_steps > 0
-    if shared and _at(given, "validator.freq") is None:
-        facts.validation_interval = -(-facts.validation_interval // ours.sync_steps) * ours.sync_steps
+    shared = config.monarch.shard_validation and facts.validates and fault_tolerance.sync_steps > 0
+    if shared and _lookup(given, "validator.freq") is None:
+        facts.validation_interval = (
+            -(-facts.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
+        )
 
 
-def _at(given: SourcedValue, path: str) -> SourcedValue | None:
-    """The option of this path, if it was given."""
+def _lookup(given: SourcedValue, path: str) -> SourcedValue | None:
+    """Return the option at a dotted path, or None if it is not set."""
     for name in path.split("."):
-        found = given.value.get(name) if isinstance(given.value, dict) else None
-        if found is None:
+        child = given.value.get(name) if isinstance(given.value, dict) else None
+        if child is None:
             return None
-        given = found
+        given = child
     return given
 
 

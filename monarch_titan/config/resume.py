@@ -22,81 +22,85 @@ if TYPE_CHECKING:
 
 
 def resume_point(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:
-    """What a run that is started now goes on from; nothing that is there is written over.
+    """Return the checkpoint to continue from, and set aside later results that the run would overwrite.
 
-    Raises ConfigError as ``checkpoint_to_resume``, and where there is nothing to go on from but what is worth keeping.
+    Raises ConfigError in the cases of ``checkpoint_to_resume``, and if the run would start from step 0 and overwrite a
+    checkpoint that is worth keeping.
     """
-    facts, most = titan.facts(config), config.monarch.max_replicas
-    found = checkpoint_to_resume(config, folder)
+    facts, max_replicas = titan.facts(config), config.monarch.max_replicas
+    point = checkpoint_to_resume(config, folder)
     steps, folders = facts.steps, checkpoint_folders(config, folder)
-    if found.step > steps:
+    if point.step > steps:
         raise ConfigError(
-            f"training.steps must be at least {found.step}, which the run in {folder} has trained, got {steps}: "
-            "give more to go on, or another dump_folder to begin anew."
+            f"training.steps must be at least {point.step}, which the run in {folder} has trained, got {steps}: "
+            "raise it to continue, or use another dump_folder to start a new run."
         )
-    if not found.step and facts.checkpoints and (kept := newest_worth_keeping(folders)):
-        why = f": {found.ignored[0]}" if found.ignored else ""
+    if not point.step and facts.checkpoints and (kept := newest_worth_keeping(folders)):
+        reason = f": {point.ignored[0]}" if point.ignored else ""
         raise ConfigError(
-            f"dump_folder must hold no checkpoints or one to go on from, got {str(folder)!r}, where a run would begin "
-            f"anew and write over {kept.relative_to(folder)}{why}. Give another dump_folder, or remove them."
+            f"dump_folder must hold no checkpoints or one to continue from, got {str(folder)!r}, where a new run "
+            f"would overwrite {kept.relative_to(folder)}{reason}. Use another dump_folder, or remove them."
         )
-    if found.step:
-        found = _with_changes(found, config, folder, most)
-        # Models that were saved alone are results; half a checkpoint, or one of some replicas only, is not.
-        asked = facts.load_step != -1
-        found.ignored.extend(set_aside(folders, found.step) if asked else set_aside(folders, found.step, is_model))
-    return found
+    if point.step:
+        point = _with_changes(point, config, folder, max_replicas)
+        # Model-only checkpoints are results. Checkpoints that are incomplete, or lack some replicas, are not.
+        explicit = facts.load_step != -1
+        point.ignored.extend(set_aside(folders, point.step) if explicit else set_aside(folders, point.step, is_model))
+    return point
 
 
-def _with_changes(found: ResumePoint, config: MonarchTrainer.Config, folder: Path, most: int | None) -> ResumePoint:
-    """``found`` with what follows from options that were changed since; ``most`` is the user's ``max_replicas``.
+def _with_changes(
+    point: ResumePoint, config: MonarchTrainer.Config, folder: Path, max_replicas: int | None
+) -> ResumePoint:
+    """Adapt a resume point to the options that changed since its checkpoint.
 
-    Raises ConfigError for those with which it cannot be loaded.
+    ``max_replicas`` is the value that the user set. Raises ConfigError if a change prevents loading.
     """
     folders = checkpoint_folders(config, folder)
-    then = titan.options_then(folder, [step_folder(folders[replica], found.step) for replica in found.replicas])
-    titan.check_changes(then, config)
-    lines = titan.change_notes(then, config, found)
-    if most not in (None, config.monarch.max_replicas):
-        why = f"the data stays divided among {config.monarch.max_replicas}, as when the run began"
-        lines.append(f"monarch.max_replicas = {most} is not applied: {why}")
-    replicas = found.replicas
-    if config.fault_tolerance.semi_sync_method == "none" != then.get("fault_tolerance.semi_sync_method", "none"):
-        replicas = replicas[:1]  # averaged gradients keep replicas equal only if their optimizers are: the others heal
-    return dataclasses.replace(found, notes=lines, replicas=replicas)
+    previous = titan.options_then(folder, [step_folder(folders[replica], point.step) for replica in point.replicas])
+    titan.check_changes(previous, config)
+    notes = titan.change_notes(previous, config, point)
+    if max_replicas not in (None, config.monarch.max_replicas):
+        reason = f"the data stays divided among {config.monarch.max_replicas}, as when the run began"
+        notes.append(f"monarch.max_replicas = {max_replicas} is not applied: {reason}")
+    replicas = point.replicas
+    if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
+        replicas = replicas[:1]  # averaging gradients requires equal optimizer states, so the other replicas heal
+    return dataclasses.replace(point, notes=notes, replicas=replicas)
 
 
 def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path, began: float | None = None) -> ResumePoint:
-    """The checkpoint in the dump folder from which the run goes on; of step 0 when there is none.
+    """Return the checkpoint in the dump folder to continue from. Its step is 0 if there is none.
 
-    ``checkpoint.load_step`` is where a run begins: once it has written checkpoints since it ``began``, in seconds since
-    the epoch, it goes on from the newest of these.
+    ``checkpoint.load_step`` applies only to the start of a run. If the run has written checkpoints since ``began``
+    (seconds since the epoch), it continues from the newest one.
 
-    Raises ConfigError when ``checkpoint.load_step`` cannot be loaded, or was written by others than would load it.
+    Raises ConfigError if ``checkpoint.load_step`` cannot be loaded, or if the data positions were saved by a different
+    number of replicas or ranks.
     """
     facts, monarch = titan.facts(config), config.monarch
     if not facts.checkpoints:
         return ResumePoint()
     step = None if facts.load_step == -1 else facts.load_step
     folders = checkpoint_folders(config, folder)[: monarch.num_replicas]
-    own = ResumePoint() if step is None or began is None else newest(folders, since=began)
-    found = own if own.step else newest(folders, step)
-    if step is not None and not found.step:
-        raise ConfigError(f"checkpoint.load_step must be a step whose checkpoint is whole, got {step}.")
-    if found.saved_ranks == monarch.ranks_per_replica and found.saved_replicas > monarch.shards:
-        monarch.max_replicas = found.saved_replicas  # the data stays divided as it was, whoever reads it
-    same = (found.saved_replicas, found.saved_ranks) == (monarch.shards, monarch.ranks_per_replica)
-    if found.step and not same and facts.loads_data_position:
+    recent = ResumePoint() if step is None or began is None else newest(folders, since=began)
+    point = recent if recent.step else newest(folders, step)
+    if step is not None and not point.step:
+        raise ConfigError(f"checkpoint.load_step must be a step with a complete checkpoint, got {step}.")
+    if point.saved_ranks == monarch.ranks_per_replica and point.saved_replicas > monarch.shards:
+        monarch.max_replicas = point.saved_replicas  # keep the number of data shards
+    same = (point.saved_replicas, point.saved_ranks) == (monarch.shards, monarch.ranks_per_replica)
+    if point.step and not same and facts.loads_data_position:
         raise ConfigError(
-            f"the checkpoint of step {found.step} in {folder} was written by {found.saved_replicas} replicas of "
-            f"{found.saved_ranks} ranks, whose places in the data others cannot take: give monarch.num_replicas and "
+            f"the checkpoint of step {point.step} in {folder} was written by {point.saved_replicas} replicas of "
+            f"{point.saved_ranks} ranks, whose data positions fit no other layout: set monarch.num_replicas and "
             "monarch.procs_per_host as they were, or read the data from its beginning with "
             "checkpoint.exclude_from_loading = ['dataloader']."
         )
-    return found
+    return point
 
 
 def checkpoint_folders(config: MonarchTrainer.Config, folder: Path) -> list[Path]:
-    """Of all replicas that there can be."""
+    """Return the checkpoint folder of every possible replica."""
     name = titan.facts(config).checkpoint_folder
     return [folder / f"replica_{replica}" / name for replica in range(config.monarch.shards)]

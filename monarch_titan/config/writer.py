@@ -1,4 +1,4 @@
-"""The resolved configuration as a TOML file that trains the same run again."""
+"""Write a resolved configuration as a TOML file that reproduces the run."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ NO_BASE = "Made in Python: to train this file, name the configuration function t
 
 
 def to_toml(config: Any) -> str:
-    """``config.toml`` of a run: everything that TOML can say about a ``MonarchTrainer.Config``.
+    """Return a run's ``config.toml``: all options of a ``MonarchTrainer.Config`` that TOML can express.
 
-    :func:`monarch_titan.config.loader.load` reads it back to an equal configuration. Code, such as the model, is what
-    ``[torchtitan]`` names. What was exchanged for another class in Python cannot be said; a comment names it.
+    :func:`monarch_titan.config.loader.load` reads it back as an equal configuration. Code, such as the model, comes
+    from ``[torchtitan]``. A component whose class was replaced in Python cannot be expressed, so a comment names it.
     """
     chosen = config.torchtitan
     base = base_config(chosen) if chosen.config or chosen.flavor else None
-    exchanged: list[str] = []
+    replaced: list[str] = []
     if base is not None:
         titan.match_components(base, config)
         if titan.facts(config).model_name != titan.facts(base).model_name:
-            exchanged.append("model_spec")
-    content = _table(config, base, "", exchanged)
+            replaced.append("model_spec")
+    content = _table(config, base, "", replaced)
     for section, keys in titan.extra_keys(config).items():
         if not isinstance(content.get(section), str):
             content[section] = keys | content.get(section, {})
     document = tomlkit.document()
     if base is None:
         document.add(tomlkit.comment(NO_BASE))
-    for option in exchanged:
-        document.add(tomlkit.comment(f"{option} was exchanged in Python and is not what [torchtitan] makes it."))
-    # [torchtitan] comes first, but plain options of the top level must stand before all tables.
-    for name in sorted(content, key=lambda name: (_is_table(content[name]), name != "torchtitan")):
+    for option in replaced:
+        document.add(tomlkit.comment(f"{option} was replaced in Python and differs from the one in [torchtitan]."))
+    # [torchtitan] is the first table. TOML requires top-level values before all tables.
+    for name in sorted(content, key=lambda name: (_toml_order(content[name]), name != "torchtitan")):
         document.add(name, tomlkit.item(content[name]))
     return tomlkit.dumps(document)
 
 
-def _table(config: Any, base: Any, option: str, exchanged: list[str]) -> dict[str, Any]:
-    """A dataclass as a table, tables last as TOML wants it; ``base`` is what is there when nothing is said."""
+def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str, Any]:
+    """Convert a dataclass to a table, with subtables last. ``base`` holds the values of omitted options."""
     hints = typing.get_type_hints(type(config))
     table = {}
     for f in dataclasses.fields(config):
@@ -54,16 +54,16 @@ def _table(config: Any, base: Any, option: str, exchanged: list[str]) -> dict[st
         value, old = getattr(config, f.name), getattr(base, f.name, None)
         if dataclasses.is_dataclass(value):
             if base is not None and type(value) is not type(old):
-                exchanged.append(path)
-            value = _table(value, old, path, exchanged)
+                replaced.append(path)
+            value = _table(value, old, path, replaced)
         if value == {} or (value is None and old is None):
-            continue  # nothing to say
+            continue
         table[f.name] = _value(value)
-    return dict(sorted(table.items(), key=lambda item: _is_table(item[1])))
+    return dict(sorted(table.items(), key=lambda item: _toml_order(item[1])))
 
 
 def _value(value: Any) -> Any:
-    """A field's value in TOML's types: None is the string "null", tuples are lists."""
+    """Convert a value to TOML types: None becomes the string "null", and tuples become lists."""
     if dataclasses.is_dataclass(value):
         return {f.name: _value(getattr(value, f.name)) for f in dataclasses.fields(value) if not f.name.startswith("_")}
     if isinstance(value, dict):
@@ -73,8 +73,8 @@ def _value(value: Any) -> Any:
     return "null" if value is None else value
 
 
-def _is_table(value: Any) -> int:
-    """0 for a value, 1 for an array of tables, 2 for a table: the order that TOML needs."""
+def _toml_order(value: Any) -> int:
+    """Return the sort key that TOML requires: 0 for a value, 1 for an array of tables and 2 for a table."""
     if isinstance(value, list):
         return int(bool(value) and all(isinstance(item, dict) for item in value))
     return 2 * isinstance(value, dict)

@@ -1,1 +1,1 @@
-"""A job at its full size without its hardware: what a rank holds, and whether a GPU has room for it."""
+"""Estimate the memory and speed of a full-size job without its hardware."""

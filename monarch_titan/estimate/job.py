@@ -1,13 +1,11 @@
-"""A job of any size measured in one process without its hardware: does it fit together, and does it fit in memory.
+"""Check in one process, without GPUs, that a job of any size can be built and fits in memory.
 
     estimate = measure(config)
     print(estimate.layout)
-    if (wrong := estimate.shortage()) is not None: ...
+    if (error := estimate.shortage()) is not None: ...
 
-The meshes, the pipeline's split and the sharding are TorchTitan's own (config/shards.py); bytes are counted in
-config/memory.py, activations estimated in config/activations.py.
-
-Whether the memory of this machine holds the replicas that are to train on its CPU, before any process starts.
+``titan.MetaModel`` builds the meshes, pipeline stages and shards with TorchTitan's code. ``memory.py`` counts the
+bytes.
 """
 
 from __future__ import annotations
@@ -29,57 +27,60 @@ if TYPE_CHECKING:
 
 GIB = 2**30
 
+MIN_COPIES = 3
+"""The minimum memory of training, as a multiple of the parameters: parameters, gradients and one optimizer state."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Kind:
-    """The ranks of a replica that share a pipeline rank, told by the one of them that holds most."""
+class RankGroup:
+    """The ranks of a replica that hold the same pipeline stages, represented by the one with the largest shards."""
 
     rank: int
     coordinates: dict[str, int]
     ranks: int
-    """How many ranks of the replica are of this kind."""
+    """The number of ranks in the group."""
     parameters: int
-    """Elements that ``rank`` holds."""
+    """The number of parameter elements on ``rank``."""
     stages: int
-    """Of the model, on each of them."""
+    """The number of pipeline stages on each rank."""
     memory: Memory
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Estimate:
-    """What a configuration comes to on all its ranks."""
+    """The layout, model size and memory of a job."""
 
     num_replicas: int
     hosts_per_replica: int
     procs_per_host: int
     degrees: dict[str, int]
-    """Mesh axis -> ranks along it: the dense mesh, slowest first, then ``ep`` and ``efsdp`` of the experts."""
+    """The size of each axis of the dense mesh, outermost first, and then of ``ep`` and ``efsdp``."""
     parameters: int
-    """Of the whole model."""
+    """The number of parameters of the whole model."""
     active: int
-    """Of them, those that one token goes through: all but the experts it is not sent to."""
-    kinds: list[Kind]
-    """One a pipeline rank."""
+    """The number of parameters that are active per token."""
+    groups: list[RankGroup]
+    """One group per pipeline rank."""
     model: Any = field(compare=False, repr=False)
-    """All of it, on the meta device."""
+    """The unsharded model on the meta device."""
     gpu: str | None
     notes: list[str]
-    """What is allowed and costs something."""
+    """Notes on settings that are valid but inefficient."""
     advice: dict[str, list[str]]
-    """Item of memory -> the options that make it smaller, those in use left out."""
+    """For each memory item, the options that would reduce it and are not in use yet."""
 
     @property
-    def worst(self) -> Kind:
-        """The ranks that need most memory."""
-        return max(self.kinds, key=lambda kind: kind.memory.total)
+    def worst(self) -> RankGroup:
+        """The group that needs the most memory."""
+        return max(self.groups, key=lambda group: group.memory.total)
 
     @property
-    def lightest(self) -> Kind:
-        return min(self.kinds, key=lambda kind: kind.memory.total)
+    def lightest(self) -> RankGroup:
+        return min(self.groups, key=lambda group: group.memory.total)
 
     @property
     def layout(self) -> str:
-        """One line: how the ranks are made up and arranged."""
+        """A one-line description of the ranks and their mesh."""
         replica = self.hosts_per_replica * self.procs_per_host
         axes = dict(self.degrees)
         experts = f"ep {axes.pop('ep')} x efsdp {axes.pop('efsdp')}"
@@ -93,24 +94,24 @@ class Estimate:
         """Return the error and its remedies if a rank does not fit into ``monarch.target_gpu``, else None."""
         if self.gpu is None:
             return None
-        size, kind = capacity(self.gpu), self.worst
-        if kind.memory.total <= size:
+        size, group = capacity(self.gpu), self.worst
+        if group.memory.total <= size:
             return None
-        item, most = max(kind.memory.items.items(), key=lambda pair: pair[1])
-        help_ = self.advice.get(item, [])
+        item, largest = max(group.memory.items.items(), key=lambda pair: pair[1])
+        remedies = self.advice.get(item, [])
         return (
-            f'monarch.target_gpu "{self.gpu}" has {_gib(size)}, and rank {kind.rank} of each replica needs '
-            f"{_gib(kind.memory.total)}: most of it, {_gib(most)}, for its {item}."
-            + (f" Smaller with: {'; '.join(help_)}." if help_ else "")
+            f'monarch.target_gpu "{self.gpu}" has {_gib(size)}, and rank {group.rank} of each replica needs '
+            f"{_gib(group.memory.total)}: most of it, {_gib(largest)}, for its {item}."
+            + (f" Smaller with: {'; '.join(remedies)}." if remedies else "")
         )
 
 
 def measure(config: MonarchTrainer.Config) -> Estimate:
-    """Build the meshes and the shards of every kind of rank and count what is in their memory.
+    """Shard the model for each pipeline rank and count its memory.
 
-    The configuration is not changed, and the process is left as it was. Takes about a second a pipeline rank.
+    This changes neither the configuration nor global state, and takes about a second per pipeline rank.
 
-    Raises ConfigError for degrees that do not fit the model, and with TorchTitan's own words for what else it refuses.
+    Raises ConfigError if the degrees do not fit the model, or if TorchTitan rejects the configuration.
     """
     titan.check_parallelism(config)
     if not (facts := titan.facts(config)).is_language_model:
@@ -118,11 +119,11 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
 
-    model, kinds, notes = titan.MetaModel(config), [], []
+    model, groups, notes = titan.MetaModel(config), [], []
     for rank in model.first_ranks():
         with model.on_rank(rank) as part:
-            kinds.append(_kind(model, part))
-            notes += _padding(part)
+            groups.append(_rank_group(model, part))
+            notes += _padding_notes(part)
     dims = model.dims
     parameters, active = titan.parameter_counts(model.whole)
     return Estimate(
@@ -133,18 +134,34 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         | {"efsdp": dims.dp_shard * dims.cp * dims.tp // dims.ep},
         parameters=parameters,
         active=active,
-        kinds=kinds,
+        groups=groups,
         model=model.whole,
         gpu=gpu,
-        notes=[*_idle(config), *notes],
+        notes=[*_idle_notes(config), *notes],
         advice=_advice(config, active != parameters),
     )
 
 
-def _kind(model: titan.MetaModel, part: titan.Part) -> Kind:
+def check_memory(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError if a local CPU run lacks the memory even for parameters, gradients and optimizer states."""
+    monarch, facts = config.monarch, titan.facts(config)
+    if monarch.scheduler != "local" or upstream.accelerator() is not None or not facts.is_language_model:
+        return
+    size = sum(parameter.numel() * parameter.element_size() for parameter in titan.MetaModel(config).whole.parameters())
+    needed = MIN_COPIES * size * monarch.num_replicas * facts.dp_replicate
+    memory = psutil.virtual_memory().total + psutil.swap_memory().total
+    if needed > memory:
+        raise ConfigError(
+            f"{facts.model_name} must fit into the memory of this host, which has no GPU: "
+            f"{monarch.num_replicas} replicas (monarch.num_replicas) need at least {needed / 2**30:,.0f} GiB, got "
+            f"{memory / 2**30:,.0f} GiB."
+        )
+
+
+def _rank_group(model: titan.MetaModel, part: titan.Part) -> RankGroup:
     from monarch_titan.estimate.memory import rank_memory
 
-    return Kind(
+    return RankGroup(
         rank=part.rank,
         coordinates=part.coordinates,
         ranks=model.world_size // model.dims.pp,
@@ -154,8 +171,8 @@ def _kind(model: titan.MetaModel, part: titan.Part) -> Kind:
     )
 
 
-def _idle(config: MonarchTrainer.Config) -> list[str]:
-    """What the degrees allow and what costs something all the same."""
+def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if there are too few micro-batches to fill the pipeline."""
     facts = titan.facts(config)
     microbatches, pp = facts.local_batch // facts.microbatch, facts.pp
     if microbatches >= pp:
@@ -163,53 +180,53 @@ def _idle(config: MonarchTrainer.Config) -> list[str]:
     return [f"training.local_batch_size gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."]
 
 
-def _padding(part: titan.Part) -> list[str]:
+def _padding_notes(part: titan.Part) -> list[str]:
 
     short = part.short_parameters()
     if not short:
         return []
-    return [f"On rank {part.rank} {len(short)} parameters have fewer rows than ranks that share them, as {short[0]}."]
+    return [f"On rank {part.rank} {len(short)} parameters have fewer rows than shards, such as {short[0]}."]
 
 
-# What would help -----------------------------------------------------------------------------------------------------
+# Advice --------------------------------------------------------------------------------------------------------------
 
 
-def _advice(config: MonarchTrainer.Config, mixture: bool) -> dict[str, list[str]]:
-    """Options that make each item smaller, the nearest first."""
+def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[str]]:
+    """Return the options that reduce each memory item, the most direct one first."""
 
-    facts, ours = titan.facts(config), config.fault_tolerance
+    facts, fault_tolerance = titan.facts(config), config.fault_tolerance
     shards = ["more monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1"]
     if facts.dp_replicate > 1:
         shards.insert(0, "parallelism.data_parallel_replicate_degree = 1")
     offload = [] if facts.offloads else ["training.enable_cpu_offload = true"]
     bf16 = [] if facts.bf16_optimizer_states else ['optimizer.implementation = "fused_opt_states_bf16"']
-    experts = ["more parallelism.expert_parallel_degree"] if mixture else []
-    whole = [*experts, "more parallelism.tensor_parallel_degree"]
+    experts = ["more parallelism.expert_parallel_degree"] if has_experts else []
+    gathered = [*experts, "more parallelism.tensor_parallel_degree"]
     if facts.pp == 1 and facts.reshard_policy == "never":
-        whole.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
+        gathered.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
     full = facts.recomputed == 1
-    tokens = ["less training.local_batch_size"] if facts.local_batch > 1 else []
-    tokens += ["more parallelism.context_parallel_degree", "less training.seq_len"]
-    fragments = [] if ours.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
+    tokens = ["smaller training.local_batch_size"] if facts.local_batch > 1 else []
+    tokens += ["more parallelism.context_parallel_degree", "smaller training.seq_len"]
+    fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     return {
         "parameters": shards + offload,
         "gradients": shards + offload,
         "optimizer states": bf16 + shards + offload,
         "outer state": shards + offload,
         "exchange between replicas": fragments + shards + offload,
-        "gathered parameters": whole,
-        "unreduced gradients": whole,
-        "float8": whole,
-        "activations": ([] if full else ["activation checkpointing in full"]) + tokens,
-        "logits": ["a loss in more chunks", *tokens],
+        "gathered parameters": gathered,
+        "unreduced gradients": gathered,
+        "float8": gathered,
+        "activations": ([] if full else ["full activation checkpointing"]) + tokens,
+        "logits": ["more loss chunks", *tokens],
     }
 
 
-# For people ----------------------------------------------------------------------------------------------------------
+# Output --------------------------------------------------------------------------------------------------------------
 
 
 def render(estimate: Estimate) -> RenderableType:
-    """The layout, a table with one row an item of memory, the notes and what does not fit."""
+    """Render the layout, a table of memory items, the notes and whether the job fits the GPU."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -223,13 +240,13 @@ def render(estimate: Estimate) -> RenderableType:
     table.add_column(f"rank {worst.rank}, pp {worst.coordinates['pp']}", justify="right")
     if lightest is not worst:
         table.add_column(f"rank {lightest.rank}, pp {lightest.coordinates['pp']}", justify="right")
-    kinds = [worst] if lightest is worst else [worst, lightest]
+    groups = [worst] if lightest is worst else [worst, lightest]
     for item in worst.memory.items:
-        if any(kind.memory.items.get(item) for kind in kinds):
-            table.add_row(item, *(_gib(kind.memory.items.get(item, 0)) for kind in kinds))
-    table.add_row("at most at once", *(_gib(kind.memory.total) for kind in kinds), style="bold")
+        if any(group.memory.items.get(item) for group in groups):
+            table.add_row(item, *(_gib(group.memory.items.get(item, 0)) for group in groups))
+    table.add_row("peak", *(_gib(group.memory.total) for group in groups), style="bold")
     for item in worst.memory.host:
-        table.add_row(f"{item} (host)", *(_gib(kind.memory.host[item]) for kind in kinds))
+        table.add_row(f"{item} (host)", *(_gib(group.memory.host[item]) for group in groups))
     lines = [*map(Text, estimate.layout.split("; ")), Text(size), Text(), table]
     lines += [Text(f"note: {note}") for note in estimate.notes]
     if estimate.gpu is not None:
@@ -251,23 +268,3 @@ def _count_text(number: int) -> str:
         if number >= scale:
             return f"{number / scale:,.2f}{unit}"
     return f"{number:,}"
-
-
-COPIES = 3
-"""Of a parameter's bytes that training takes at least: itself, its gradient and a state of the optimizer."""
-
-
-def check_memory(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError where parameters, gradients and optimizer states alone are more than there is room for."""
-    monarch, facts = config.monarch, titan.facts(config)
-    if monarch.scheduler != "local" or upstream.accelerator() is not None or not facts.is_language_model:
-        return
-    size = sum(parameter.numel() * parameter.element_size() for parameter in titan.MetaModel(config).whole.parameters())
-    needed = COPIES * size * monarch.num_replicas * facts.dp_replicate
-    memory = psutil.virtual_memory().total + psutil.swap_memory().total
-    if needed > memory:
-        raise ConfigError(
-            f"{facts.model_name} must fit into the memory of this machine, which has no GPU: "
-            f"{monarch.num_replicas} replicas (monarch.num_replicas) need at least {needed / 2**30:,.0f} GiB, got "
-            f"{memory / 2**30:,.0f} GiB."
-        )

@@ -1,7 +1,7 @@
-"""What one rank's memory is filled with: exact for what is sharded, an estimate for what comes and goes.
+"""Count the memory of one rank: exactly for sharded state, approximately for temporary buffers.
 
-Two moments are compared, because what they need beside the state is never there together: the end of a forward pass
-with the first blocks of the backward pass, and the exchange with the other replicas. The total is the larger one.
+Memory peaks at two moments, whose temporary buffers never coexist: the start of the backward pass, and the exchange
+with the other replicas. The total is the larger peak.
 
     state      parameters, buffers, gradients, optimizer states, outer state      from the first step on
     training   + gathered parameters, unreduced gradients, float8, activations, logits
@@ -29,17 +29,17 @@ FP32 = 4
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Memory:
-    """Bytes of one rank, by what they are for."""
+    """The bytes of one rank, by purpose."""
 
     state: dict[str, int]
     training: dict[str, int]
     exchange: dict[str, int]
     host: dict[str, int] = field(default_factory=dict)
-    """What ``training.enable_cpu_offload`` keeps in the host's memory instead, for this rank."""
+    """The items that ``training.enable_cpu_offload`` moves to host memory."""
 
     @property
     def items(self) -> dict[str, int]:
-        """All that is on the device at some time."""
+        """All items that use GPU memory at some point."""
         return self.state | self.training | self.exchange
 
     @property
@@ -49,7 +49,7 @@ class Memory:
 
     @property
     def total(self) -> int:
-        """Bytes on the device when it is fullest."""
+        """Peak bytes on the GPU."""
         return sum(self.state.values()) + max(sum(self.training.values()), sum(self.exchange.values()))
 
 
@@ -75,7 +75,7 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
         host = sharded | {"exchange between replicas": exchange}
         return Memory(state=kept, training=training, exchange={}, host=host)
     exchanged = {"exchange between replicas": exchange}
-    if config.fault_tolerance.fragment_sync_delay:  # while it travels, the replica trains
+    if config.fault_tolerance.fragment_sync_delay:  # the exchange overlaps with training
         return Memory(state=sharded | kept, training=training | exchanged, exchange={})
     return Memory(state=sharded | kept, training=training, exchange=exchanged)
 
@@ -90,36 +90,36 @@ def _nbytes(tensor: torch.Tensor) -> int:
 
 
 def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> tuple[int, int]:
-    """What the outer optimizer keeps (training/outer.py) and what an exchange needs for a moment (also gradients.py).
+    """Return the bytes of the outer optimizer's state and of the temporary buffer of an exchange.
 
-    Fragments are taken to be of equal size, which the parameters that they consist of allow more or less.
+    Fragments are assumed to have equal sizes. This is approximate, because they consist of whole parameters.
     """
-    ours = config.fault_tolerance
-    if not ours.enable:
+    section = config.fault_tolerance
+    if not section.enable:
         return 0, 0
     numel = sum(local(parameter).numel() for _, parameter in parameters)
-    match ours.semi_sync_method:
+    match section.semi_sync_method:
         case "none":
             return 0, FP32 * sum(local(p).numel() for _, p in parameters if p.requires_grad)
         case "local_sgd":
             copies, fragment = 1, numel
         case "diloco":
-            copies, fragment = 2 if ours.outer_optimizer.momentum else 1, -(-numel // ours.num_fragments)
+            copies, fragment = 2 if section.outer_optimizer.momentum else 1, -(-numel // section.num_fragments)
         case method:
-            raise AssertionError(f"a method without a count: {method}")
+            raise AssertionError(f"unknown method: {method}")
     float8, exchange = config.float8_comm, FP32 * (fragment + 1)
     if float8.between_replicas and float8.error_feedback and fragment >= float8.min_numel:
-        # The residual, and the sum as it comes off the wire (float8/collectives.py). Other wire buffers are small.
+        # Add the residual and the quantized sum. The other communication buffers are small.
         return (copies + 1) * FP32 * numel, exchange + fragment * 33 // 32
     return copies * FP32 * numel, exchange
 
 
 def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, int]:
-    """Parameters in one piece and gradients before they are reduced.
+    """Return the bytes of gathered parameters, unreduced gradients and FP8 copies.
 
-    FSDP gathers the next unit while it computes one, so two are there, and those that are not resharded. A backward
-    pass has one unit's gradients in the compute dtype and, to be reduced, in the reduce dtype. With pipeline
-    parallelism gradients are reduced only after the last micro-batch and nothing is resharded between: all of it stays.
+    FSDP prefetches one unit, so two are gathered at a time, in addition to units that are not resharded. The backward
+    pass holds one unit's gradients in both the compute dtype and the reduce dtype. A pipeline neither reshards nor
+    reduces until its last micro-batch, so it holds the parameters and gradients of all units.
     """
     facts, units = titan.facts(config), part.gathered_units()
     policy, pipelined, size, reduced = facts.reshard_policy, facts.pp > 1, facts.param_bytes, facts.reduce_bytes
@@ -127,20 +127,19 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
     if pipelined or not facts.reshards:
         gathered = sum(numels)
     else:
-        stays = [(name, numel) for name, numel in units if policy != "always" and name in ("", "norm", "lm_head")]
-        passing = sorted((numel for name, numel in units if (name, numel) not in stays), reverse=True)
-        gathered = sum(numel for _, numel in stays) + sum(passing[:2])
+        resident = [(name, numel) for name, numel in units if policy != "always" and name in ("", "norm", "lm_head")]
+        transient = sorted((numel for name, numel in units if (name, numel) not in resident), reverse=True)
+        gathered = sum(numel for _, numel in resident) + sum(transient[:2])
     largest = numels[0] if numels else 0
-    waiting = sum(numels) * reduced if pipelined else 0
+    accumulated = sum(numels) * reduced if pipelined else 0
     return {
         "gathered parameters": gathered * size,
-        "unreduced gradients": waiting + largest * (size + reduced),
+        "unreduced gradients": accumulated + largest * (size + reduced),
         "float8": largest * _float8_copies(config),
     }
 
 
 def _float8_copies(config: MonarchTrainer.Config) -> int:
-    """Bytes a parameter of the unit at hand that float8 adds: its cast weights, what FSDP gathers of it in FP8, and
-    what FSDP sends and receives of its gradient."""
+    """Return FP8's extra bytes per parameter of a unit: cast weights, all-gather output and reduce-scatter buffers."""
     comm = config.float8_comm
     return titan.facts(config).quantized + comm.all_gather + 2 * comm.reduce_scatter

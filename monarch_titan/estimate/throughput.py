@@ -1,12 +1,9 @@
-"""What GPUs can do, by the names that ``monarch.target_gpu`` gives them.
+"""A table of GPUs, and a model of the time of a training step on them.
 
-How long a training step takes on GPUs that are not there.
+Each part of a step takes its FLOPs or bytes divided by a published rate from ``GPUS``. ``MATMUL_EFFICIENCY``,
+``ATTENTION_EFFICIENCY`` and ``OVERLAP_SLOWDOWN`` were tuned to the published runs in ``tests/unit/test_throughput.py``.
 
-Each part of a step is its operations or bytes over a rate that was measured elsewhere (``gpus.py``). ``USED``,
-``ATTENTION`` and ``TAKEN`` were set by hand with the published runs of tests/unit/test_throughput.py in sight.
-
-What is left out: context parallelism's own exchange, starts of kernels, experts that get more tokens than others, and
-loading data.
+Not modelled: the communication of context parallelism, kernel launches, load imbalance among experts and data loading.
 """
 
 from __future__ import annotations
@@ -18,36 +15,68 @@ from dataclasses import dataclass, replace
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.port import Costs
 
+MATMUL_EFFICIENCY = 0.75
+"""The share of the best measured matmul rate that training reaches, with its less favorable shapes and clocks."""
+
+ATTENTION_EFFICIENCY = 0.5
+"""The rate of FlashAttention and FlexAttention, forward and backward, relative to matrix products."""
+
+NETWORK_EFFICIENCY = 0.9
+"""The share of the network's bandwidth that large messages reach."""
+
+COPY_EFFICIENCY = 0.8
+"""The share of the data sheet's bandwidth that copies and collectives reach."""
+
+OVERLAP_SLOWDOWN = 0.15
+"""The delay that a collective adds to overlapping computation, as a share of the collective's time."""
+
+BACKWARD, FLOAT8, EAGER = 1.2, 3.0, 2.2
+"""Elementwise memory traffic of the backward pass and of FP8 casts, relative to the forward pass, and the factor on all
+of it without a compiler that fuses operations.
+"""
+
+LOGIT_BYTES, EAGER_LOGIT_BYTES = 16, 30
+"""Memory traffic per logit in the loss."""
+
+OPTIMIZER_BYTES = 30
+"""Memory traffic per parameter in AdamW with fp32 states."""
+
+TENSOR_MESSAGES = 10
+"""All-gathers and reduce-scatters of hidden states per block with tensor parallelism, forward and backward."""
+
+ASYNC_TP_OVERLAP = 0.7
+"""The share of their time that async tensor parallelism hides behind matrix products."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Gpu:
-    """Its memory, and rates in operations or bytes a second."""
+    """A GPU's memory, and its rates in FLOPs or bytes per second."""
 
     memory: float
-    """Usable, in GiB."""
+    """Usable memory in GiB."""
     peak: float
-    """Of matrix products in bf16, by the data sheet: what MFU is a share of."""
+    """The data sheet's rate of bf16 matrix products, which is the denominator of MFU."""
     bf16: float
-    """Of matrix products, the best that was measured."""
+    """The best measured rate of bf16 matrix products."""
     float8: float
     bandwidth: float
-    """Of its memory."""
+    """Memory bandwidth."""
     link: float
-    """To the other GPUs of its host, one way."""
+    """Bandwidth to the other GPUs of the host, in one direction."""
     network: float
-    """To other hosts, one way, of a machine with a network card for each GPU."""
-    joined: int = 8
-    """GPUs that the links join."""
+    """Bandwidth to other hosts, in one direction, with one network card per GPU."""
+    per_host: int = 8
+    """The number of GPUs that ``link`` connects."""
 
 
-# Memory is what torch reports as the total capacity: the least of what out-of-memory messages in public bug reports
-# show, as in "a total capacity of 79.14 GiB", where A100 and H100 look alike. Less than the name says, because NVIDIA
-# counts in 10^9 bytes and drivers keep some. By the data sheets: AMD Instinct MI300X 192, MI325X 256 and MI355X 288 GB;
-# NVIDIA A100 80, H100 SXM 80 and H200 141 GB. A B200 has 180 or 192 GB by the source; the reports agree on 178.35 GiB.
+# Memory is the total capacity that torch reports: the lowest value in the out-of-memory messages of public bug reports
+# ("a total capacity of 79.14 GiB"), which do not tell A100 from H100. It is below the nominal size because NVIDIA
+# counts in 10^9 bytes and drivers reserve some. Data sheets: AMD Instinct MI300X 192, MI325X 256 and MI355X 288 GB;
+# NVIDIA A100 80, H100 SXM 80 and H200 141 GB. Sources give 180 or 192 GB for the B200; the reports agree on 178.35 GiB.
 #
 # Measured matrix products: for NVIDIA and the MI355X the table "Maximum Achievable Matmul FLOPS" of Stas Bekman's
 # Machine Learning Engineering, for MI300X and MI325X AMD's "Measuring Max-Achievable FLOPs, part 2". The A100 has no
-# FP8, and for the MI355X no measurement of it was found: twice its bf16. The rest is what the vendors state.
+# FP8. The MI355X's FP8 rate is taken as twice its bf16 rate, for lack of a measurement. Other rates are the vendors'.
 GPUS = {
     "A100-80GB": Gpu(
         memory=79.14, peak=312e12, bf16=271.2e12, float8=271.2e12, bandwidth=2.0e12, link=300e9, network=25e9
@@ -69,165 +98,145 @@ GPUS = {
 }
 
 
-def known(name: str) -> Gpu:
-    """The GPU of this name; case does not matter.
+def find_gpu(name: str) -> Gpu:
+    """Return the GPU with this name, ignoring case.
 
-    Raises ConfigError, with the nearest name, for one that is not in the table.
+    Raises ConfigError with the nearest name if it is unknown.
     """
     by_name = {each.lower(): each for each in GPUS}
     if name.lower() in by_name:
         return GPUS[by_name[name.lower()]]
     near = [each for each in by_name if name and each.startswith(name.lower())]
     near = near or difflib.get_close_matches(name.lower(), by_name, n=1, cutoff=0.4)
-    hint = f"did you mean {by_name[near[0]]}?" if near else "another GPU's memory has to be compared by hand."
+    hint = f"did you mean {by_name[near[0]]}?" if near else "for another GPU, compare the memory yourself."
     raise ConfigError(f'monarch.target_gpu must be one of {", ".join(GPUS)}, got "{name}"; {hint}')
 
 
 def capacity(name: str) -> int:
-    """Bytes that torch can use on the GPU of this name. Raises ConfigError as ``known`` does."""
-    return int(known(name).memory * 2**30)
-
-
-USED = 0.75
-"""What trainings reach of the best measured rate of matrix products, whose shapes and clocks are not a model's."""
-ATTENTION = 0.5
-"""The rate of FlashAttention and FlexAttention, forward and backward, to that of matrix products."""
-LINE = 0.9
-"""What large messages reach of a network's rate."""
-MOVED = 0.8
-"""What copies and collectives reach of a data sheet's bandwidth."""
-TAKEN = 0.15
-"""How much a collective slows down what is computed meanwhile, as a share of its own time."""
-
-BACKWARD, FLOAT8, EAGER = 1.2, 3.0, 2.2
-"""Memory traffic between matrix products, to that of a forward pass: of a backward pass, of casts to FP8 and, without a
-compiler that puts operations together, of everything."""
-LOGIT_BYTES, EAGER_LOGIT_BYTES = 16, 30
-"""Traffic of a logit in the loss."""
-OPTIMIZER_BYTES = 30
-"""Traffic of a parameter in AdamW, whose states are fp32."""
-TENSOR_MESSAGES = 10
-"""Times that a block gathers or scatters its hidden states in tensor parallelism, in a forward and a backward pass."""
-HIDDEN = 0.7
-"""Share of these that does not show where they travel while parts of the products are computed."""
+    """Return the bytes that torch can use on a GPU. Raises ConfigError for an unknown name."""
+    return int(find_gpu(name).memory * 2**30)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Layout:
-    """How a replica trains it."""
+    """The parallelism, batch size and precision of a replica."""
 
     ranks: int
     tensor: int = 1
     context: int = 1
     pipeline: int = 1
     stages: int = 1
-    """On each pipeline rank."""
+    """Stages per pipeline rank."""
     expert: int = 1
     sequences: float
-    """That go through the model at once."""
+    """Sequences per micro-batch."""
     seq_len: int
     passes: int = 1
-    """Micro-batches of a step."""
+    """Micro-batches per step."""
     recomputed: float = 0.0
     """Share of the forward pass's products that the backward pass repeats; 1 for everything."""
     float8: bool = False
     compiled: bool = False
-    hides_tensor: bool = False
-    """Whether tensor parallelism's messages travel while parts of the products are computed."""
+    async_tp: bool = False
+    """Whether tensor parallelism overlaps its communication with matrix products."""
     resharded: bool = True
-    """Whether FSDP gathers parameters anew for each pass."""
-    once_a_host: bool = False
-    """Whether a token is sent once to a host with several of its experts."""
+    """Whether FSDP gathers the parameters again for each pass."""
+    dispatches_per_host: bool = False
+    """Whether a token is sent once per host instead of once per expert."""
     gathered_bytes: float = 2
     reduced_bytes: float = 4
     dispatched_bytes: float = 2
 
     @property
     def tokens(self) -> float:
-        """Of a step, of the whole replica."""
+        """Tokens per step of the whole replica."""
         data = self.ranks / (self.tensor * self.context * self.pipeline)
         return self.sequences * self.seq_len * self.passes * data
 
 
 def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
-    """Seconds of a step by what they are for; together they are its time."""
+    """Return the seconds of a step by purpose. They add up to the step time."""
     tokens = layout.sequences * layout.seq_len / layout.context / layout.pipeline
     share = tokens / layout.tensor
-    rate, every = USED * gpu.bf16, layout.recomputed >= 1
-    blocks = USED * (gpu.float8 if layout.float8 else gpu.bf16)
-    a_pass = {
-        "matrix products": 2 * share * model.matrices * (3 + layout.recomputed) / blocks
+    rate, full_recompute = MATMUL_EFFICIENCY * gpu.bf16, layout.recomputed >= 1
+    block_rate = MATMUL_EFFICIENCY * (gpu.float8 if layout.float8 else gpu.bf16)
+    per_pass = {
+        "matrix products": 2 * share * model.matrices * (3 + layout.recomputed) / block_rate
         + 6 * share * model.vocabulary * model.hidden / rate,
-        "attention": share * layout.seq_len * model.attention * (3.5 + every) / (ATTENTION * gpu.bf16),
-        "memory traffic": share * _traffic(model, layout) / (MOVED * gpu.bandwidth),
-        "tensor parallelism": _tensor(model, gpu, layout, tokens),
-        "expert parallelism": _experts(model, gpu, layout, share),
+        "attention": share
+        * layout.seq_len
+        * model.attention
+        * (3.5 + full_recompute)
+        / (ATTENTION_EFFICIENCY * gpu.bf16),
+        "memory traffic": share * _traffic(model, layout) / (COPY_EFFICIENCY * gpu.bandwidth),
+        "tensor parallelism": _tensor_parallel_seconds(model, gpu, layout, tokens),
+        "expert parallelism": _expert_parallel_seconds(model, gpu, layout, share),
     }
-    computed = sum(a_pass.values())
+    computed = sum(per_pass.values())
     dense, experts = (model.parameters - model.experts) / layout.tensor, model.experts / layout.expert
     sharing = layout.ranks / layout.tensor / layout.pipeline
     held = (dense + experts) / layout.pipeline * (1 - 1 / sharing)
     # Ranks of a tensor-parallel group gather different parts at the same time.
-    bandwidth = MOVED * gpu.link
-    if layout.ranks > gpu.joined:
-        bandwidth = min(bandwidth, LINE * gpu.network * max(1, gpu.joined // layout.tensor))
+    bandwidth = COPY_EFFICIENCY * gpu.link
+    if layout.ranks > gpu.per_host:
+        bandwidth = min(bandwidth, NETWORK_EFFICIENCY * gpu.network * max(1, gpu.per_host // layout.tensor))
     once = 0.0
     if layout.resharded:
         sent = held * (2 * layout.gathered_bytes + layout.reduced_bytes) / bandwidth
-        copied = held * 2 * (2 * layout.gathered_bytes + layout.reduced_bytes) / (MOVED * gpu.bandwidth)
-        a_pass["FSDP"] = max(0.0, sent - 0.9 * computed) + TAKEN * sent + copied
+        copied = held * 2 * (2 * layout.gathered_bytes + layout.reduced_bytes) / (COPY_EFFICIENCY * gpu.bandwidth)
+        per_pass["FSDP"] = max(0.0, sent - 0.9 * computed) + OVERLAP_SLOWDOWN * sent + copied
     else:
         once = held * (layout.gathered_bytes + layout.reduced_bytes) / bandwidth / 2
-    times = {name: seconds * layout.passes for name, seconds in a_pass.items()}
+    times = {name: seconds * layout.passes for name, seconds in per_pass.items()}
     times["FSDP"] = times.get("FSDP", 0.0) + once
-    times["pipeline bubble"] = sum(a_pass.values()) * (layout.pipeline - 1) / layout.stages
-    times["optimizer"] = OPTIMIZER_BYTES * model.parameters / layout.ranks / (MOVED * gpu.bandwidth)
+    times["pipeline bubble"] = sum(per_pass.values()) * (layout.pipeline - 1) / layout.stages
+    times["optimizer"] = OPTIMIZER_BYTES * model.parameters / layout.ranks / (COPY_EFFICIENCY * gpu.bandwidth)
     return {name: seconds for name, seconds in times.items() if seconds}
 
 
 def exchange(model: Costs, gpu: Gpu, layout: Layout, replicas: int, sent_bytes: float = 4) -> float:
-    """Seconds of an outer step: a ring of replicas reduces what each rank holds, and its optimizer moves that."""
+    """Return the seconds of an outer step: a ring all-reduce of each rank's shard, and the outer optimizer."""
     held = model.parameters / layout.ranks
-    sent = 2 * (replicas - 1) / replicas * sent_bytes * held / (LINE * gpu.network)
-    return sent + 2 * OPTIMIZER_BYTES * held / (MOVED * gpu.bandwidth)
+    sent = 2 * (replicas - 1) / replicas * sent_bytes * held / (NETWORK_EFFICIENCY * gpu.network)
+    return sent + 2 * OPTIMIZER_BYTES * held / (COPY_EFFICIENCY * gpu.bandwidth)
 
 
 def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:
-    """By how much of itself the speed grows with each rate of the hardware, for a little more of it.
+    """Return the relative gain in speed per small relative gain in each hardware rate.
 
     Args:
-        seconds: what a step takes on a GPU.
+        seconds: returns the step time on a GPU.
     """
-    more, base = 1.01, seconds(gpu)
+    factor, base = 1.01, seconds(gpu)
     faster = {
-        "matrix products": replace(gpu, bf16=gpu.bf16 * more, float8=gpu.float8 * more),
-        "memory": replace(gpu, bandwidth=gpu.bandwidth * more),
-        "links in a host": replace(gpu, link=gpu.link * more),
-        "network": replace(gpu, network=gpu.network * more),
+        "matrix products": replace(gpu, bf16=gpu.bf16 * factor, float8=gpu.float8 * factor),
+        "memory": replace(gpu, bandwidth=gpu.bandwidth * factor),
+        "links in a host": replace(gpu, link=gpu.link * factor),
+        "network": replace(gpu, network=gpu.network * factor),
     }
-    return {name: (base / seconds(each) - 1) / (more - 1) for name, each in faster.items()}
+    return {name: (base / seconds(each) - 1) / (factor - 1) for name, each in faster.items()}
 
 
 def _traffic(model: Costs, layout: Layout) -> float:
-    """Bytes a token that operations between matrix products read and write."""
+    """Return the bytes per token that elementwise operations read and write."""
     passes = 1 + BACKWARD + (layout.recomputed > 0) + FLOAT8 * layout.float8
     logits = model.vocabulary * (LOGIT_BYTES if layout.compiled else EAGER_LOGIT_BYTES)
     return 2 * model.between * passes * (1 if layout.compiled else EAGER) + logits
 
 
-def _tensor(model: Costs, gpu: Gpu, layout: Layout, tokens: float) -> float:
+def _tensor_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, tokens: float) -> float:
     others = (layout.tensor - 1) / layout.tensor
     sent = TENSOR_MESSAGES * 2 * model.layers * model.hidden * tokens * others
-    return sent / (MOVED * gpu.link) * (1 - HIDDEN * layout.hides_tensor)
+    return sent / (COPY_EFFICIENCY * gpu.link) * (1 - ASYNC_TP_OVERLAP * layout.async_tp)
 
 
-def _experts(model: Costs, gpu: Gpu, layout: Layout, share: float) -> float:
-    """Tokens on their way to experts and back, forward and backward, in turn with what is computed."""
+def _expert_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, share: float) -> float:
+    """Return the seconds of expert dispatch and combine, forward and backward, without overlap."""
     if layout.expert == 1 or not model.dispatched:
         return 0.0
     sent = 4 * model.dispatched * layout.dispatched_bytes * share
-    if layout.expert <= gpu.joined:
+    if layout.expert <= gpu.per_host:
         return sent * (1 - 1 / layout.expert) / (0.7 * gpu.link)
-    hosts = layout.expert / gpu.joined
-    copies = hosts * (1 - (1 - 1 / hosts) ** model.top_k) / model.top_k if layout.once_a_host else 1.0
-    return sent * copies * (1 - 1 / hosts) / (LINE * gpu.network)
+    hosts = layout.expert / gpu.per_host
+    copies = hosts * (1 - (1 - 1 / hosts) ** model.top_k) / model.top_k if layout.dispatches_per_host else 1.0
+    return sent * copies * (1 - 1 / hosts) / (NETWORK_EFFICIENCY * gpu.network)

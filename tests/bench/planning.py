@@ -17,7 +17,7 @@ from pathlib import Path
 
 import monarch_titan as mt
 from monarch_titan.control.events import FaultInjected, OuterStep, Quorum
-from monarch_titan.estimate.plan import DAY, Assumed, plan
+from monarch_titan.estimate.plan import DAY, Assumptions, plan
 from tests.bench.common import Tables, events, short_run
 from tests.bench.models import llama3
 from tests.integration import warm
@@ -188,7 +188,7 @@ def predict(setting: Setting, run: Run, alone: float, recovery: float) -> float:
         config,
         gpu="H100-80GB",
         hosts=None,
-        assumed=Assumed(
+        assumed=Assumptions(
             days=1 / (DAY * failures) if failures else 1e9,
             recovery=recovery,
             network=setting.megabits * 1e6 / 8 / setting.ranks,

@@ -97,7 +97,7 @@ def test_another_model_is_refused(saved: Path) -> None:
     with TrainingRun(saved, *SHORT, "training.steps=20", "torchtitan.config=llama3_deeper") as run:
         assert run.finish() == 2, run.terminal()
         assert "the model must be that of the checkpoint to continue" in run.terminal()
-        assert "where layers.1." in run.terminal() and "give another dump_folder to begin anew" in run.terminal()
+        assert "where layers.1." in run.terminal() and "use another dump_folder to start a new run" in run.terminal()
 
 
 @pytest.fixture(scope="module")

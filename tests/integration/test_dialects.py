@@ -13,7 +13,7 @@ from tests.integration.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
-ERA = """
+LEGACY = """
 [model]
 name = "llama3_ft"
 flavor = "debugmodel"
@@ -54,9 +54,9 @@ def train(tmp_path: Path, config: str, *overrides: str) -> TrainingRun:
     return run
 
 
-def test_file_of_the_toml_era_and_a_monarch_section(tmp_path: Path) -> None:
+def test_legacy_file_and_a_monarch_section(tmp_path: Path) -> None:
     file = tmp_path / "old.toml"
-    file.write_text(ERA + MONARCH)
+    file.write_text(LEGACY + MONARCH)
     run = train(tmp_path, str(file), *SMALL, *LOCAL)
     (started,) = run.events(RunStarted)
     assert (started.num_replicas, started.method, started.sync_steps) == (2, "diloco", 4)
@@ -65,9 +65,9 @@ def test_file_of_the_toml_era_and_a_monarch_section(tmp_path: Path) -> None:
     assert resolved["torchtitan"]["converters"]["float8_linear"] == {"filter_fqns": ["lm_head"], "enable": False}
 
 
-def test_file_of_the_toml_era_alone_trains_one_replica(tmp_path: Path) -> None:
+def test_legacy_file_alone_trains_one_replica(tmp_path: Path) -> None:
     file = tmp_path / "old.toml"
-    file.write_text(ERA.partition("[fault_tolerance]")[0])
+    file.write_text(LEGACY.partition("[fault_tolerance]")[0])
     run = train(tmp_path, str(file), *SMALL, *LOCAL)
     assert run.events(RunStarted)[0].num_replicas == 1
     assert len(run.events(Step)) == 8

@@ -119,4 +119,4 @@ def test_what_cannot_be_gone_on_from_is_not_written_over(tmp_path: Path) -> None
     (model / "model.safetensors").write_bytes(b"weights")
     with TrainingRun(tmp_path, *PAIR) as run:
         assert run.finish() == 2
-        assert "where a run would begin anew and write over replica_0/checkpoint/step-40" in run.terminal()
+        assert "where a new run would overwrite replica_0/checkpoint/step-40" in run.terminal()

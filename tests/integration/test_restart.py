@@ -86,7 +86,7 @@ def test_checkpoint_goes_on_with_other_replicas_and_ranks(
     others = ("monarch.num_replicas=3", "monarch.procs_per_host=1")
     with again(*others) as run:
         assert run.finish() == 2
-        assert "was written by 2 replicas of 2 ranks, whose places in the data others cannot take" in run.terminal()
+        assert "was written by 2 replicas of 2 ranks, whose data positions fit no other layout" in run.terminal()
         assert not run.events()
     with again(*others, "checkpoint.exclude_from_loading=[dataloader]", "training.steps=35") as run:
         run.assert_ended_well(survivors=(0, 1), delay=2)

@@ -14,7 +14,12 @@ from tokenizers.models import WordLevel
 from monarch_titan import titan, upstream
 from monarch_titan.config.checks import check, check_float8_comm, check_here
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import crowded, not_saved, read_by_all, saved_later
+from monarch_titan.config.notes import (
+    checkpoint_delay_notes,
+    download_notes,
+    no_checkpoint_notes,
+    oversubscription_notes,
+)
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
@@ -120,8 +125,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ("monarch.spares=-1", "monarch.spares must be at least 0, got -1."),
         (
             "fault_tolerance.enable=false monarch.num_replicas=1 monarch.max_replicas=2",
-            "fault_tolerance.enable must be true to join the replicas when monarch.max_replicas is greater than 1 "
-            "(it is 2), got false.",
+            "fault_tolerance.enable must be true when monarch.max_replicas is greater than 1 (it is 2), got false.",
         ),
         ("monarch.procs_per_host=0", "monarch.procs_per_host must be at least 1, got 0."),
         (
@@ -137,7 +141,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ("monarch.hosts_per_replica=0", "monarch.hosts_per_replica must be at least 1, got 0."),
         (
             "monarch.hosts_per_replica=2",
-            'monarch.hosts_per_replica must be 1 with monarch.scheduler "local", which is one machine, got 2.',
+            'monarch.hosts_per_replica must be 1 with monarch.scheduler "local", which has one host, got 2.',
         ),
         (
             "monarch.ssh.names=[n0,n1]",
@@ -176,8 +180,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ),
         (
             "fault_tolerance.enable=false",
-            "fault_tolerance.enable must be true to join the replicas when monarch.num_replicas is greater than 1 "
-            "(it is 3), got false.",
+            "fault_tolerance.enable must be true when monarch.num_replicas is greater than 1 (it is 3), got false.",
         ),
         ("fault_tolerance.sync_steps=0", "fault_tolerance.sync_steps must be at least 1, got 0."),
         ("fault_tolerance.num_fragments=0", "fault_tolerance.num_fragments must be at least 1, got 0."),
@@ -468,7 +471,7 @@ WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split 
         (
             "muse_glimmer.muse_glimmer_debugmodel",
             "parallelism.spmd_backend=partial_dtensor",
-            'parallelism.spmd_backend must be "spmd_types" for muse_glimmer, which knows no other, and torch be 2.14 '
+            'parallelism.spmd_backend must be "spmd_types" for muse_glimmer, which needs this backend and torch 2.14 '
             'or newer, got "partial_dtensor".',
         ),
     ],
@@ -594,18 +597,18 @@ def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve,
     [("", ""), ("checkpoint.interval=10", "20, 40, 60"), ("checkpoint.interval=30", "40, 60, 100")],
 )
 def test_steps_at_which_checkpoints_come_are_told_where_they_are_others(resolve, options, steps):
-    told = saved_later(resolve("checkpoint.enable=true", *options.split()))
+    told = checkpoint_delay_notes(resolve("checkpoint.enable=true", *options.split()))
     assert [line.partition("at steps ")[2] for line in told] == ([f"{steps} and so on"] if steps else [])
 
 
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ("", "checkpoint.enable = false: nothing is saved, and a run that ends early can only begin again"),
+        ("", "checkpoint.enable = false: nothing is saved, and an interrupted run restarts from step 0"),
         ("checkpoint.enable=true", ""),
         (
             "checkpoint.enable=true checkpoint.load_only=true",
-            "checkpoint.load_only = true: nothing is saved, and a run that ends early can only begin again",
+            "checkpoint.load_only = true: nothing is saved, and an interrupted run restarts from step 0",
         ),
         (
             "checkpoint.last_save_in_hf=true",
@@ -614,7 +617,7 @@ def test_steps_at_which_checkpoints_come_are_told_where_they_are_others(resolve,
     ],
 )
 def test_run_that_saves_nothing_is_told(resolve, options, told):
-    assert not_saved(resolve(*options.split())) == ([told] if told else [])
+    assert no_checkpoint_notes(resolve(*options.split())) == ([told] if told else [])
 
 
 @pytest.mark.parametrize(
@@ -636,12 +639,12 @@ def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told
 def test_many_ranks_on_few_cores_are_told_and_may_train(resolve, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
     monkeypatch.setattr(upstream, "accelerator", lambda: None)
-    (line,) = crowded(resolve("monarch.num_replicas=16", "monarch.procs_per_host=8"))
+    (line,) = oversubscription_notes(resolve("monarch.num_replicas=16", "monarch.procs_per_host=8"))
     assert "monarch.num_replicas = 16, monarch.procs_per_host = 8: 128 ranks share 2 CPU cores" in line
-    assert crowded(resolve()) == []
-    assert crowded(resolve("monarch.num_replicas=16", "monarch.scheduler=slurm")) == []
+    assert oversubscription_notes(resolve()) == []
+    assert oversubscription_notes(resolve("monarch.num_replicas=16", "monarch.scheduler=slurm")) == []
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    assert crowded(resolve("monarch.num_replicas=16")) == []
+    assert oversubscription_notes(resolve("monarch.num_replicas=16")) == []
 
 
 def test_model_that_the_memory_of_this_machine_cannot_hold_is_refused(resolve, monkeypatch):
@@ -662,7 +665,7 @@ def test_streamed_files_that_every_rank_downloads_are_told(resolve, readers, mor
     config = resolve("dataloader.dataset=c4", "monarch.procs_per_host=8", readers)
     count = 8 * config.monarch.num_replicas
     told = f"each of {count} ranks downloads all 1024 files of c4; monarch.max_replicas = {more} would divide them"
-    assert read_by_all(config) == ([told] if more else [])
+    assert download_notes(config) == ([told] if more else [])
 
 
 def test_float8_communication_and_what_this_machine_cannot_load(resolve):
@@ -734,16 +737,16 @@ def test_what_this_machine_cannot_run(resolve, override, message):
 
 def test_linux_before_5_3_is_told_before_the_run(resolve, monkeypatch):
     monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))))
-    with pytest.raises(ConfigError, match=r"^Linux must be 5\.3 or newer here, to see processes end: Function not"):
+    with pytest.raises(ConfigError, match=r"^Linux must be 5\.3 or newer here, to detect process exits: Function not"):
         check_here(resolve())
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("optimizer_kwargs.lr=fast", "optimizer_kwargs.lr must be what AdamW takes ("),
-        ("optimizer_kwargs.lr=-1", "optimizer_kwargs.lr must be what AdamW takes (Invalid learning rate: -1), got -1."),
-        ("optimizer_kwargs.betas=[0.9,2]", "optimizer_kwargs.betas must be what AdamW takes ("),
+        ("optimizer_kwargs.lr=fast", "optimizer_kwargs.lr must be valid for AdamW ("),
+        ("optimizer_kwargs.lr=-1", "optimizer_kwargs.lr must be valid for AdamW (Invalid learning rate: -1), got -1."),
+        ("optimizer_kwargs.betas=[0.9,2]", "optimizer_kwargs.betas must be valid for AdamW ("),
         ("optimizer_kwargs.weight_decy=1", "weight_decy; did you mean weight_decay?"),
         ("optimizer_name=SGD", 'optimizer_name must be one of Adam, AdamW, DistMuon, got "SGD".'),
         ("pattern='('", "pattern must be a regular expression ("),
@@ -773,7 +776,7 @@ def test_unusable_dump_folder(tmp_path, resolve, folder, reason):
     path = tmp_path / folder
     with pytest.raises(ConfigError) as error:
         check_here(resolve(f"dump_folder={path}"))
-    assert str(error.value) == f"dump_folder must be a folder that can be written, got {str(path)!r}: {reason}."
+    assert str(error.value) == f"dump_folder must be a writable folder, got {str(path)!r}: {reason}."
 
 
 def test_dump_folder_that_exists_must_be_writable(tmp_path, resolve, monkeypatch):
@@ -781,5 +784,5 @@ def test_dump_folder_that_exists_must_be_writable(tmp_path, resolve, monkeypatch
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("tempfile.TemporaryFile", refuse)  # root may write anywhere
-    with pytest.raises(ConfigError, match=r"dump_folder must be a folder that can be written, .*: Permission denied\."):
+    with pytest.raises(ConfigError, match=r"dump_folder must be a writable folder, .*: Permission denied\."):
         check_here(resolve())

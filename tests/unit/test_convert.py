@@ -14,7 +14,7 @@ from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 
-FILES = Path(__file__).parent / "toml_era"
+FILES = Path(__file__).parent / "legacy_files"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 
 
@@ -69,7 +69,7 @@ def test_what_is_left_out_stays_as_a_comment_with_its_reason(write):
     assert "# validation.seq_len = 64: 0.3.0 validates with training.seq_len" in text.splitlines()
 
 
-def test_defaults_of_the_era_are_written_down(write):
+def test_legacy_defaults_are_written_down(write):
     training = tomli.loads(convert(write(MODEL)))["training"]
     assert training == {"disable_cuda_graphs": True}
 
@@ -166,7 +166,7 @@ def as_toml(values):
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.fixed_dictionaries({}, optional=VALUES))
-def test_any_file_of_the_era_converts_to_the_same(tmp_path_factory, values):
+def test_any_legacy_file_converts_to_the_same(tmp_path_factory, values):
     folder = tmp_path_factory.getbasetemp()
     old, new = folder / "any_old.toml", folder / "any_new.toml"
     old.write_text(as_toml(values))

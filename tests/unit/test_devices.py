@@ -77,20 +77,20 @@ def test_without_accelerators_there_is_room_for_all():
         (["monarch.num_replicas=2", "monarch.procs_per_host=2"], None),
         (
             ["monarch.num_replicas=4", "monarch.procs_per_host=2"],
-            "monarch.num_replicas must be at most 2 on 4 accelerators, with monarch.procs_per_host 2, got 4.",
+            "monarch.num_replicas must be at most 2 on 4 GPUs, with monarch.procs_per_host 2, got 4.",
         ),
         (
             ["monarch.num_replicas=4", "monarch.procs_per_host=1", "monarch.spares=1"],
-            "monarch.num_replicas must be at most 3 on 4 accelerators, with monarch.procs_per_host 1 and "
+            "monarch.num_replicas must be at most 3 on 4 GPUs, with monarch.procs_per_host 1 and "
             "monarch.spares 1, got 4.",
         ),
         (
             ["monarch.num_replicas=1", "monarch.procs_per_host=8"],
-            "monarch.procs_per_host must be at most 4, the accelerators of this machine, got 8.",
+            "monarch.procs_per_host must be at most 4, the GPUs of this host, got 8.",
         ),
         (
             ["monarch.num_replicas=2", "monarch.procs_per_host=4", "monarch.spares=1"],
-            "monarch.spares must be 0: 4 accelerators are enough for 1 replica of 4, spares included, got 1.",
+            "monarch.spares must be 0: 4 GPUs are enough for 1 replica of 4, spares included, got 1.",
         ),
     ],
 )

@@ -26,7 +26,7 @@ from monarch_titan.config.loader import base_config
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate import memory, throughput
 from monarch_titan.estimate.job import measure, render
-from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
 from monarch_titan.titan.v3 import model_size
 from monarch_titan.titan.v3.meta_model import MetaModel, local
 from monarch_titan.training.fragments import Fragment, outer_optimizer
@@ -74,10 +74,10 @@ def plain():
 
 FULL_SCALE = """
 import dataclasses, json, resource, time
-from monarch_titan.titan.v3.base_config import as_monarch, base_config
+from monarch_titan.config.loader import base_config
 from monarch_titan.estimate.job import measure
 from monarch_titan.options.sections import Base
-from monarch_titan.training.trainer import MonarchTrainer
+from monarch_titan.training.trainer import as_monarch
 config = as_monarch(base_config(Base(module="deepseek_v3", config="deepseek_v3_671b")))
 config.monarch.num_replicas, config.monarch.hosts_per_replica, config.monarch.procs_per_host = 4, 32, 8
 config.parallelism.expert_parallel_degree = 8
@@ -192,9 +192,7 @@ def test_padding_is_counted_and_noted():
     """256 rows of each norm over 300 ranks leave 44 with nothing but padding."""
     estimate = measure(configure(ranks=300))
     (note,) = estimate.notes
-    assert (
-        note.startswith("On rank 0 ") and "parameters have fewer rows than ranks that share them, as layers.0" in note
-    )
+    assert note.startswith("On rank 0 ") and "parameters have fewer rows than shards, such as layers.0" in note
     model = MetaModel(configure(ranks=300))
     with model.on_rank(299) as part:
         held = sum(local(p).nbytes for p in part.modules[0].parameters())
@@ -216,10 +214,10 @@ def test_every_rank_has_coordinates_of_its_own():
 
 def test_stages_are_those_that_torchtitan_makes():
     scale = measure(configure(**degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B"))
-    assert [kind.rank for kind in scale.kinds] == [0, 4]
-    assert [kind.coordinates["pp"] for kind in scale.kinds] == [0, 1]
-    assert [kind.ranks for kind in scale.kinds] == [4, 4]
-    assert [kind.parameters for kind in scale.kinds] == [(3 * LAYER + WORDS) // 4, (3 * LAYER + WORDS + NORM) // 4]
+    assert [group.rank for group in scale.groups] == [0, 4]
+    assert [group.coordinates["pp"] for group in scale.groups] == [0, 1]
+    assert [group.ranks for group in scale.groups] == [4, 4]
+    assert [group.parameters for group in scale.groups] == [(3 * LAYER + WORDS) // 4, (3 * LAYER + WORDS + NORM) // 4]
 
 
 def test_stages_named_by_the_user_and_several_a_rank():
@@ -227,7 +225,7 @@ def test_stages_named_by_the_user_and_several_a_rank():
     parts[-1] += ["norm", "lm_head"]
     options = {"parallelism__pipeline_parallel_schedule": "Interleaved1F1B"}
     scale = measure(configure(**degrees(pp=2), **options, parallelism__module_fqns_per_model_part=parts))
-    first, second = (kind.parameters for kind in scale.kinds)  # stages 0 and 2, 1 and 3
+    first, second = (group.parameters for group in scale.groups)  # stages 0 and 2, 1 and 3
     assert first == (WORDS + 2 * LAYER) // 4
     assert second == (4 * LAYER + WORDS + NORM) // 4
 
@@ -291,9 +289,9 @@ def test_optimizer_and_outer_state_are_what_the_real_ones_keep(plain):
         ({"fault_tolerance__semi_sync_method": "local_sgd"}, {"outer state": 0.5}),
         ({"fault_tolerance__outer_optimizer__momentum": 0.0}, {"outer state": 0.5}),
         ({"fault_tolerance__num_fragments": 4}, {"exchange between replicas": 0.25}),
-        ({"float8_comm__replicas": True}, {"outer state": 1.5, "exchange between replicas": 1 + 33 / 128}),
-        ({"float8_comm__replicas": True, "float8_comm__error_feedback": False}, {}),
-        ({"float8_comm__replicas": True, "float8_comm__min_numel": TOTAL}, {}),
+        ({"float8_comm__between_replicas": True}, {"outer state": 1.5, "exchange between replicas": 1 + 33 / 128}),
+        ({"float8_comm__between_replicas": True, "float8_comm__error_feedback": False}, {}),
+        ({"float8_comm__between_replicas": True, "float8_comm__min_numel": TOTAL}, {}),
         ({"training__seq_len": 512}, {"activations": 0.5, "logits": 0.5, "buffers": 0.5}),
         ({"training__local_batch_size": 8}, {"activations": 2, "logits": 2}),
         (degrees(cp=2), {"activations": 0.5, "logits": 0.5}),
@@ -420,7 +418,7 @@ def test_micro_batches_in_flight(schedule, batch, in_flight):
     config.parallelism.module_fqns_per_model_part = parts
     layer = count(LLAMA, 0).everything * 1024 * 2
     layers = 2 if schedule.startswith("Inter") else 3
-    found = [kind.memory.training["activations"] / layer / layers for kind in measure(config).kinds]
+    found = [group.memory.training["activations"] / layer / layers for group in measure(config).groups]
     assert found == pytest.approx(list(in_flight))
 
 
@@ -528,9 +526,9 @@ def test_shortage_names_what_takes_most_and_what_would_help(plain):
     assert dataclasses.replace(plain, gpu="H100-80GB").shortage() is None
     states = {"parameters": 10 * 2**30, "optimizer states": 200 * 2**30}
     fat = dataclasses.replace(plain.worst, memory=memory.Memory(state=states, training={}, exchange={}))
-    assert dataclasses.replace(plain, gpu="H200", kinds=[*plain.kinds, fat]).shortage() == (
-        'monarch.target_gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB: most of it, 200.00 GiB, for '
-        'its optimizer states. Smaller with: optimizer.implementation = "fused_opt_states_bf16"; more '
+    assert dataclasses.replace(plain, gpu="H200", groups=[*plain.groups, fat]).shortage() == (
+        'monarch.target_gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB: most of it, '
+        '200.00 GiB, for its optimizer states. Smaller with: optimizer.implementation = "fused_opt_states_bf16"; more '
         "monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1; "
         "training.enable_cpu_offload = true."
     )
@@ -542,12 +540,7 @@ def test_what_is_already_done_is_not_advised(plain):
 
 
 def test_the_gpu_is_taken_from_the_configuration():
-    @dataclasses.dataclass(kw_only=True, slots=True)
-    class WithGpu(Monarch):
-        gpu: str | None = None
-
-    config = configure()
-    config.monarch = WithGpu(procs_per_host=8, gpu="H200")
+    config = configure(monarch__target_gpu="H200")
     assert measure(config).gpu == "H200"
     config.monarch.target_gpu = "Voodoo 2"
     with pytest.raises(ConfigError, match=r"^monarch.target_gpu must be one of "):
@@ -569,7 +562,7 @@ def test_what_a_person_sees():
     worst, lightest = scale.worst, scale.lightest
     header = next(line for line in lines if "memory of a rank" in line)
     assert f"rank {worst.rank}" in header and f"rank {lightest.rank}" in header and worst is not lightest
-    total = next(line for line in lines if line.startswith("at most at once"))
+    total = next(line for line in lines if line.startswith("peak"))
     assert f"{worst.memory.total / 2**30:.2f} GiB" in total and f"{lightest.memory.total / 2**30:.2f} GiB" in total
     assert not any("float8" in line for line in lines)
     assert lines[-1] == "fits in MI300X (191.69 GiB)"

@@ -319,9 +319,9 @@ def test_bad_override_is_one_line(write, override, message):
         (
             "",
             "",
-            'add what to start from: a table [torchtitan] with module = "llama3" and config = "llama3_debugmodel"',
+            'add a base configuration: a table [torchtitan] with module = "llama3" and config = "llama3_debugmodel"',
         ),
-        ('[torchtitan]\nmodule = "llama3"\n', "", "add what to start from"),
+        ('[torchtitan]\nmodule = "llama3"\n', "", "add a base configuration"),
         ("steps =\n", ":1:8", "not TOML: Invalid value."),
         (BASE + "[training]\nsteps = 1\nsteps = 2\n", ":6:10", "not TOML: Cannot overwrite a value."),
         ("torchtitan = 5", ":1", "torchtitan must be a table, got 5."),

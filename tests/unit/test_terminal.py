@@ -153,7 +153,7 @@ def test_first_step_is_announced_with_its_size():
 
 
 def test_notes_on_options_follow_the_first_line():
-    note = "checkpoint.enable = false: nothing is saved, and a run that ends early can only begin again"
+    note = "checkpoint.enable = false: nothing is saved, and an interrupted run restarts from step 0"
     assert plain_lines(iter(begun(notes=[note])))[1] == f"[    0.0 s] {note}"
 
 

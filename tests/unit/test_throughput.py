@@ -85,9 +85,9 @@ SLOWER = (500 / 700) ** (1 / 3)
 """Power grows with the cube of a clock."""
 H100_500W = replace(H100, bf16=SLOWER * H100.bf16, float8=SLOWER * H100.float8, bandwidth=2.4e12)
 H800 = replace(H100, link=200e9)
-GB300 = replace(GPUS["B200"], bf16=1822e12, float8=3615.6e12, network=100e9, joined=72)
+GB300 = replace(GPUS["B200"], bf16=1822e12, float8=3615.6e12, network=100e9, per_host=72)
 TITAN = {"seq_len": 8192, "sequences": 2, "recomputed": 0.5}
-NVIDIA = {"sequences": 1, "hides_tensor": True, "resharded": False}
+NVIDIA = {"sequences": 1, "async_tp": True, "resharded": False}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +120,7 @@ RUNS = [
     published(TORCHTITAN, LLAMA_8B, H100_500W, 2540, ranks=8, context=2, compiled=True, float8=True,
               seq_len=65536, sequences=1, recomputed=1),
     published(TORCHTITAN, LLAMA_405B, H100_500W, 100, ranks=512, tensor=8, pipeline=8, passes=8, compiled=True,
-              float8=True, seq_len=8192, sequences=4, recomputed=1, hides_tensor=True, resharded=False),
+              float8=True, seq_len=8192, sequences=4, recomputed=1, async_tp=True, resharded=False),
     published("torchtitan, benchmarks/llama3-8b_h200_202506_trainy-whitefiber.md", LLAMA_8B, H200, 10938, ranks=32,
               compiled=True, float8=True, gathered_bytes=1, **TITAN),
     published("torchtitan, docs/graphtrainer-ptc26-runs-release", DEEPSEEK_V3, GB300, 5594, ranks=256, expert=64,
@@ -134,7 +134,7 @@ RUNS = [
     published(BENCHMARKING, GROK, H100, 1024 * 8192 / 20.83 / 512, ranks=512, tensor=4, pipeline=8, stages=8,
               context=2, expert=8, passes=128, seq_len=8192, **NVIDIA),
     published("NVIDIA NeMo AutoModel, docs/performance-summary.md", DEEPSEEK_V3, H100, 1002, ranks=256, pipeline=4,
-              stages=8, expert=64, passes=8, seq_len=4096, sequences=1, recomputed=0.5, once_a_host=True),
+              stages=8, expert=64, passes=8, seq_len=4096, sequences=1, recomputed=0.5, dispatches_per_host=True),
     published(FOUNDRY, MPT_70B, A100, 410, ranks=64, passes=4, seq_len=2048, sequences=8, recomputed=1,
               reduced_bytes=2),
     published(FOUNDRY, MPT_13B, A100, 2262, ranks=8, passes=3, seq_len=2048, sequences=2),
@@ -144,9 +144,9 @@ RUNS = [
 OTHERS = [
     published("torchtitan, docs/performance.md of 2024", LLAMA_8B, A100, 2973, ranks=64, **{**TITAN, "sequences": 1}),
     published("Llama 3 paper, table 4", LLAMA_405B, H100, 430e12 / LLAMA_405B.operations(8192), ranks=8192, tensor=8,
-              pipeline=16, stages=8, passes=32, seq_len=8192, **{**NVIDIA, "hides_tensor": False}),
+              pipeline=16, stages=8, passes=32, seq_len=8192, **{**NVIDIA, "async_tp": False}),
     published("DeepSeek-V3 technical report", DEEPSEEK_V3, H800, 1543, ranks=2048, pipeline=16, stages=2, expert=64,
-              passes=120, seq_len=4096, float8=True, once_a_host=True, **NVIDIA),
+              passes=120, seq_len=4096, float8=True, dispatches_per_host=True, **NVIDIA),
     published("MegaScale paper, table 1", GPT_175B, A100, 1984e3 / 12288, ranks=12288, tensor=8, pipeline=8, stages=6,
               passes=32, seq_len=2048, **NVIDIA),
     published("AMD ROCm blog on Primus projection", LLAMA_70B, GPUS["MI325X"], 1726, ranks=64, compiled=True,
@@ -208,12 +208,12 @@ def test_plan_of_a_recipe(capsys):
     for network in ("50", "1"):
         assert main([*plan, "--hosts", "4", "--network", network]) == 0
         told = capsys.readouterr().out
-        assert "tokens/s a GPU" in told
+        assert "tokens/s per GPU" in told
         exchanges.append(
             float(re.search(r"4 replicas average their models every \d+ steps, and wait ([\d.]+) s", told)[1])
         )
     assert exchanges[1] == pytest.approx(50 * exchanges[0], rel=0.05)
-    assert re.search(r"2 x 2 +[\d,]+ +\d+ GiB\n4 x 1, as here", told)
+    assert re.search(r"2 x 2 +[\d,]+ +\d+ GiB\n4 x 1, current", told)
     # Over 1 Gbit/s they mostly wait for each other, and so gain most from a faster network.
     assert re.search(r"10% more of +adds to the speed *\nnetwork +[5-9]", told)
     assert main([*plan, "--hosts", "0"]) == 2
@@ -231,15 +231,15 @@ def test_plan_takes_a_speed_that_was_measured(capsys):
     plan = ["plan", "llama3_8b_diloco", "--gpu", "H100-80GB", "--hosts", "4", "--speed", "1000", "--network", "1"]
     assert main(plan) == 0
     told = capsys.readouterr().out
-    efficiency = float(re.search(r"([\d.]+)% of the speed of one alone", told)[1]) / 100
+    efficiency = float(re.search(r"([\d.]+)% of the speed of a single replica", told)[1]) / 100
     assert 0.5 < efficiency < 0.95
-    assert f"{1000 * efficiency:,.0f} tokens/s a GPU" in told
+    assert f"{1000 * efficiency:,.0f} tokens/s per GPU" in told
     assert "matrix products" not in told
-    least = int(re.search(r"(\d+), least in all", told)[1])
+    least = int(re.search(r"(\d+), lowest total", told)[1])
     lost = {int(row[0]): sum(map(float, row[1:])) for row in re.findall(r"^(\d+)\D+([\d.]+)% +([\d.]+)%", told, re.M)}
     assert len(lost) > 4 and min(lost, key=lost.__getitem__) == least
 
 
 if __name__ == "__main__":
     for run in [*RUNS, *OTHERS]:
-        print(f"{run.error:+5.0%} of {run.speed:6,.0f} tokens/s a GPU: {run.source}")
+        print(f"{run.error:+5.0%} of {run.speed:6,.0f} tokens/s per GPU: {run.source}")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from monarch_titan.cli import main
 from monarch_titan.config.loader import find
 from monarch_titan.titan.v3.options import native_paths
-from monarch_titan.validate import examine
+from monarch_titan.validate import validate_options
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -31,7 +31,7 @@ def statuses(found):
 
 
 def test_every_key_of_a_file_of_today(write):
-    found = examine(find(write(NEW + "[training]\nsteps = 30\n"), ["monarch.num_replicas=2"]))
+    found = validate_options(find(write(NEW + "[training]\nsteps = 30\n"), ["monarch.num_replicas=2"]))
     assert found.config.training.steps == 30
     assert set(statuses(found)) == {"torchtitan.module", "torchtitan.config", "training.steps", "monarch.num_replicas"}
     assert set(statuses(found).values()) == {"applied"}
@@ -41,7 +41,7 @@ def test_every_key_of_a_file_of_today(write):
 @pytest.mark.parametrize("base", [NEW, OLD])
 def test_all_mistakes_are_found_at_once(write, base):
     text = '[training]\nsteps = "x"\nseq_len = 64\n[metrics]\nlogfreq = 1\n[monarch]\nnum_replicas = 1.5\n'
-    found = examine(find(write(base + text)))
+    found = validate_options(find(write(base + text)))
     assert found.config is None
     refused = {name for name, status in statuses(found).items() if status == "refused"}
     assert refused == {"training.steps", "metrics.logfreq", "monarch.num_replicas"}
@@ -51,13 +51,13 @@ def test_all_mistakes_are_found_at_once(write, base):
 
 
 def test_mistake_of_two_keys_together_is_told_once(write):
-    found = examine(find(write(NEW + "[compile]\nenable_async_tensor_parallel = true\n")))
+    found = validate_options(find(write(NEW + "[compile]\nenable_async_tensor_parallel = true\n")))
     (error,) = found.errors
     assert "compile" in error
 
 
 def test_base_that_is_wrong_is_told_once(write):
-    found = examine(find(write(NEW.replace("diloco", "dilco") + '[training]\nsteps = "x"\n')))
+    found = validate_options(find(write(NEW.replace("diloco", "dilco") + '[training]\nsteps = "x"\n')))
     (error,) = found.errors
     assert "did you mean llama3_debug_diloco?" in error
 
@@ -70,7 +70,7 @@ def test_base_that_is_wrong_is_told_once(write):
         (
             OLD,
             "[optimizer]\nlr = -1\n",
-            "run.toml:5: optimizer.lr (optimizer.param_groups.0.optimizer_kwargs.lr now) must be what AdamW takes",
+            "run.toml:5: optimizer.lr (optimizer.param_groups.0.optimizer_kwargs.lr now) must be valid for AdamW",
         ),
         (NEW, "[monarch]\nhosts_per_replica = 2\n", "run.toml:5: monarch.hosts_per_replica must be 1"),
     ],
@@ -108,10 +108,10 @@ def test_validate_writes_nothing(write, tmp_path, capsys):
 def test_printed(write, capsys):
     main(["validate", str(write(OLD + "[training]\ndataset = 'c4'\n[validation]\nseq_len = 64\n"))])
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0].endswith("run.toml: TOML era (TorchTitan 0.1 to 0.2), llama3 debugmodel")
+    assert lines[0].endswith("run.toml: TorchTitan 0.1 and 0.2, llama3 debugmodel")
     assert 'applied     training.dataset -> dataloader.dataset = "c4"' in lines
     assert "not applied validation.seq_len = 64   0.3.0 validates with training.seq_len" in lines
-    assert "default     training.disable_cuda_graphs = true   default of the TOML era" in lines
+    assert "default     training.disable_cuda_graphs = true   default of TorchTitan 0.1 and 0.2" in lines
 
 
 # A wrong key, type or value anywhere ---------------------------------------------------------------------------------
@@ -175,7 +175,7 @@ def error_of(tmp_path_factory, base, key, value):
     file = tmp_path_factory.getbasetemp() / "any.toml"
     section, _, name = key.rpartition(".")
     file.write_text(f"{base}[{section}]\n{name} = {json.dumps(value)}\n")
-    (error,) = examine(find(file)).errors
+    (error,) = validate_options(find(file)).errors
     return error
 
 

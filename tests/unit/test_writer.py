@@ -92,7 +92,7 @@ def test_configuration_without_a_base_is_shown_but_cannot_be_loaded(tmp_path, re
     text = to_toml(config)
     assert text.startswith("# Made in Python: to train this file, name the configuration function")
     assert tomli.loads(text)["training"]["steps"] == 7
-    with pytest.raises(ConfigError, match="add what to start from"):
+    with pytest.raises(ConfigError, match="add a base configuration"):
         reload(tmp_path, text)
 
 
@@ -101,7 +101,7 @@ def test_what_was_exchanged_in_python_is_named(resolve):
     assert "exchanged" not in to_toml(config)
     config.model_spec = model_registry("8B")
     config.loss = MSELoss.Config()
-    assert re.findall(r"# (\w+) was exchanged in Python", to_toml(config)) == ["model_spec", "loss"]
+    assert re.findall(r"# (\w+) was replaced in Python", to_toml(config)) == ["model_spec", "loss"]
 
 
 def test_policy_of_activation_checkpointing_is_said(tmp_path, resolve):

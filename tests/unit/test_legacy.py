@@ -1,4 +1,4 @@
-"""Files of the TOML era mean in 0.3.0 what they meant, key by key, and nothing of them is dropped in silence."""
+"""Every key of a file for TorchTitan 0.1 or 0.2 keeps its meaning, and none is dropped silently."""
 
 import dataclasses
 import re
@@ -15,7 +15,7 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import ASKS_NOTHING
 
-FILES = Path(__file__).parent / "toml_era"
+FILES = Path(__file__).parent / "legacy_files"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 
 
@@ -157,7 +157,7 @@ def test_images_of_flux_0_1_are_made_where_0_3_validates():
     assert (sampling.denoising_steps, sampling.classifier_free_guidance_scale) == (8, 4.0)
     assert sampling.enable_classifier_free_guidance
     said = {row.old: row.reason for row in load_given(find(FILES / "flux_0_1.toml")).rows if row.status != "default"}
-    assert said["eval.denoising_steps"] == "it means nothing with validation.enable = false"
+    assert said["eval.denoising_steps"] == "it has no effect with validation.enable = false"
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_options_that_meant_nothing_are_not_refused(write, text, key, reason):
     loaded = load_given(find(write(MODEL + text)))
     check(loaded.config, files=False)
     (said,) = (row.reason for row in loaded.rows if row.old == key)
-    assert said == f"it means nothing with {reason}"
+    assert said == f"it has no effect with {reason}"
 
 
 def test_values_that_only_the_old_versions_took(write):
@@ -230,7 +230,7 @@ def test_modes_of_activation_checkpointing(write, mode, policy):
 # Defaults -----------------------------------------------------------------------------------------------------------
 
 
-def test_silence_means_what_it_meant_in_the_era(write):
+def test_omitted_options_get_legacy_defaults(write):
     config = load(write(MODEL))
     (group,) = config.optimizer.param_groups
     kwargs = {"lr": 8e-4, "betas": (0.9, 0.95), "eps": 1e-8, "weight_decay": 0.1}
@@ -259,7 +259,7 @@ def test_replicas_are_joined_by_default_only_where_monarch_is_asked_for(write):
     assert (joined.enable, joined.semi_sync_method, joined.sync_steps) == (True, "diloco", 5)
 
 
-def test_options_that_are_new_or_on_the_command_line_do_not_bring_the_defaults_of_the_era(write):
+def test_options_that_are_new_or_on_the_command_line_do_not_bring_the_legacy_defaults(write):
     ours = MODEL + "[monarch]\nnum_replicas = 4\n"
     new = "[fault_tolerance]\nreplicas_per_region = 2\n[float8_comm]\nreplicas = true\n"
     for config in (load(write(ours + new)), load(write(ours), "fault_tolerance.fragment_sync_delay=2")):
@@ -270,7 +270,7 @@ def test_who_gives_steps_between_outer_steps_means_outer_steps(write):
     assert load(write(MODEL + "[fault_tolerance]\nsync_steps = 10\n")).fault_tolerance.semi_sync_method == "diloco"
 
 
-def test_outer_steps_of_the_era_keep_their_delay_and_their_quantization(write):
+def test_legacy_outer_steps_keep_their_delay_and_their_quantization(write):
     section = "[fault_tolerance]\nenable = true\nfragment_sync_delay = 2\nshould_quantize = true\n"
     config = load(write(MODEL + section + "[monarch]\nnum_replicas = 2\n"))
     assert (config.fault_tolerance.fragment_sync_delay, config.float8_comm.between_replicas) == (2, True)
@@ -306,7 +306,7 @@ def test_model_and_its_attention(write, name, flavor, expected):
     assert (config.model_spec.name, config.model_spec.flavor) == expected[:2]
 
 
-@pytest.mark.parametrize("name", legacy_options.NO_MODELS)
+@pytest.mark.parametrize("name", legacy_options.UNSUPPORTED_MODELS)
 def test_models_without_a_home_are_refused_by_name(write, name):
     with pytest.raises(
         ConfigError, match=rf"run\.toml:2: model\.name must be one of .*: TorchTitan 0\.3\.0 has .*'{name}'"
@@ -353,7 +353,7 @@ def test_converter_that_is_set_up_and_not_named_stays_off(write):
 def test_filter_that_no_layer_has_is_noted(write):
     text = f'{MODEL}[quantize.linear.float8]\nfilter_fqns = ["attention.wk", "output", "auto_filter_small_kn"]\n'
     notes = load_given(find(write(text))).notes
-    assert sum("'attention.wk' is in the name of no layer" in note for note in notes) == 1
+    assert sum("'attention.wk' matches no layer" in note for note in notes) == 1
 
 
 # What is refused or left out -----------------------------------------------------------------------------------------
@@ -415,7 +415,7 @@ def test_refused(write, text, line, message):
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = false\n", ASKS_NOTHING),
         ("[parallelism]\ndisable_loss_parallel = true\n", "TorchTitan 0.3.0 decides this by itself"),
         ("[activation_checkpoint]\nselective_ac_option = '2'\n", "no longer whole layers"),
-        ("[activation_checkpoint]\nmode = 'none'\npreserve_rng_state = true\n", "it means nothing with activation_"),
+        ("[activation_checkpoint]\nmode = 'none'\npreserve_rng_state = true\n", "it has no effect with activation_"),
         ("[validation]\nseq_len = 64\n", "0.3.0 validates with training.seq_len"),
         ("[memory_estimation]\nenable = true\n", "monarch-titan validate estimates memory"),
         ("[fault_tolerance]\ngroup_size = 2\n[monarch]\nnum_replicas = 2\n", "the number of replica groups, 2"),
@@ -472,7 +472,7 @@ def test_a_file_has_one_dialect(write):
 @pytest.mark.parametrize("text", ["[training]\nsteps = 1\n", "[monarch]\nnum_replicas = 1\n", ""])
 def test_what_both_dialects_hold_is_of_neither(write, text):
     assert not legacy.is_legacy(find(write(text)))
-    with pytest.raises(ConfigError, match="add what to start from"):
+    with pytest.raises(ConfigError, match="add a base configuration"):
         load(write(text))
 
 
