@@ -1,13 +1,19 @@
-"""A browser, for tests of the page of a run."""
+"""Setup for all tests, and the browser fixtures for the page of a run."""
 
 from __future__ import annotations
 
+import gc
 import re
 import shutil
 import subprocess
 import sys
 
 import pytest
+
+
+def pytest_collection_finish():
+    """Hide the imported libraries from the garbage collector: each pass over them takes half a second."""
+    gc.freeze()
 
 
 @pytest.fixture

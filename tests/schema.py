@@ -1,4 +1,4 @@
-"""``python -m tests.schema`` writes ``titan/v3/schema.py``: TorchTitan's options without TorchTitan.
+"""``python -m tests.schema`` generates ``titan/v3/schema.py``, which lists TorchTitan's options without importing it.
 
 ``tests/unit/test_schema.py`` compares the file with the TorchTitan that is installed.
 """
@@ -30,7 +30,7 @@ from monarch_titan.titan.v3.quantization import CONVERTERS
 
 FILE = Path(options.__file__).with_name("schema.py")
 MODULES = ("llama3", "deepseek_v3", "qwen3", "gpt_oss", "flux", "muse_glimmer", "torchft.llama3", "monarch_titan")
-"""Those whose configurations can be made with the packages that the tests need."""
+"""The modules whose configurations can be built with the test dependencies."""
 
 HEAD = '''"""The names and types of TorchTitan 0.3's options, as plain dataclasses that load without torch.
 
@@ -50,7 +50,7 @@ from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Mon
 
 @contextlib.contextmanager
 def on_any_gpu() -> Iterator[None]:
-    """Some configuration functions refuse a machine whose GPU has no low precision."""
+    """Pretend to have a GPU with low-precision formats, which some configuration functions require."""
     homes = ["components.quantization.mx", "components.quantization.nvfp4", "components.quantization.float8"]
     with contextlib.ExitStack() as stack:
         for home in [*homes, "tools.utils"]:
@@ -60,7 +60,7 @@ def on_any_gpu() -> Iterator[None]:
 
 
 def configurations() -> Iterator[tuple[str, str, Any]]:
-    """Module, function and configuration; without a function, the one around a bare model."""
+    """Yield the module, function name and configuration. The name is empty for a model with default options."""
     for module in MODULES:
         registry = base._registry(module)
         for name, function in vars(registry).items():
@@ -75,11 +75,11 @@ def configurations() -> Iterator[tuple[str, str, Any]]:
 
 
 def described(config: Any) -> Any:
-    """The options of a configuration by name, each with its type and the options below it."""
+    """Return the options of a configuration by name, each with its type and its nested options."""
     if dataclasses.is_dataclass(config):
         hints = typing.get_type_hints(type(config))
         return {
-            name: (written(hints[name]), described(getattr(config, name)) if expressible(hints[name]) else None)
+            name: (annotation(hints[name]), described(getattr(config, name)) if expressible(hints[name]) else None)
             for name in names(config)
         }
     if isinstance(config, list | tuple):
@@ -91,13 +91,13 @@ def names(config: Any) -> list[str]:
     return [each.name for each in dataclasses.fields(config) if each.init and not each.name.startswith("_")]
 
 
-def written(hint: Any) -> str:
-    """A type as the file has it: code, which TOML cannot hold, is an object."""
+def annotation(hint: Any) -> str:
+    """Return a type annotation for the schema. Types that TOML cannot express become ``object``."""
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
-        return written(arguments[0])
+        return annotation(arguments[0])
     if origin in (Union, UnionType):
-        return " | ".join(dict.fromkeys(map(written, arguments)))
+        return " | ".join(dict.fromkeys(map(annotation, arguments)))
     if hint is type(None):
         return "None"
     if not expressible(hint):
@@ -105,27 +105,27 @@ def written(hint: Any) -> str:
     if origin is Literal:
         return f"Literal[{', '.join(map(repr, arguments))}]"
     if origin is not None:
-        return f"{origin.__name__}[{', '.join('...' if each is ... else written(each) for each in arguments)}]"
-    return short(hint) if dataclasses.is_dataclass(hint) else getattr(hint, "__name__", str(hint))
+        return f"{origin.__name__}[{', '.join('...' if each is ... else annotation(each) for each in arguments)}]"
+    return class_name(hint) if dataclasses.is_dataclass(hint) else getattr(hint, "__name__", str(hint))
 
 
-def short(cls: type) -> str:
+def class_name(cls: type) -> str:
     """A class's name in the file: ``Validator`` for ``Validator.Config``."""
     name = cls.__qualname__.removesuffix(".Config").rpartition(".")[2]
-    return f"Monarch{short(cls.__mro__[1])}" if name == "<locals>" else name  # made by monarch_trainer()
+    return f"Monarch{class_name(cls.__mro__[1])}" if name == "<locals>" else name  # made by monarch_trainer()
 
 
 # The file ------------------------------------------------------------------------------------------------------------
 
 
 class Writer:
-    """Collects the classes that are met and writes them after those that they need."""
+    """Collects class definitions in dependency order."""
 
     def __init__(self) -> None:
         self.classes: dict[str, str] = {}
 
-    def made(self, value: Any) -> str:
-        """An expression for a value with the same options; numbers and texts are left out of it."""
+    def expression(self, value: Any) -> str:
+        """Return an expression for a value with the same options, with placeholders for numbers and strings."""
         if dataclasses.is_dataclass(value):
             self.add(type(value))
             hints, arguments = typing.get_type_hints(type(value)), []
@@ -134,19 +134,19 @@ class Writer:
                     continue
                 held, default = getattr(value, each.name), default_of(each)
                 if default is dataclasses.MISSING or described(held) != described(default):
-                    arguments.append(f"{each.name}={self.made(held)}")
-            return f"{short(type(value))}({', '.join(arguments)})"
+                    arguments.append(f"{each.name}={self.expression(held)}")
+            return f"{class_name(type(value))}({', '.join(arguments)})"
         if isinstance(value, list | tuple):
             inside = ", ".join(map(self.made, value))
             return f"[{inside}]" if isinstance(value, list) else f"({inside}{',' * (len(value) == 1)})"
         if isinstance(value, dict):
-            return "{" + ", ".join(f"{key!r}: {self.made(item)}" for key, item in value.items()) + "}"
+            return "{" + ", ".join(f"{key!r}: {self.expression(item)}" for key, item in value.items()) + "}"
         return repr(type(value)()) if isinstance(value, bool | int | float | str) else "None"
 
     def add(self, cls: type) -> None:
-        if short(cls) in self.classes or cls.__module__.startswith("monarch_titan.options"):
+        if class_name(cls) in self.classes or cls.__module__.startswith("monarch_titan.options"):
             return
-        self.classes[short(cls)] = ""  # a class may hold its own kind
+        self.classes[class_name(cls)] = ""  # a class may refer to itself
         above = (each for each in cls.__mro__[1:] if dataclasses.is_dataclass(each))
         parent = next((each for each in above if each.__qualname__ != "Configurable.Config"), None)
         if parent is not None:
@@ -157,23 +157,23 @@ class Writer:
                 continue
             for kind in kinds(hints[each.name]):
                 self.add(kind)
-            hint, default = written(hints[each.name]), default_of(each)
-            made = "" if default is dataclasses.MISSING else f" = {self.made(default)}"
+            hint, default = annotation(hints[each.name]), default_of(each)
+            code = "" if default is dataclasses.MISSING else f" = {self.expression(default)}"
             if dataclasses.is_dataclass(default) or isinstance(default, list | dict):
-                made = f" = field(default_factory=lambda: {made[3:]})".replace("lambda: []", "list")
-                made = re.sub(r"lambda: (\w+)\(\)", r"\1", made).replace("lambda: {}", "dict")
+                code = f" = field(default_factory=lambda: {code[3:]})".replace("lambda: []", "list")
+                code = re.sub(r"lambda: (\w+)\(\)", r"\1", code).replace("lambda: {}", "dict")
             elif "Literal" in hint:
-                made = f" = {default!r}"
+                code = f" = {default!r}"
             elif "object" in hint:
-                made = " = None"
+                code = " = None"
             inherited = typing.get_type_hints(parent) if parent is not None else {}
-            other = each.name in inherited and written(inherited[each.name]) != hint
-            lines.append(f"    {each.name}: {hint}{made}{'  # type: ignore[assignment]' if other else ''}")
-        del self.classes[short(cls)]
-        self.classes[short(cls)] = "\n".join(
+            conflicts = each.name in inherited and annotation(inherited[each.name]) != hint
+            lines.append(f"    {each.name}: {hint}{code}{'  # type: ignore[assignment]' if conflicts else ''}")
+        del self.classes[class_name(cls)]
+        self.classes[class_name(cls)] = "\n".join(
             [
                 "@dataclass(kw_only=True, slots=True)",
-                f"class {short(cls)}{f'({short(parent)})' if parent else ''}:",
+                f"class {class_name(cls)}{f'({class_name(parent)})' if parent else ''}:",
                 *(lines or ["    pass"]),
             ]
         )
@@ -184,7 +184,7 @@ def default_of(each: dataclasses.Field[Any]) -> Any:
 
 
 def kinds(hint: Any) -> Iterator[type]:
-    """The dataclasses in a type that TOML can make."""
+    """Yield the dataclasses in a type that TOML can express."""
     if dataclasses.is_dataclass(hint) and expressible(hint):
         yield hint
     for each in typing.get_args(hint):
@@ -192,10 +192,10 @@ def kinds(hint: Any) -> Iterator[type]:
 
 
 def text() -> str:
-    """The whole file, before ruff has formatted it."""
-    writer, made = Writer(), defaultdict(list)
+    """Return the unformatted source of the schema."""
+    writer, code = Writer(), defaultdict(list)
     for module, name, config in configurations():
-        made[writer.made(config)].append(f"{module}:{name}")
+        code[writer.expression(config)].append(f"{module}:{name}")
     classes = options.torchtitan_classes()
     for cls in (classes.local_text, classes.streamed_text, classes.byte_tokenizer, classes.tokenizer):
         writer.add(cls)
@@ -203,12 +203,12 @@ def text() -> str:
         writer.add(getattr(importlib.import_module("torchtitan.components.quantization"), name).Config)
     for mode in set(classes.checkpointing.values()) - {type(None)}:
         writer.add(mode)
-    common = writer.made(config.optimizer)
+    common = writer.expression(config.optimizer)
     lines = [HEAD, f'SOURCES = "{options.source_digest()}"', '"""Digest of the TorchTitan that this describes."""']
     lines += ["\n\n".join(["", *writer.classes.values()]), f"\n\ndef adamw() -> Any:\n    return {common}\n\n"]
     lines += ["CONFIGURATIONS: list[tuple[str, Callable[[], Any]]] = ["]
-    for expression, found in made.items():
-        wrapped = "\n".join(f'"{line} "' for line in textwrap.wrap(" ".join(found), 100))
+    for expression, functions in code.items():
+        wrapped = "\n".join(f'"{line} "' for line in textwrap.wrap(" ".join(functions), 100))
         lines.append(f"({wrapped}, lambda: {expression.replace(common, 'adamw()')}),")
     return "\n".join(
         [*lines, "]", '"""Names (``module:function``), and a factory of a configuration with their options."""', ""]

@@ -130,8 +130,8 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ("monarch.procs_per_host=0", "monarch.procs_per_host must be at least 1, got 0."),
         (
             "dataloader.infinite=false",
-            "dataloader.infinite must be true with several replicas, or the first whose data ends would end the "
-            "training of the others, got false.",
+            "dataloader.infinite must be true with several replicas, or the first to run out of data would stop "
+            "the others, got false.",
         ),
         (
             "training.steps=100 lr_scheduler.total_steps=60",
@@ -210,7 +210,7 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         (
             "fault_tolerance.fragment_sync_delay=1 fault_tolerance.semi_sync_method=local_sgd",
             'fault_tolerance.fragment_sync_delay must be 0 with fault_tolerance.semi_sync_method "local_sgd", because '
-            'only "diloco" can wait, got 1.',
+            'only "diloco" can delay, got 1.',
         ),
         (
             "fault_tolerance.outer_optimizer.lr=0",
@@ -721,7 +721,7 @@ def test_validation_data_matters_only_with_validation(resolve):
     [
         ("dump_folder=''", 'dump_folder must name a folder, got "".'),
         ("monarch.scheduler=skypilot", 'monarch.scheduler "skypilot" needs its client: pip install skypilot'),
-        ("monarch.scheduler=kubernetes", "monarch.kubernetes.image must name the image of the pods, or template"),
+        ("monarch.scheduler=kubernetes", "monarch.kubernetes.image must name the image of the pods, unless template"),
         (
             "torchtitan.converters.mxfp8_grouped_experts.enable=true",
             "torchtitan.converters: this host cannot convert the model: ",

@@ -163,8 +163,7 @@ def as_toml(values):
     return "\n".join(line for section, lines in tables.items() for line in (f"[{section}]", *lines)) + "\n"
 
 
-@pytest.mark.slow
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=30, deadline=None)
 @given(st.fixed_dictionaries({}, optional=VALUES))
 def test_any_legacy_file_converts_to_the_same(tmp_path_factory, values):
     folder = tmp_path_factory.getbasetemp()

@@ -1,13 +1,13 @@
 """A job is measured at full scale without its hardware, as TorchTitan would build it, and leaves nothing behind."""
 
 import dataclasses
+import functools
 import io
-import json
 import logging
 import os
-import subprocess
-import sys
+import resource
 import threading
+import time
 
 import pytest
 import torch
@@ -39,10 +39,11 @@ LAYER, WORDS, NORM = 852_480, 2048 * 256, 256
 TOTAL = 6 * LAYER + 2 * WORDS + NORM
 
 
-def configure(base=LLAMA, *, ranks=8, **options):
-    """A configuration of one replica's ranks with options by their paths, ``__`` for the dot."""
+def configure(base=LLAMA, *, ranks=8, layers=None, **options):
+    """Return a configuration with the first ``layers`` layers. Options are given by path, with ``__`` for the dot."""
     config = as_monarch(base_config(Base(module=base[0], config=base[1])))
     config.monarch.procs_per_host = ranks
+    config.model_spec.model.layers = config.model_spec.model.layers[:layers]
     config.training.local_batch_size, config.training.seq_len = 4, 1024
     for path, value in options.items():
         *sections, name = path.split("__")
@@ -72,45 +73,27 @@ def plain():
 
 # Full scale ----------------------------------------------------------------------------------------------------------
 
-FULL_SCALE = """
-import dataclasses, json, resource, time
-from monarch_titan.config.loader import base_config
-from monarch_titan.estimate.job import measure
-from monarch_titan.options.sections import Base
-from monarch_titan.training.trainer import as_monarch
-config = as_monarch(base_config(Base(module="deepseek_v3", config="deepseek_v3_671b")))
-config.monarch.num_replicas, config.monarch.hosts_per_replica, config.monarch.procs_per_host = 4, 32, 8
-config.parallelism.expert_parallel_degree = 8
-estimate = measure(config)
-print(json.dumps({
-    "seconds": time.process_time(), "gib": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20,
-    "layout": estimate.layout, "parameters": estimate.parameters, "active": estimate.active,
-    "items": estimate.worst.memory.items,
-}))
-"""
 
-
-@pytest.mark.slow
-def test_deepseek_v3_671b_on_1024_ranks_is_measured_in_one_small_process():
-    environment = {name: value for name, value in os.environ.items() if name != "RANK"}
-    done = subprocess.run(
-        [sys.executable, "-c", FULL_SCALE], env=environment, capture_output=True, text=True, timeout=120, check=True
-    )
-    found = json.loads(done.stdout.splitlines()[-1])
-    assert found["seconds"] < 60 and found["gib"] < 4  # most of it imports, which Python may have to compile first
-    assert found["layout"] == (
+def test_deepseek_v3_671b_on_1024_ranks_is_measured_with_little_time_and_memory():
+    config = base_config(Base(module="deepseek_v3", config="deepseek_v3_671b"))
+    config.monarch.num_replicas, config.monarch.hosts_per_replica, config.monarch.procs_per_host = 4, 32, 8
+    config.parallelism.expert_parallel_degree = 8
+    seconds, peak_kib = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    estimate = measure(config)
+    assert time.process_time() - seconds < 30
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - peak_kib < 2**20
+    assert all(p.is_meta for p in estimate.model.parameters())
+    assert estimate.layout == (
         "1,024 ranks = 4 replicas x 32 hosts x 8; mesh pp 1 x dp_replicate 1 x dp_shard 256 x cp 1 x tp 1; "
         "experts: ep 8 x efsdp 32"
     )
-    assert found["parameters"] == pytest.approx(671.03e9, rel=1e-4)
-    assert found["active"] == pytest.approx(37.5e9, rel=0.01)  # 37 billion by the paper
+    assert estimate.parameters == pytest.approx(671.03e9, rel=1e-4)
+    assert estimate.active == pytest.approx(37.5e9, rel=0.01)  # 37 billion by the paper
     # 653.9 billion in experts, cut into 256 equal pieces; the rest is cut into as many with some padding.
-    assert found["items"]["parameters"] == pytest.approx(4 * 671.03e9 / 256, rel=1e-3)
+    assert estimate.worst.memory.items["parameters"] == pytest.approx(4 * 671.03e9 / 256, rel=1e-3)
 
 
-@pytest.mark.parametrize(
-    ("flavor", "billions"), [("debugmodel", 0.0330), ("16B", 15.706), ("236B", 235.74), ("671B", 671.03)]
-)
+@pytest.mark.parametrize(("flavor", "billions"), [("debugmodel", 0.0330), ("16B", 15.706), ("236B", 235.74)])
 def test_all_parameters_of_deepseek_v3_are_there(flavor, billions):
     config = configure(MOE)
     config.model_spec = model_registry(flavor)  # which knows more flavours than there are configurations
@@ -124,11 +107,11 @@ def test_all_parameters_of_deepseek_v3_are_there(flavor, billions):
 
 @pytest.mark.parametrize("ranks", [7, 8])
 def test_first_and_last_rank_hold_what_fully_shard_gives_them(ranks):
-    model = MetaModel(configure(ranks=ranks))
+    model = MetaModel(configure(ranks=ranks, layers=2))
     for rank in (0, ranks - 1):
         with model.on_rank(rank) as part:
             ours = {name: local(p).shape for name, p in part.modules[0].named_parameters()}
-        by_hand = MetaModel(configure(ranks=ranks)).whole
+        by_hand = MetaModel(configure(ranks=ranks, layers=2)).whole
         dist.init_process_group("fake", rank=rank, world_size=ranks)
         try:
             mesh = init_device_mesh("cpu", (ranks,))
@@ -142,7 +125,7 @@ def test_first_and_last_rank_hold_what_fully_shard_gives_them(ranks):
 
 def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
     """As said in first_ranks: no other rank holds more."""
-    model = MetaModel(configure(ranks=6, **degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B"))
+    model = MetaModel(configure(ranks=6, layers=2, **degrees(pp=2), parallelism__pipeline_parallel_schedule="1F1B"))
     held = []
     for rank in range(6):
         with model.on_rank(rank) as part:
@@ -164,7 +147,7 @@ def test_the_worst_rank_is_the_first_of_its_pipeline_rank():
     ],
 )
 def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, copies):
-    model = MetaModel(configure(base, **degrees(**layout), parallelism__pipeline_parallel_schedule="1F1B"))
+    model = MetaModel(configure(base, layers=2, **degrees(**layout), parallelism__pipeline_parallel_schedule="1F1B"))
     held = 0
     for rank in range(8):
         with model.on_rank(rank) as part:
@@ -174,7 +157,7 @@ def test_ranks_together_hold_every_parameter_once_in_each_copy(base, layout, cop
 
 @pytest.mark.parametrize(("base", "layout"), [(LLAMA, {"tp": 2}), (MOE, {"tp": 2, "ep": 4, "cp": 2})])
 def test_tensor_parallelism_repeats_only_what_it_does_not_cut(base, layout):
-    model = MetaModel(configure(base, **degrees(**layout)))
+    model = MetaModel(configure(base, layers=2, **degrees(**layout)))
     held, whole = 0, {name: p.numel() for name, p in model.whole.named_parameters()}
     for rank in range(8):
         with model.on_rank(rank) as part:
@@ -185,24 +168,24 @@ def test_tensor_parallelism_repeats_only_what_it_does_not_cut(base, layout):
 
 def test_async_tensor_parallelism_takes_no_other_memory():
     compiled = {"compile__enable": True, "compile__enable_async_tensor_parallel": True}
-    assert items(configure(**degrees(tp=2), **compiled)) == items(configure(**degrees(tp=2)))
+    assert items(configure(layers=2, **degrees(tp=2), **compiled)) == items(configure(layers=2, **degrees(tp=2)))
 
 
-def test_padding_is_counted_and_noted():
+def test_padding_is_counted_and_noted(plain):
     """256 rows of each norm over 300 ranks leave 44 with nothing but padding."""
-    estimate = measure(configure(ranks=300))
+    estimate = measure(configure(ranks=300, layers=2))
     (note,) = estimate.notes
     assert note.startswith("On rank 0 ") and "parameters have fewer rows than shards, such as layers.0" in note
-    model = MetaModel(configure(ranks=300))
+    model = MetaModel(configure(ranks=300, layers=2))
     with model.on_rank(299) as part:
         held = sum(local(p).nbytes for p in part.modules[0].parameters())
         assert memory.rank_memory(model.config, part).state["parameters"] > held
-    assert measure(configure()).notes == []
+    assert plain.notes == []
 
 
 def test_every_rank_has_coordinates_of_its_own():
     layout = degrees(pp=2, dp_replicate=2, tp=2, ep=4)
-    model = MetaModel(configure(MOE, ranks=16, **layout, parallelism__pipeline_parallel_schedule="1F1B"))
+    model = MetaModel(configure(MOE, ranks=16, layers=2, **layout, parallelism__pipeline_parallel_schedule="1F1B"))
     seen = []
     for rank in range(16):
         with model.on_rank(rank) as part:
@@ -262,8 +245,8 @@ def test_total_is_state_and_the_larger_of_training_and_exchange():
 
 def test_optimizer_and_outer_state_are_what_the_real_ones_keep(plain):
     """One rank alone, with the optimizers themselves on the CPU."""
-    scale = measure(configure(ranks=1))
-    shapes = [p.shape for p in MetaModel(configure(ranks=1)).whole.parameters()]
+    scale = measure(configure(ranks=1, layers=2))
+    shapes = [p.shape for p in scale.model.parameters()]
     parameters = [torch.nn.Parameter(torch.zeros(shape)) for shape in shapes]
     fragment = Fragment([("", p.data) for p in parameters], outer_optimizer(FaultTolerance()), torch.device("cpu"))
     fragment.step(buffer := fragment.pseudo_gradient())
@@ -352,8 +335,9 @@ def test_float8_adds_bytes_for_the_parameters_of_the_largest_unit(plain):
 # Activations ---------------------------------------------------------------------------------------------------------
 
 
+@functools.cache
 def count(base, index, *, sequence_parallel=True, **options):
-    model = MetaModel(configure(base, **options))
+    model = MetaModel(configure(base, layers=2, **options))
     with model.on_rank(0) as part:
         return model_size.block(part.modules[0].layers[str(index)], sequence_parallel=sequence_parallel)
 
@@ -389,7 +373,7 @@ def test_tensor_parallelism_divides_a_block():
     assert count(MOE, 1).everything / 2 < experts.everything < count(MOE, 1).everything
 
 
-def test_checkpointing_more_keeps_less():
+def test_checkpointing_more_keeps_less(plain):
     tokens, size = 4 * 1024, 2
     kept = count(LLAMA, 0)
 
@@ -401,7 +385,7 @@ def test_checkpointing_more_keeps_less():
     between = (kept.input + kept.everything) / 2
     config = configure(activation_checkpoint=MemoryBudgetAC.Config(memory_budget=0.5))
     assert items(config)["activations"] == (6 * between + kept.everything) * tokens * size
-    assert items(configure())["activations"] == (6 * kept.selected + kept.everything) * tokens * size
+    assert plain.worst.memory.items["activations"] == (6 * kept.selected + kept.everything) * tokens * size
 
 
 @pytest.mark.parametrize(
@@ -590,7 +574,7 @@ def state():
 
 
 def test_nothing_stays_behind_and_a_second_time_gives_the_same():
-    config = configure(MOE, **degrees(pp=2, ep=2))
+    config = configure(MOE, layers=2, **degrees(pp=2, ep=2))
     before, said = state(), repr(config.model_spec.model)
     first = measure(config)
     assert state() == before

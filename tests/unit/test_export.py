@@ -70,7 +70,12 @@ def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, make
     monkeypatch.setattr(export, "FILE_BYTES", 2**20)
     spec = make().model_spec
     spec.model.layers = spec.model.layers[:2]
-    state = {name: torch.randn(tensor.shape) for name, tensor in spec.model.build().state_dict().items()}
+    for layer in spec.model.layers:
+        if getattr(layer, "moe", None) is not None:
+            layer.moe.routed_experts.inner_experts.hidden_dim = 16
+    with torch.device("meta"):
+        model = spec.model.build()
+    state = {name: torch.rand(tensor.shape) for name, tensor in model.state_dict().items()}
     adapter = spec.state_dict_adapter(spec.model, None)
     find_experts(adapter)
     found, files = write(tmp_path, state, adapter, spec.model, "bfloat16", ranks=2)

@@ -390,7 +390,7 @@ def test_unusable_file(tmp_path, prepare, message):
         ("from os import nothing", "torchtitan.module: {} cannot be imported: cannot import name 'nothing'"),
         ("def mine():\n    raise ValueError('no GPU')", "torchtitan.config: mine cannot be used here: no GPU"),
         ("def mine():\n    import nowhere", "torchtitan.config: mine cannot be used here: No module named 'nowhere'"),
-        ("def mine(x):\n    pass", "torchtitan.config: {} has no function 'mine'; there are: ."),
+        ("def mine(x):\n    pass", "torchtitan.config: {} has no function 'mine'; there are: none."),
         (
             "def mine():\n    return 5",
             "torchtitan.config must give the Config of TorchTitan's Trainer or one derived, got",

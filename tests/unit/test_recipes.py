@@ -1,11 +1,13 @@
 """Recipes compose to the tree of a TOML file, from the folders of users and of the package, or to one line of error."""
 
+import functools
 import logging
 import re
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tomlkit
@@ -46,6 +48,16 @@ def write(tmp_path, monkeypatch):
     return write
 
 
+published_groups = functools.cache(groups)
+
+
+@functools.cache
+def published(name, **choices):
+    """Compose a published recipe once. Callers must not change the result."""
+    with mock.patch.object(recipes, "groups", published_groups):
+        return compose(name, choices)
+
+
 def error(call, *arguments):
     with pytest.raises(ConfigError) as raised:
         call(*arguments)
@@ -57,7 +69,7 @@ def error(call, *arguments):
 
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_recipe_composes(name):
-    tree = compose(name)
+    tree = published(name)
     monarch, steps = tree["monarch"], tree["fault_tolerance"]["sync_steps"]
     assert {"module", "config"} <= tree["torchtitan"].keys()
     assert tree["dump_folder"] == f"outputs/{name}"
@@ -72,8 +84,8 @@ def test_published_recipe_composes(name):
 
 @pytest.mark.parametrize("group", ["cluster", "data", "float8", "float8_comm", "replicas"])
 def test_every_option_composes_and_says_something_of_its_own(group):
-    options = groups("deepseek_v3_16b_float8")[group]
-    trees = [compose("deepseek_v3_16b_float8", {group: option}) for option in options]
+    options = published_groups("deepseek_v3_16b_float8")[group]
+    trees = [published("deepseek_v3_16b_float8", **{group: option}) for option in options]
     assert all(trees.index(tree) == index for index, tree in enumerate(trees))
 
 
@@ -86,20 +98,20 @@ def test_every_model_is_used_by_a_recipe():
 @pytest.mark.parametrize("name", [name for name in PUBLISHED if name.endswith("_float8")])
 def test_float8_recipes_communicate_in_float8(name):
     paths = ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
-    assert compose(name)["float8_comm"] == dict.fromkeys(paths, True)
-    assert "float8_comm" not in compose(name, {"float8_comm": "off"})
-    assert compose(name)["fault_tolerance"]["semi_sync_method"] == "diloco"
+    assert published(name)["float8_comm"] == dict.fromkeys(paths, True)
+    assert "float8_comm" not in published(name, float8_comm="off")
+    assert published(name)["fault_tolerance"]["semi_sync_method"] == "diloco"
 
 
 def test_large_layouts_have_the_size_they_are_named_for():
     for choices, ranks in (({}, 256), ({"replicas": "4x32x8"}, 1024)):
-        monarch = compose("deepseek_v3_671b_float8", choices)["monarch"]
+        monarch = published("deepseek_v3_671b_float8", **choices)["monarch"]
         assert monarch["num_replicas"] * monarch["hosts_per_replica"] * monarch["procs_per_host"] == ranks
 
 
 @pytest.mark.parametrize("option", sorted(path.stem for path in (ROOT / "recipes/replicas").glob("*.yaml")))
 def test_replicas_are_what_the_option_says(option):
-    monarch = compose("llama3_debug", {"replicas": option})["monarch"]
+    monarch = published("deepseek_v3_16b_float8", replicas=option)["monarch"]
     replicas, *hosts, procs = map(int, option.split("x"))
     assert (monarch["num_replicas"], monarch["procs_per_host"]) == (replicas, procs)
     assert monarch["hosts_per_replica"] == (hosts or [1])[0]
@@ -161,12 +173,12 @@ def test_choice_takes_the_place_of_an_option():
     tree = compose("deepseek_v3_671b_float8", {"cluster": "kubernetes", "float8": "linear"})
     assert tree["monarch"]["scheduler"] == "kubernetes"
     assert tree["torchtitan"]["converters"] == {"float8_linear": {"filter_fqns": ["lm_head", "router.gate"]}}
-    assert "converters" not in compose("deepseek_v3_671b_float8", {"float8": "off"})["torchtitan"]
+    assert "converters" not in published("deepseek_v3_671b_float8", float8="off")["torchtitan"]
 
 
-@pytest.mark.parametrize("name", [name for name in PUBLISHED if "float8" in groups(name)])
+@pytest.mark.parametrize("name", [name for name in PUBLISHED if "float8" in published_groups(name)])
 def test_float8_can_be_switched_off(name):
-    assert "converters" not in compose(name, {"float8": "off"})["torchtitan"]
+    assert "converters" not in published(name, float8="off")["torchtitan"]
 
 
 def test_recipe_goes_over_its_groups_and_its_groups_over_earlier_ones(write):

@@ -1,4 +1,4 @@
-"""Wrong keys are told without loading TorchTitan, in the words that are used with it."""
+"""Wrong keys are reported without importing TorchTitan, with the same messages as with it."""
 
 import subprocess
 import sys

@@ -1,6 +1,7 @@
 """Contracts with the libraries underneath. A failure here mostly means that a workaround can be deleted."""
 
 import atexit
+import functools
 import importlib
 import inspect
 import json
@@ -15,6 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
+import datasets
 import pytest
 import torch
 import torch.distributed as dist
@@ -30,20 +32,24 @@ from torchft.coordination import LighthouseServer, ManagerClient, ManagerServer
 from torchtitan.components.optimizer.utils import init_optim_state
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import get_spmd_backend, set_spmd_backend
+from torchtitan.hf_datasets import DatasetConfig, text_datasets
 from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.tools.utils import get_device_info
 
 from monarch_titan import upstream
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.v3 import compat
 
 TORCH = Version(torch.__version__)
+UNPATCHED_LOAD = datasets.IterableDataset.load_state_dict  # taken at collection, before any test builds a trainer
 
 no_accelerator = pytest.mark.skipif(upstream.accelerator() is not None, reason="about machines without an accelerator")
 
 
+@functools.cache
 def python(code, **environment):
-    """What a new interpreter prints."""
+    """Return the output of code in a new interpreter."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("HYPERACTOR_")} | environment
     done = subprocess.run(
         [sys.executable, "-c", code], env=env, capture_output=True, text=True, timeout=120, check=False
@@ -55,48 +61,33 @@ def python(code, **environment):
 # torch
 
 
-STREAM = '''
-import datasets
-from torchtitan.hf_datasets import DatasetConfig, text_datasets
-from monarch_titan import upstream
-from monarch_titan.titan.v3 import compat
-from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-
-def documents(path):
+def test_streamed_dataset_reports_a_loaded_position_only_with_the_patch(monkeypatch):
     texts = [f"document {number} " * 5 for number in range(200)]
-    return datasets.Dataset.from_dict({"text": texts}).to_iterable_dataset(num_shards=4)
+    documents = datasets.Dataset.from_dict({"text": texts})
+    streamed = DatasetConfig("here", lambda _: documents.to_iterable_dataset(num_shards=4), lambda row: row["text"])
+    monkeypatch.setitem(text_datasets.DATASETS, "streamed", streamed)
 
-def loader(state=None):
-    config = text_datasets.HuggingFaceTextDataLoader.Config(dataset="streamed")
-    tokenizer = ByteTokenizer.Config().build(tokenizer_path="")
-    made = config.build(dp_world_size=1, dp_rank=0, tokenizer=tokenizer, seq_len=32, local_batch_size=2)
-    if state is not None:
-        made.load_state_dict(state)
-    return made
+    def loader(state=None):
+        config = text_datasets.HuggingFaceTextDataLoader.Config(dataset="streamed")
+        built = config.build(dp_world_size=1, dp_rank=0, tokenizer=ByteTokenizer(), seq_len=32, local_batch_size=2)
+        if state is not None:
+            built.load_state_dict(state)
+        return built
 
-def goes_on():
-    """Whether a loader goes on where another was that had been told to go on from there and had read nothing."""
-    first = loader()
-    batches = iter(first)
-    for _ in range(40):
-        next(batches)
-    second = loader(first.state_dict())
-    third = loader(second.state_dict())
-    return next(iter(third))[1].tolist() == next(batches)[1].tolist()
+    def keeps_position():
+        """Return whether a position survives a loader that loads and saves it without reading."""
+        first = loader()
+        batches = iter(first)
+        for _ in range(40):
+            next(batches)
+        third = loader(loader(first.state_dict()).state_dict())
+        return next(iter(third))[1].tolist() == next(batches)[1].tolist()
 
-text_datasets.DATASETS["streamed"] = DatasetConfig("here", documents, lambda sample: sample["text"])
-before = goes_on()
-upstream.install_loaded_positions()
-upstream.install_loaded_positions()
-print(before, goes_on())
-'''
-
-
-@pytest.mark.slow
-def test_streamed_dataset_knows_where_it_was_told_to_go_on_from():
-    """Contract: when it does before, too, install_loaded_positions can go."""
-    done = subprocess.run([sys.executable, "-c", STREAM], capture_output=True, text=True, timeout=120, check=True)
-    assert done.stdout.splitlines()[-1] == "False True"
+    monkeypatch.setattr(datasets.IterableDataset, "load_state_dict", UNPATCHED_LOAD)
+    assert not keeps_position(), "datasets reports a loaded position now: install_loaded_positions() can be deleted."
+    upstream.install_loaded_positions()
+    upstream.install_loaded_positions()
+    assert keeps_position()
 
 
 def test_torch_lacks_set_timeout_before_2_14():
@@ -310,14 +301,17 @@ print(tools.device_type, utils.device_type, utils.device_module.get_device_name(
 """
 
 
-@pytest.mark.slow
 @no_accelerator
-def test_the_fake_backend_still_shards_on_an_accelerator_that_is_not_there():
-    fake = "utils.init_fake_mode(4); ParallelDims(1, 4, 1, 1, 1, 1, 4).build_mesh()"
-    code = f"from torchtitan.distributed import ParallelDims, utils; print({fake.replace('; ', ' or ')}.device_type)"
-    assert python(code).splitlines()[-1] == "cuda", (
-        "TorchTitan's fake backend needs no accelerator now: fake_world() need not exchange its device."
-    )
+def test_the_fake_backend_still_shards_on_a_missing_gpu(monkeypatch):
+    from torchtitan.distributed import parallel_dims, utils
+
+    monkeypatch.setattr(parallel_dims, "device_type", get_device_info()[0])  # as without install_cpu_device()
+    utils.init_fake_mode(4)
+    try:
+        device = ParallelDims(1, 4, 1, 1, 1, 1, 4).build_mesh().device_type
+    finally:
+        dist.destroy_process_group()
+    assert device == "cuda", "TorchTitan's fake backend needs no GPU now: fake_world() need not replace its device."
 
 
 def test_a_fake_world_is_on_the_cpu_and_gone_afterwards():

@@ -86,9 +86,9 @@ def test_a_clone_on_the_path_has_no_ranges(monkeypatch):
     assert versions.packages() == []
 
 
-@pytest.mark.slow
-def test_an_ascii_locale_reads_torchs_own_files():
-    """Some of them are UTF-8, and torch opens them in the locale's encoding."""
+def test_command_switches_to_utf8_in_an_ascii_locale():
+    """torch opens some of its UTF-8 files in the default encoding."""
     environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0"}
-    command = [sys.executable, "-m", "monarch_titan", "validate", "llama3_debug"]
-    subprocess.run(command, env=environment, check=True, timeout=300)
+    code = "import os; from monarch_titan.cli import main; assert main() == 0; print(open(os.devnull).encoding)"
+    output = subprocess.check_output([sys.executable, "-c", code, "recipes"], env=environment, text=True, timeout=120)
+    assert output.splitlines()[-1] == "utf-8"

@@ -1,4 +1,4 @@
-"""What a run is to begin with is looked at before anything starts."""
+"""The initial weights of a run are checked before any process starts."""
 
 import pytest
 import torch
@@ -28,6 +28,7 @@ def begin(tmp_path):
         path = f"checkpoint.initial_load_path={folder}"
         own = (f"dump_folder={tmp_path / 'run'}", "checkpoint.enable=true", path, "checkpoint.initial_load_in_hf=true")
         config = load(file, *own, *options)
+        config.model_spec.model.layers = config.model_spec.model.layers[:2]
         check_weights(config)
         return config
 
@@ -38,7 +39,10 @@ def published(folder, config, max_shard_size="1GB", **other):
     """A folder as ``transformers`` saves a model like this one, or another."""
     described = describe(config.model_spec.model) | other
     shape = transformers.AutoConfig.for_model(described.pop("model_type"), **described)
-    transformers.AutoModelForCausalLM.from_config(shape).save_pretrained(folder, max_shard_size=max_shard_size)
+    with torch.device("meta"):  # only names and shapes are checked
+        model = transformers.AutoModelForCausalLM.from_config(shape)
+    model.to_empty(device="cpu").tie_weights()
+    model.save_pretrained(folder, max_shard_size=max_shard_size)
     return folder
 
 
@@ -52,18 +56,18 @@ def test_those_of_another_are_refused(begin, tmp_path):
     config = begin("", "checkpoint.initial_load_in_hf=false")
     smaller, shorter = (
         published(tmp_path / "a", config, vocab_size=99),
-        published(tmp_path / "b", config, num_hidden_layers=5),
+        published(tmp_path / "b", config, num_hidden_layers=1),
     )
     with pytest.raises(
         ConfigError, match=r"llama3 debugmodel, got '.*/a', where \S+embed_tokens.weight is \[99, 256\]"
     ):
         begin(smaller)
-    with pytest.raises(ConfigError, match=r"where model.layers.5.\S+ is missing"):
+    with pytest.raises(ConfigError, match=r"where model.layers.1.\S+ is missing"):
         begin(shorter)
 
 
 def test_shard_that_was_not_downloaded_is_named(begin, tmp_path):
-    folder = published(tmp_path, begin("", "checkpoint.initial_load_in_hf=false"), max_shard_size="10MB")
+    folder = published(tmp_path, begin("", "checkpoint.initial_load_in_hf=false"), max_shard_size="5MB")
     begin(folder)
     shard = max(folder.glob("*.safetensors"))
     shard.unlink()
