@@ -19,7 +19,7 @@ struct DequantizeRows {
     MT_METHOD void run(uint32_t block) const {
         const uint32_t row = block / row_blocks, at = block - row * row_blocks;
         const uint8_t* start = rows + row * (uint64_t(row_blocks) * (kBlock + 4));
-        const float scale = read_scale(start + uint64_t(row_blocks) * kBlock, at, false);
+        const float scale = read_scale(start + uint64_t(row_blocks) * kBlock, at);
         float values[kElements];
         dequantize<E>(load_codes(start + uint64_t(at) * kBlock), scale, values);
         store(out + uint64_t(block) * kBlock, kBlock, values);
@@ -27,8 +27,6 @@ struct DequantizeRows {
 };
 
 MT_KERNEL(dequantize_rows_f32_e4m3, DequantizeRows<float, E4M3>)
-MT_KERNEL(dequantize_rows_f32_e5m2, DequantizeRows<float, E5M2>)
 MT_KERNEL(dequantize_rows_f32_int8, DequantizeRows<float, I8>)
 MT_KERNEL(dequantize_rows_bf16_e4m3, DequantizeRows<Bf16, E4M3>)
-MT_KERNEL(dequantize_rows_bf16_e5m2, DequantizeRows<Bf16, E5M2>)
 MT_KERNEL(dequantize_rows_bf16_int8, DequantizeRows<Bf16, I8>)

@@ -20,16 +20,14 @@ struct QuantizeRows {
         const uint32_t row = block / row_blocks, at = block - row * row_blocks;
         float values[kElements];
         load(x + uint64_t(block) * kBlock, kBlock, values);
-        const float scale = block_scale<E>(values, false);
+        const float scale = block_scale<E>(values);
         uint8_t* start = out + row * (uint64_t(row_blocks) * (kBlock + 4));
         store_codes(start + uint64_t(at) * kBlock, quantize<E>(values, scale));
-        if (lane() == 0) write_scale(start + uint64_t(row_blocks) * kBlock, at, false, scale);
+        if (lane() == 0) write_scale(start + uint64_t(row_blocks) * kBlock, at, scale);
     }
 };
 
 MT_KERNEL(quantize_rows_f32_e4m3, QuantizeRows<float, E4M3>)
-MT_KERNEL(quantize_rows_f32_e5m2, QuantizeRows<float, E5M2>)
 MT_KERNEL(quantize_rows_f32_int8, QuantizeRows<float, I8>)
 MT_KERNEL(quantize_rows_bf16_e4m3, QuantizeRows<Bf16, E4M3>)
-MT_KERNEL(quantize_rows_bf16_e5m2, QuantizeRows<Bf16, E5M2>)
 MT_KERNEL(quantize_rows_bf16_int8, QuantizeRows<Bf16, I8>)

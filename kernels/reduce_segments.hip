@@ -3,7 +3,7 @@
 // In:    wire, uint8 [ranks, stride].
 // Out:   out, f32 [numel]. Added in the order of ranks, each product rounded, nothing fused: the same bits everywhere.
 // Lanes: 8 a block, 16 elements each, which stay in registers over all ranks; 32 blocks a workgroup.
-// Bytes: an element, with fp32 scales: 1.031 a rank + 4.
+// Bytes: an element: 1.031 a rank + 4.
 // VGPRs: at most 80, for 6 waves a SIMD; no scratch, no spills.
 // Share of the limit: CPU in README.md; GPU not measured.
 #include "block.h"
@@ -26,5 +26,4 @@ struct ReduceSegments {
 };
 
 MT_KERNEL(reduce_segments_e4m3, ReduceSegments<E4M3>)
-MT_KERNEL(reduce_segments_e5m2, ReduceSegments<E5M2>)
 MT_KERNEL(reduce_segments_int8, ReduceSegments<I8>)

@@ -3,7 +3,6 @@
 // Nothing of the standard library: its inline functions would exist once in the linked library, perhaps in
 // instructions that the machine lacks.
 #include "../dequantize_rows.hip"
-#include "../pseudograd_pack.hip"
 #include "../quantize_pack.hip"
 #include "../quantize_pack_ef.hip"
 #include "../quantize_rows.hip"

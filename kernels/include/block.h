@@ -5,10 +5,10 @@
 // Where a segment's parts lie: codes, then scales, then zeros up to a multiple of 16 bytes.
 struct Segment {
     uint32_t blocks;
-    uint32_t ue8m0;  // scales are one byte, else fp32
+    uint32_t reserved;  // always 0, so that a library built from older sources still reads the same arguments
 
-    MT_METHOD uint64_t scale_bytes() const { return ue8m0 ? 1 : 4; }
-    MT_METHOD uint64_t stride() const { return (blocks * (kBlock + scale_bytes()) + 15) & ~uint64_t(15); }
+    MT_METHOD uint64_t used_bytes() const { return uint64_t(blocks) * (kBlock + 4); }
+    MT_METHOD uint64_t stride() const { return (used_bytes() + 15) & ~uint64_t(15); }
 };
 
 MT_DEVICE uint32_t first_element() { return lane() * kElements; }
@@ -95,7 +95,7 @@ MT_DEVICE void store(T* x, uint64_t count, const float (&values)[kElements]) {
 // amax / max <= scale, so no element times the inverse exceeds max by more than the roundings, which the codes' own
 // rounding takes back: nothing needs to be clamped.
 template <class E>
-MT_DEVICE float block_scale(const float (&values)[kElements], bool ue8m0) {
+MT_DEVICE float block_scale(const float (&values)[kElements]) {
     uint32_t amax = 0;  // of the bits without sign, which are in the order of the values; NaN is above all
     MT_UNROLL for (uint32_t i = 0; i < kElements; i++) {
         const uint32_t size = bit_cast<uint32_t>(values[i]) & 0x7fffffffu;
@@ -105,9 +105,8 @@ MT_DEVICE float block_scale(const float (&values)[kElements], bool ue8m0) {
     constexpr uint32_t smallest = 1u << 23;  // 2^-126, whose inverse is finite
     uint32_t bits = bit_cast<uint32_t>(bit_cast<float>(amax) / E::max);
     bits = bits < smallest ? smallest : bits;
-    if (ue8m0) bits = (bits + 0x7fffffu) & 0x7f800000u;  // up to a power of two
-    if (amax == 0) bits = 0x3f800000u;                   // 1
-    if (amax >= 0x7f800000u) bits = 0x7fc00000u;         // NaN
+    if (amax == 0) bits = 0x3f800000u;            // 1
+    if (amax >= 0x7f800000u) bits = 0x7fc00000u;  // NaN
     return bit_cast<float>(bits);
 }
 
@@ -133,16 +132,11 @@ MT_DEVICE T* as_word(T* address) {
 #endif
 }
 
-MT_DEVICE void write_scale(uint8_t* scales, uint32_t block, bool ue8m0, float scale) {
-    if (ue8m0) {
-        scales[block] = is_nan(scale) ? uint8_t(0xff) : uint8_t(bit_cast<uint32_t>(scale) >> 23);
-    } else {
-        __builtin_memcpy(as_word(scales + uint64_t(block) * 4), &scale, 4);
-    }
+MT_DEVICE void write_scale(uint8_t* scales, uint32_t block, float scale) {
+    __builtin_memcpy(as_word(scales + uint64_t(block) * 4), &scale, 4);
 }
 
-MT_DEVICE float read_scale(const uint8_t* scales, uint32_t block, bool ue8m0) {
-    if (ue8m0) return bit_cast<float>(scales[block] == 0xff ? 0x7fc00000u : uint32_t(scales[block]) << 23);
+MT_DEVICE float read_scale(const uint8_t* scales, uint32_t block) {
     float scale;
     __builtin_memcpy(&scale, as_word(scales + uint64_t(block) * 4), 4);
     return scale;
@@ -189,14 +183,14 @@ MT_DEVICE void store_codes(uint8_t* to, const Codes& codes) {
 MT_DEVICE void write_block(uint8_t* wire, Segment segment, uint32_t block, const Codes& codes, float scale) {
     store_codes(wire + uint64_t(block) * kBlock, codes);
     if (lane() != 0) return;
-    write_scale(wire + uint64_t(segment.blocks) * kBlock, block, segment.ue8m0, scale);
+    write_scale(wire + uint64_t(segment.blocks) * kBlock, block, scale);
     if (block + 1 < segment.blocks) return;
-    for (uint64_t at = segment.blocks * (kBlock + segment.scale_bytes()); at < segment.stride(); at++) wire[at] = 0;
+    for (uint64_t at = segment.used_bytes(); at < segment.stride(); at++) wire[at] = 0;
 }
 
 template <class E>
 MT_DEVICE void read_block(const uint8_t* wire, Segment segment, uint32_t block, float (&values)[kElements]) {
-    const float scale = read_scale(wire + uint64_t(segment.blocks) * kBlock, block, segment.ue8m0);
+    const float scale = read_scale(wire + uint64_t(segment.blocks) * kBlock, block);
     dequantize<E>(load_codes(wire + uint64_t(block) * kBlock), scale, values);
 }
 
@@ -233,12 +227,11 @@ MT_DEVICE void sum_ranks(const uint8_t* wire, uint32_t ranks, Segment segment, u
 
 // Quantizes values + residual; what the codes do not hold of it becomes the residual, 0 in a block that is not finite.
 template <class E>
-MT_DEVICE Codes quantize_with_feedback(float (&values)[kElements], float* residual, uint64_t count, bool ue8m0,
-                                       float& scale) {
+MT_DEVICE Codes quantize_with_feedback(float (&values)[kElements], float* residual, uint64_t count, float& scale) {
     float kept[kElements];
     load(residual, count, kept);
     MT_UNROLL for (uint32_t i = 0; i < kElements; i++) values[i] += kept[i];
-    scale = block_scale<E>(values, ue8m0);
+    scale = block_scale<E>(values);
     const Codes codes = quantize<E>(values, scale);
     dequantize<E>(codes, scale, kept);
     const bool poisoned = is_nan(scale);

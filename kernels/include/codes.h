@@ -17,12 +17,6 @@ struct E4M3 {
     static constexpr float max = 448.0f, encode = kEncode, decode = kDecode;
 };
 
-struct E5M2 {
-    static constexpr bool integer = false;
-    static constexpr int mantissa = 2, bias = 15;
-    static constexpr float max = 57344.0f, encode = kEncode, decode = kDecode;
-};
-
 struct I8 {
     static constexpr bool integer = true;
     static constexpr float max = 127.0f, encode = 1.0f, decode = 1.0f;
@@ -126,54 +120,37 @@ MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) {
     const int low = __builtin_amdgcn_cvt_pk_fp8_f32(a, b, 0, false);
     return uint32_t(__builtin_amdgcn_cvt_pk_fp8_f32(c, d, low, true));
 }
-MT_DEVICE uint32_t encode4(E5M2, float a, float b, float c, float d) {
-    const int low = __builtin_amdgcn_cvt_pk_bf8_f32(a, b, 0, false);
-    return uint32_t(__builtin_amdgcn_cvt_pk_bf8_f32(c, d, low, true));
-}
 template <bool high>
 MT_DEVICE auto decode2(E4M3, uint32_t word) {
     return __builtin_amdgcn_cvt_pk_f32_fp8(int(word), high);
-}
-template <bool high>
-MT_DEVICE auto decode2(E5M2, uint32_t word) {
-    return __builtin_amdgcn_cvt_pk_f32_bf8(int(word), high);
 }
 
 #elif defined(__CUDACC__)
 
 // The instructions take and give the upper half first. Out of half precision no value is rounded.
-#define MT_CONVERSIONS(E, TYPE)                                                                                \
-    MT_DEVICE uint32_t encode4(E, float a, float b, float c, float d) {                                        \
-        uint16_t low, high;                                                                                    \
-        asm("cvt.rn.satfinite." TYPE "x2.f32 %0, %1, %2;" : "=h"(low) : "f"(b), "f"(a));                       \
-        asm("cvt.rn.satfinite." TYPE "x2.f32 %0, %1, %2;" : "=h"(high) : "f"(d), "f"(c));                      \
-        return uint32_t(high) << 16 | low;                                                                     \
-    }                                                                                                          \
-    template <bool high>                                                                                       \
-    MT_DEVICE Pair decode2(E, uint32_t word) {                                                                 \
-        Pair pair;                                                                                             \
-        asm("{.reg .b32 both; .reg .b16 low, high; cvt.rn.f16x2." TYPE "x2 both, %2; mov.b32 {low, high}, both;" \
-            "cvt.f32.f16 %0, low; cvt.f32.f16 %1, high;}"                                                      \
-            : "=f"(pair.low), "=f"(pair.high)                                                                  \
-            : "h"(uint16_t(high ? word >> 16 : word)));                                                        \
-        return pair;                                                                                           \
-    }
-MT_CONVERSIONS(E4M3, "e4m3")
-MT_CONVERSIONS(E5M2, "e5m2")
-#undef MT_CONVERSIONS
+MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) {
+    uint16_t low, high;
+    asm("cvt.rn.satfinite.e4m3x2.f32 %0, %1, %2;" : "=h"(low) : "f"(b), "f"(a));
+    asm("cvt.rn.satfinite.e4m3x2.f32 %0, %1, %2;" : "=h"(high) : "f"(d), "f"(c));
+    return uint32_t(high) << 16 | low;
+}
+template <bool high>
+MT_DEVICE Pair decode2(E4M3, uint32_t word) {
+    Pair pair;
+    asm("{.reg .b32 both; .reg .b16 low, high; cvt.rn.f16x2.e4m3x2 both, %2; mov.b32 {low, high}, both;"
+        "cvt.f32.f16 %0, low; cvt.f32.f16 %1, high;}"
+        : "=f"(pair.low), "=f"(pair.high)
+        : "h"(uint16_t(high ? word >> 16 : word)));
+    return pair;
+}
 
 #elif defined(MT_FIBERS)
 
 // What AMD's instructions do.
-MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) { return conversions::encode4<3>(a, b, c, d); }
-MT_DEVICE uint32_t encode4(E5M2, float a, float b, float c, float d) { return conversions::encode4<2>(a, b, c, d); }
+MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) { return conversions::encode4(a, b, c, d); }
 template <bool high>
 MT_DEVICE conversions::Pair decode2(E4M3, uint32_t word) {
-    return conversions::decode2<3>(high ? word >> 16 : word);
-}
-template <bool high>
-MT_DEVICE conversions::Pair decode2(E5M2, uint32_t word) {
-    return conversions::decode2<2>(high ? word >> 16 : word);
+    return conversions::decode2(high ? word >> 16 : word);
 }
 
 #endif

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import torch
 
-from monarch_titan.float8.format import BLOCK, Format, Layout, flat_numel
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
 
 FLOATS = (torch.float32, torch.bfloat16)
 
@@ -62,65 +62,38 @@ def dtype_name(dtype: torch.dtype) -> str:
 # Of an operation's arguments each, real or without data. They return what the arguments say of the wire.
 
 
-def quantize_pack(x: torch.Tensor, segments: int, element: str, scale: str) -> Format:
+def quantize_pack(x: torch.Tensor, segments: int, element: str) -> Format:
     check_dtype("x", x, FLOATS)
     check_segments(segments)
-    return Format(element=element, scale=scale)
+    return Format(element=element)
 
 
-def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, element: str, scale: str) -> Format:
+def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, element: str) -> Format:
     check_dtype("residual", residual, FLOATS[:1])
     if residual.shape != x.shape:
         raise ValueError(f"residual must have the shape of x, {tuple(x.shape)}, got {tuple(residual.shape)}.")
-    return quantize_pack(x, segments, element, scale)
+    return quantize_pack(x, segments, element)
 
 
-def pseudograd_pack(
-    global_params: Sequence[torch.Tensor],
-    local_params: Sequence[torch.Tensor],
-    residual: torch.Tensor | None,
-    segments: int,
-    element: str,
-    scale: str,
-) -> Layout:
-    check_segments(segments)
-    if len(global_params) != len(local_params):
-        raise ValueError(
-            f"local_params must be as many as global_params, {len(global_params)}, got {len(local_params)}."
-        )
-    for index, (before, after) in enumerate(zip(global_params, local_params, strict=True)):
-        check_dtype(f"global_params[{index}]", before, FLOATS)
-        check_dtype(f"local_params[{index}]", after, (before.dtype,))
-        if before.shape != after.shape:
-            wanted = f"the shape of global_params[{index}], {tuple(before.shape)}"
-            raise ValueError(f"local_params[{index}] must have {wanted}, got {tuple(after.shape)}.")
-    numel = flat_numel([tensor.numel() for tensor in global_params], segments)
-    if residual is not None:
-        check_dtype("residual", residual, FLOATS[:1])
-        if residual.shape != (numel,):
-            raise ValueError(f"residual must have the shape ({numel},), got {tuple(residual.shape)}.")
-    return Layout(format=Format(element=element, scale=scale), numel=numel, segments=segments)
-
-
-def reduce_segments(wire: torch.Tensor, numel: int, element: str, scale: str) -> Layout:
-    layout = Layout(format=Format(element=element, scale=scale), numel=numel)
+def reduce_segments(wire: torch.Tensor, numel: int, element: str) -> Layout:
+    layout = Layout(format=Format(element=element), numel=numel)
     check_wire(wire, layout, "ranks")
     return layout
 
 
-def reduce_requant(wire: torch.Tensor, element: str, scale: str) -> Format:
-    format = Format(element=element, scale=scale)
+def reduce_requant(wire: torch.Tensor, element: str) -> Format:
+    format = Format(element=element)
     check_dtype("wire", wire, (torch.uint8,))
     if wire.ndim != 2 or format.blocks(wire.shape[1]) is None:
-        wanted = f"(ranks, stride), where a stride of whole blocks of {format.block_bytes} bytes is padded to 16"
+        wanted = f"(ranks, stride), where a stride of whole blocks of {BLOCK_BYTES} bytes is padded to 16"
         raise ValueError(f"wire must have the shape {wanted}, got {tuple(wire.shape)}.")
     return format
 
 
-def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, element: str, scale: str) -> Layout:
+def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, element: str) -> Layout:
     check_output(dtype)
     segments = wire.shape[0] if wire.ndim else 0
-    layout = Layout(format=Format(element=element, scale=scale), numel=numel, segments=max(segments, 1))
+    layout = Layout(format=Format(element=element), numel=numel, segments=max(segments, 1))
     check_wire(wire, layout, "segments")
     return layout
 
@@ -135,7 +108,6 @@ def quantize_rows(x: torch.Tensor, element: str) -> Format:
 def dequantize_rows(rows: torch.Tensor, dtype: torch.dtype, element: str) -> Format:
     check_output(dtype)
     check_dtype("rows", rows, (torch.uint8,))
-    row_block = BLOCK + 4
-    if rows.ndim != 2 or rows.shape[1] % row_block:
-        raise ValueError(f"rows must have the shape (rows, a multiple of {row_block}), got {tuple(rows.shape)}.")
+    if rows.ndim != 2 or rows.shape[1] % BLOCK_BYTES:
+        raise ValueError(f"rows must have the shape (rows, a multiple of {BLOCK_BYTES}), got {tuple(rows.shape)}.")
     return Format(element=element)

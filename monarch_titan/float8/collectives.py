@@ -149,7 +149,7 @@ class Sum:
     def read(self, out: torch.Tensor) -> None:
         """Write the sum into ``out``, float32 or bfloat16, flat, of the size of what was summed."""
         for wire, part in zip(self.chunks, _chunks(out), strict=True):
-            ops.unpack_out(wire, part, self.format.element, self.format.scale)
+            ops.unpack_out(wire, part, self.format.element)
 
 
 def all_reduce(values: torch.Tensor, wire: Wire, format: Format) -> int:
@@ -234,32 +234,32 @@ class _Round:
     def _scatter(self, chunk: int) -> None:
         """Quantize our values of a chunk, and send every rank its segment."""
         values, sent, segments = self._values[chunk], self._buffer(self._sent, chunk), self._wire.size
-        element, scale = self._format.element, self._format.scale
+        element = self._format.element
         if self._carried is None:
-            ops.quantize_pack_out(values, sent, segments, element, scale)
+            ops.quantize_pack_out(values, sent, segments, element)
         else:
             # The sum of the two is quantized, in place of the second: so the values make room for what is lost.
-            ops.quantize_pack_ef_out(self._carried[chunk], values, sent, segments, element, scale)
+            ops.quantize_pack_ef_out(self._carried[chunk], values, sent, segments, element)
         self._scattered.append(self._wire.all_to_all(self._buffer(self._received, chunk), sent))
 
     def _sum(self, chunk: int) -> None:
         """Sum our segment of a chunk over the ranks, and send it to everybody."""
         self._scattered.popleft().wait()
         received, sums = self._buffer(self._received, chunk), self._buffer(self.sums, chunk)
-        element, scale = self._format.element, self._format.scale
+        element = self._format.element
         if self._carried is None:
-            ops.reduce_requant_out(received, sums[self._wire.rank], element, scale)
+            ops.reduce_requant_out(received, sums[self._wire.rank], element)
         else:
             self._sum_with_feedback(chunk, received, sums[self._wire.rank])
         self._gathered.append(self._wire.all_gather(sums))
 
     def _sum_with_feedback(self, chunk: int, received: torch.Tensor, own: torch.Tensor) -> None:
         numel, rank = self._layouts[chunk].segment, self._wire.rank
-        element, scale = self._format.element, self._format.scale
-        total = ops.reduce_segments(received, numel, element, scale)
+        element = self._format.element
+        total = ops.reduce_segments(received, numel, element)
         lost = self._values[chunk][rank * numel : (rank + 1) * numel]
         room = F.pad(lost, (0, numel - lost.numel()))  # the last segments may be shorter, or empty
-        ops.quantize_pack_ef_out(total, room, own.unsqueeze(0), 1, element, scale)
+        ops.quantize_pack_ef_out(total, room, own.unsqueeze(0), 1, element)
         lost.copy_(room[: lost.numel()])
 
     def _finish(self, chunk: int) -> None:
@@ -267,4 +267,4 @@ class _Round:
         self._gathered.popleft().wait()
         if self._carried is None:
             sums = self._buffer(self.sums, chunk)
-            ops.unpack_out(sums, self._values[chunk], self._format.element, self._format.scale)
+            ops.unpack_out(sums, self._values[chunk], self._format.element)

@@ -15,7 +15,6 @@ of a value to the same byte, so the wire holds OCP bytes there too. Integers nee
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 BLOCK = 128
@@ -24,11 +23,11 @@ BLOCK = 128
 ALIGNMENT = 16
 """Bytes: every segment starts at a multiple of it."""
 
-ELEMENTS = {"e4m3": 448.0, "e5m2": 57344.0, "int8": 127.0}
+ELEMENTS = {"e4m3": 448.0, "int8": 127.0}
 """The largest value of each."""
 
-SCALES = {"fp32": 4, "ue8m0": 1}
-"""Bytes of each."""
+BLOCK_BYTES = BLOCK + 4
+"""Size of a block on the wire: its codes and its fp32 scale."""
 
 SMALLEST_SCALE = 2.0**-126
 """The smallest fp32 that is not subnormal, so that its inverse is finite."""
@@ -41,33 +40,22 @@ class Format:
     element: str = "e4m3"
     """``e4m3``, 3 bits of mantissa; ``e5m2``, 2 bits and more range; ``int8``, even steps, which lose less of a block
     whose values are of about one size and all of what is a 255th of its largest."""
-    scale: str = "fp32"
-    """``fp32``, or ``ue8m0``: a power of two in one byte, which uses less of the element's range.
-
-    Values within a rounding step of fp32's own limit may come back infinite from it, and from ``int8``.
-    """
 
     def __post_init__(self) -> None:
         if self.element not in ELEMENTS:
             raise ValueError(f"element must be one of {', '.join(ELEMENTS)}, got {self.element!r}.")
-        if self.scale not in SCALES:
-            raise ValueError(f"scale must be one of {', '.join(SCALES)}, got {self.scale!r}.")
 
     @property
     def max(self) -> float:
         return ELEMENTS[self.element]
 
-    @property
-    def block_bytes(self) -> int:
-        return BLOCK + SCALES[self.scale]
-
     def stride(self, blocks: int) -> int:
         """Bytes of a segment of so many blocks."""
-        return round_up(blocks * self.block_bytes, ALIGNMENT)
+        return round_up(blocks * BLOCK_BYTES, ALIGNMENT)
 
     def blocks(self, stride: int) -> int | None:
         """Blocks of a segment of so many bytes, or None where no segment has that size."""
-        blocks = stride // self.block_bytes
+        blocks = stride // BLOCK_BYTES
         return blocks if self.stride(blocks) == stride else None
 
 
@@ -109,20 +97,6 @@ class Layout:
     def shape(self) -> tuple[int, int]:
         """Of the wire buffer, uint8."""
         return self.segments, self.stride
-
-
-def offsets(numels: Sequence[int]) -> list[int]:
-    """Where tensors of these sizes start in a flat buffer in which no block belongs to two of them."""
-    starts, end = [], 0
-    for numel in numels:
-        starts.append(end)
-        end += round_up(numel, BLOCK)
-    return starts
-
-
-def flat_numel(numels: Sequence[int], segments: int) -> int:
-    """Elements of that flat buffer, with zeros at its end so that every segment holds the same whole blocks."""
-    return round_up(sum(round_up(numel, BLOCK) for numel in numels), BLOCK * segments)
 
 
 def round_up(number: int, multiple: int) -> int:

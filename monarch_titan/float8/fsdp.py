@@ -223,7 +223,7 @@ class Message:
 
     def pack(self, rows: torch.Tensor) -> torch.Tensor:
         """The bytes, uint8 (rows, stride), of (rows, numel) numbers; their memory may be overwritten afterwards."""
-        codes = ops.quantize_pack(rows, rows.shape[0], self.format.element, self.format.scale)
+        codes = ops.quantize_pack(rows, rows.shape[0], self.format.element)
         if not self.exact:
             return codes
         wire = codes.new_zeros(rows.shape[0], self.stride)
@@ -233,16 +233,16 @@ class Message:
 
     def unpack(self, wire: torch.Tensor, out: torch.Tensor) -> None:
         """Write the numbers into ``out``, contiguous (rows, numel)."""
-        ops.unpack_out(wire[:, : self._codes], out, self.format.element, self.format.scale)
+        ops.unpack_out(wire[:, : self._codes], out, self.format.element)
         self._restore(self._values(wire), out)
 
     def reduce(self, wire: torch.Tensor, out: torch.Tensor) -> None:
         """Write the sum of all rows, added in their order in float32, into ``out``, contiguous (numel,)."""
-        codes, element, scale = wire[:, : self._codes], self.format.element, self.format.scale
+        codes, element = wire[:, : self._codes], self.format.element
         if out.dtype == torch.float32:
-            ops.reduce_segments_out(codes, out, element, scale)
+            ops.reduce_segments_out(codes, out, element)
         else:
-            out.copy_(ops.reduce_segments(codes, self.numel, element, scale))
+            out.copy_(ops.reduce_segments(codes, self.numel, element))
         if self.exact:
             self._restore(self._values(wire).sum(0, keepdim=True, dtype=torch.float32), out.unsqueeze(0))
 

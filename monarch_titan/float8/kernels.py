@@ -12,13 +12,12 @@ from __future__ import annotations
 import ctypes
 import functools
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar
 
 import torch
 
-from monarch_titan.float8.format import BLOCK, Format, Layout, flat_numel, offsets
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
 
 U32, U64, POINTER = ctypes.c_uint32, ctypes.c_uint64, ctypes.c_void_p
 
@@ -34,7 +33,7 @@ class Operation(ctypes.Structure):
 
 
 class Segment(ctypes.Structure):
-    _fields_ = (("blocks", U32), ("ue8m0", U32))
+    _fields_ = (("blocks", U32), ("reserved", U32))
 
 
 class QuantizePack(Operation):
@@ -50,18 +49,6 @@ class QuantizePackEf(Operation):
     _fields_ = (
         *(("x", POINTER), ("residual", POINTER), ("wire", POINTER), ("numel", U64), ("segment_numel", U64)),
         *(("segment", Segment), ("blocks", U32)),
-    )
-
-
-class Span(ctypes.Structure):
-    _fields_ = (("global", POINTER), ("local", POINTER), ("numel", U64), ("first_block", U32), ("bf16", U32))
-
-
-class PseudogradPack(Operation):
-    name = "pseudograd_pack"
-    _fields_ = (
-        *(("spans", POINTER), ("residual", POINTER), ("wire", POINTER)),
-        *(("segment", Segment), ("count", U32), ("blocks", U32)),
     )
 
 
@@ -111,7 +98,7 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=x.numel(), segments=segments)
         wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out
-        where = (layout.numel, layout.segment, segment(layout.blocks, format), segments * layout.blocks)
+        where = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
         self.run(QuantizePack(x.data_ptr(), wire.data_ptr(), *where), DTYPES[x.dtype], format.element)
         return wire
 
@@ -125,38 +112,10 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=x.numel(), segments=segments)
         wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out
-        where = (layout.numel, layout.segment, segment(layout.blocks, format), segments * layout.blocks)
+        where = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
         self.run(
             QuantizePackEf(x.data_ptr(), residual.data_ptr(), wire.data_ptr(), *where), DTYPES[x.dtype], format.element
         )
-        return wire
-
-    def pseudograd_pack(
-        self,
-        global_params: Sequence[torch.Tensor],
-        local_params: Sequence[torch.Tensor],
-        residual: torch.Tensor | None,
-        segments: int,
-        format: Format,
-        out: torch.Tensor | None = None,
-    ) -> torch.Tensor:
-        numels = [tensor.numel() for tensor in global_params]
-        layout = Layout(format=format, numel=flat_numel(numels, segments), segments=segments)
-        device = global_params[0].device if global_params else None
-        wire = torch.empty(layout.shape, dtype=torch.uint8, device=device) if out is None else out
-        spans = (Span * len(numels))(
-            *(
-                Span(
-                    before.data_ptr(), after.data_ptr(), before.numel(), start // BLOCK, before.dtype is torch.bfloat16
-                )
-                for before, after, start in zip(global_params, local_params, offsets(numels), strict=True)
-            )
-        )
-        # Kernels read the spans where the wire is. (torch makes no tensor of an empty array, and no kernel runs then.)
-        table = torch.frombuffer(spans, dtype=torch.uint8).to(wire.device) if numels else None
-        pointers = (address(table), address(residual), wire.data_ptr())
-        where = (segment(layout.blocks, format), len(spans), segments * layout.blocks)
-        self.run(PseudogradPack(*pointers, *where), format.element)
         return wire
 
     def reduce_segments(
@@ -164,14 +123,14 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         out = wire.new_empty(numel, dtype=torch.float32) if out is None else out
         blocks = Layout(format=format, numel=numel).blocks
-        where = (numel, segment(blocks, format), len(wire), blocks)
+        where = (numel, Segment(blocks), len(wire), blocks)
         self.run(ReduceSegments(wire.data_ptr(), out.data_ptr(), *where), format.element)
         return out
 
     def reduce_requant(self, wire: torch.Tensor, format: Format, out: torch.Tensor | None = None) -> torch.Tensor:
         out = wire.new_empty(wire.shape[1]) if out is None else out
-        blocks = wire.shape[1] // format.block_bytes
-        where = (segment(blocks, format), len(wire), blocks)
+        blocks = wire.shape[1] // BLOCK_BYTES
+        where = (Segment(blocks), len(wire), blocks)
         self.run(ReduceRequant(wire.data_ptr(), out.data_ptr(), *where), format.element)
         return out
 
@@ -180,7 +139,7 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=numel, segments=len(wire))
         out = wire.new_empty(numel, dtype=dtype) if out is None else out
-        where = (numel, layout.segment, segment(layout.blocks, format), len(wire) * layout.blocks)
+        where = (numel, layout.segment, Segment(layout.blocks), len(wire) * layout.blocks)
         self.run(Unpack(wire.data_ptr(), out.data_ptr(), *where), DTYPES[dtype], format.element)
         return out
 
@@ -207,25 +166,16 @@ class Kernels(ABC):
         return out
 
 
-def segment(blocks: int, format: Format) -> Segment:
-    return Segment(blocks, format.scale == "ue8m0")
-
-
-def address(tensor: torch.Tensor | None) -> int | None:
-    return None if tensor is None else tensor.data_ptr()
-
-
-LIBRARY = Path(__file__).parent / "lib" / "libmonarch_titan_cpu.so"
-
-
 class Library(Kernels):
     """The kernels for one instruction set: ``avx512``, ``avx2`` or ``portable``, by default the best there is.
 
     Raises OSError where the library was not built, AttributeError for a variant that it lacks.
     """
 
+    path: ClassVar[Path] = Path(__file__).parent / "lib" / "libmonarch_titan_cpu.so"
+
     def __init__(self, variant: str | None = None) -> None:
-        self.library = ctypes.CDLL(str(LIBRARY))
+        self.library = ctypes.CDLL(str(self.path))
         self.library.mt_best_variant.restype = ctypes.c_char_p
         self.library.mt_launch.argtypes = (POINTER, POINTER, U32, U32)
         self.library.mt_launch.restype = None

@@ -6,15 +6,10 @@ rounded after each step and never fused, so that it can be repeated to the bit a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 import torch.nn.functional as F
 
-from monarch_titan.float8.format import BLOCK, SMALLEST_SCALE, Format, Layout, flat_numel, round_up
-
-DTYPES = {"e4m3": torch.float8_e4m3fn, "e5m2": torch.float8_e5m2}
-FNUZ_DTYPES = {"e4m3": torch.float8_e4m3fnuz, "e5m2": torch.float8_e5m2fnuz}
+from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, SMALLEST_SCALE, Format, Layout
 
 NEGATIVE_ZERO = 0x80
 """In OCP; in FNUZ the same byte is NaN, and among integers -128, which no value is rounded to."""
@@ -24,24 +19,13 @@ def encode(values: torch.Tensor, format: Format) -> torch.Tensor:
     """Codes, uint8, of fp32 values within the element's range: rounded to nearest, ties to even."""
     if format.element == "int8":
         return values.round().to(torch.int8).view(torch.uint8)
-    codes = values.to(DTYPES[format.element]).view(torch.uint8)
+    codes = values.to(torch.float8_e4m3fn).view(torch.uint8)
     return codes.masked_fill(codes == NEGATIVE_ZERO, 0)
 
 
 def decode(codes: torch.Tensor, format: Format) -> torch.Tensor:
     """The fp32 values of codes."""
-    return codes.view(DTYPES.get(format.element, torch.int8)).float()
-
-
-def encode_fnuz(values: torch.Tensor, format: Format) -> torch.Tensor:
-    """The same codes as :func:`encode`, made the way gfx942 must: each is that of half the value in FNUZ."""
-    codes = (values * 0.5).to(FNUZ_DTYPES[format.element]).view(torch.uint8)
-    return codes.masked_fill(codes == NEGATIVE_ZERO, 0)
-
-
-def decode_fnuz(codes: torch.Tensor, format: Format) -> torch.Tensor:
-    """The same values as :func:`decode`, made the way gfx942 must, for the codes that a wire may hold."""
-    return codes.view(FNUZ_DTYPES[format.element]).float() * 2.0
+    return codes.view(torch.int8 if format.element == "int8" else torch.float8_e4m3fn).float()
 
 
 def quantize_blocks(values: torch.Tensor, format: Format) -> tuple[torch.Tensor, torch.Tensor]:
@@ -50,8 +34,6 @@ def quantize_blocks(values: torch.Tensor, format: Format) -> tuple[torch.Tensor,
     finite = amax.isfinite()
     # By a tensor: torch may replace the division by a number with a multiplication, which rounds differently.
     scales = (amax / torch.full_like(amax, format.max)).clamp(min=SMALLEST_SCALE)
-    if format.scale == "ue8m0":
-        scales = ((scales.view(torch.int32) + 0x7FFFFF) & 0x7F800000).view(torch.float32)  # up to a power of two
     scales = scales.where(amax > 0, 1.0).where(finite, torch.nan)
     scaled = (values * (torch.ones_like(scales) / scales).unsqueeze(1)).clamp(-format.max, format.max)
     return encode(scaled.where(finite.unsqueeze(1), 0.0), format), scales
@@ -62,36 +44,25 @@ def dequantize_blocks(codes: torch.Tensor, scales: torch.Tensor, format: Format)
     return decode(codes, format) * scales.unsqueeze(1)
 
 
-def scales_to_bytes(scales: torch.Tensor, format: Format) -> torch.Tensor:
-    """(blocks, 4 or 1), uint8."""
-    if format.scale == "fp32":
-        return scales.view(torch.uint8).view(-1, 4)
-    exponents = (scales.view(torch.int32) >> 23).to(torch.uint8)
-    return exponents.masked_fill(scales.isnan(), 0xFF).unsqueeze(1)
-
-
-def bytes_to_scales(raw: torch.Tensor, format: Format) -> torch.Tensor:
-    """The inverse of :func:`scales_to_bytes`."""
-    if format.scale == "fp32":
-        return raw.clone().view(torch.float32).flatten()  # a copy: raw may start anywhere
-    scales = (raw.int() << 23).view(torch.float32)
-    return scales.masked_fill(raw == 0xFF, torch.nan).flatten()
+def bytes_to_scales(raw: torch.Tensor) -> torch.Tensor:
+    """Reinterpret uint8 (blocks, 4) as fp32 (blocks,)."""
+    return raw.clone().view(torch.float32).flatten()  # copied because raw may be unaligned
 
 
 def write_segments(codes: torch.Tensor, scales: torch.Tensor, segments: int, format: Format) -> torch.Tensor:
     """A wire buffer, uint8 (segments, stride), of the blocks of all segments in order."""
     blocks = len(codes) // segments
-    parts = [codes.view(segments, -1), scales_to_bytes(scales, format).reshape(segments, -1)]
-    used = blocks * format.block_bytes
+    parts = [codes.view(segments, -1), scales.view(torch.uint8).reshape(segments, -1)]
+    used = blocks * BLOCK_BYTES
     return F.pad(torch.cat(parts, dim=1), (0, format.stride(blocks) - used))
 
 
-def read_segments(wire: torch.Tensor, format: Format) -> tuple[torch.Tensor, torch.Tensor]:
+def read_segments(wire: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """The inverse of :func:`write_segments`."""
-    blocks = wire.shape[1] // format.block_bytes
-    scales = wire[:, blocks * BLOCK : blocks * format.block_bytes]
+    blocks = wire.shape[1] // BLOCK_BYTES
+    scales = wire[:, blocks * BLOCK : blocks * BLOCK_BYTES]
     codes = wire[:, : blocks * BLOCK].reshape(-1, BLOCK)
-    return codes, bytes_to_scales(scales.reshape(len(codes), format.block_bytes - BLOCK), format)
+    return codes, bytes_to_scales(scales.reshape(len(codes), 4))
 
 
 def split(flat: torch.Tensor, layout: Layout) -> torch.Tensor:
@@ -126,26 +97,6 @@ def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int, for
     return write_segments(codes, scales, segments, format)
 
 
-def pseudograd_pack(
-    global_params: Sequence[torch.Tensor],
-    local_params: Sequence[torch.Tensor],
-    residual: torch.Tensor | None,
-    segments: int,
-    format: Format,
-) -> torch.Tensor:
-    """One wire buffer of what many parameters moved, global - local; each starts a block of its own (``offsets``)."""
-    numels = [tensor.numel() for tensor in global_params]
-    device = global_params[0].device if global_params else None
-    moved = torch.zeros(flat_numel(numels, segments), device=device)
-    end = 0
-    for before, after in zip(global_params, local_params, strict=True):
-        moved[end : end + before.numel()] = before.flatten().float() - after.flatten().float()
-        end += round_up(before.numel(), BLOCK)
-    if residual is None:
-        return quantize_pack(moved, segments, format)
-    return quantize_pack_ef(moved, residual, segments, format)
-
-
 def reduce_segments(wire: torch.Tensor, numel: int, format: Format) -> torch.Tensor:
     """The sum, fp32 (numel,), of one segment from each rank, uint8 (ranks, stride), added in the order of ranks."""
     return reduce_blocks(wire, format).flatten()[:numel]
@@ -158,29 +109,29 @@ def reduce_requant(wire: torch.Tensor, format: Format) -> torch.Tensor:
 
 def reduce_blocks(wire: torch.Tensor, format: Format) -> torch.Tensor:
     """The sum as blocks, fp32 (blocks, 128)."""
-    total = torch.zeros(wire.shape[1] // format.block_bytes, BLOCK, device=wire.device)
+    total = torch.zeros(wire.shape[1] // BLOCK_BYTES, BLOCK, device=wire.device)
     for segment in wire:
-        total = total + dequantize_blocks(*read_segments(segment.unsqueeze(0), format), format)
+        total = total + dequantize_blocks(*read_segments(segment.unsqueeze(0)), format)
     return total
 
 
 def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype, format: Format) -> torch.Tensor:
     """The flat tensor, fp32 or bf16 (numel,), of a wire buffer."""
     layout = Layout(format=format, numel=numel, segments=len(wire))
-    return join(dequantize_blocks(*read_segments(wire, format), format), layout).to(dtype)
+    return join(dequantize_blocks(*read_segments(wire), format), layout).to(dtype)
 
 
 def quantize_rows(x: torch.Tensor, format: Format) -> torch.Tensor:
     """Rows, uint8 (rows, columns + columns / 32): each its codes, then its fp32 scales."""
     rows, columns = x.shape
     codes, scales = quantize_blocks(x.float().reshape(-1, BLOCK), format)
-    parts = [codes.view(rows, columns), scales_to_bytes(scales, format).reshape(rows, columns // 32)]
+    parts = [codes.view(rows, columns), scales.view(torch.uint8).reshape(rows, columns // 32)]
     return torch.cat(parts, dim=1)
 
 
 def dequantize_rows(raw: torch.Tensor, dtype: torch.dtype, format: Format) -> torch.Tensor:
     """The inverse: (rows, columns), fp32 or bf16."""
     rows, columns = raw.shape[0], raw.shape[1] // 33 * 32
-    scales = bytes_to_scales(raw[:, columns:].reshape(-1, 4), format)
+    scales = bytes_to_scales(raw[:, columns:].reshape(-1, 4))
     values = dequantize_blocks(raw[:, :columns].reshape(-1, BLOCK), scales, format)
     return values.view(rows, columns).to(dtype)

@@ -119,14 +119,14 @@ def _all_reduce(
     layout = Layout(format=format, numel=values.numel(), segments=wire.segments)
     codes = values.new_empty(layout.shape, dtype=torch.uint8)
     if carried is None:
-        ops.quantize_pack_out(values, codes, wire.segments, format.element, format.scale)
+        ops.quantize_pack_out(values, codes, wire.segments, format.element)
     else:
         # The sum of the two is quantized, in place of the second: so the values make room for what is lost.
-        ops.quantize_pack_ef_out(carried, values, codes, wire.segments, format.element, format.scale)
+        ops.quantize_pack_ef_out(carried, values, codes, wire.segments, format.element)
     received = wire.to_owners(codes)
     sent, own = codes[0].numel() * (wire.segments - (wire.far is not None)), codes.new_empty(0)
     if wire.far is not None:
-        total = ops.reduce_segments(received, layout.segment, format.element, format.scale)
+        total = ops.reduce_segments(received, layout.segment, format.element)
         of_all = collectives.all_reduce_with_feedback(total, torch.zeros_like(total), wire.far, format)
         if carried is not None:
             lost = values[wire.own * layout.segment : (wire.own + 1) * layout.segment]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.metadata
 import json
 import os
@@ -28,7 +27,6 @@ from monarch_titan.gpu_check.probe_process import NoAnswer, Prober
 from monarch_titan.launch.local import Devices, own_devices
 from monarch_titan.monitor.summary import RunSummary
 
-RETRIES = 3
 SLOW_LINK = 0.5
 """The same for the fastest of its links: not all pairs need to be joined alike."""
 
@@ -156,16 +154,9 @@ class _Examination:
     # One by one ------------------------------------------------------------------------------------------------------
 
     def one_by_one(self, expected: int) -> Iterator[Finding]:
-        found: dict[int, devices.Measured] = {}
-        for index in range(len(self._own.names)):
-            try:
-                found[index] = self._measured(index)
-            except NoAnswer as why:
-                yield Finding(subject=f"GPU {index}", wrong=True, said=f"cannot be used: {why}")
-        for _ in range(RETRIES):  # it may have been busy, or cold
-            for index in devices.slow(found):
-                with contextlib.suppress(NoAnswer):
-                    found[index] = found[index].or_better(self._measured(index))
+        found, errors = devices.measure_all(len(self._probers), self._measured, devices.SLOW)
+        for index, error in errors.items():
+            yield Finding(subject=f"GPU {index}", wrong=True, said=f"cannot be used: {error}")
         still_slow = devices.slow(found)
         for index, one in found.items():
             said = (

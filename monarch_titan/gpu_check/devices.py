@@ -8,6 +8,7 @@ prints one line of JSON.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import statistics
@@ -32,6 +33,12 @@ PRODUCTS = 50
 
 SLOW = 0.8
 """Share of the others' rate below which an accelerator is called slow, if it stays so."""
+
+UNUSABLE = 0.5
+"""Fraction of the median rate below which the host check rejects a GPU."""
+
+RETRIES = 3
+"""Extra measurements of a slow GPU, which may only have been busy or cold."""
 
 COPIED = 2**30
 """Bytes, or a sixteenth of the device's memory."""
@@ -76,6 +83,27 @@ def measure(index: int) -> Measured:
         teraflops=2 * size**3 / seconds / 1e12,
         gigabytes=rate / 1e9,
     )
+
+
+def measure_all(
+    count: int, measure_one: Callable[[int], Measured], limit: float
+) -> tuple[dict[int, Measured], dict[int, RuntimeError]]:
+    """Measure ``count`` GPUs, and repeat the measurement of each GPU that is slow by ``limit`` (see :func:`slow`).
+
+    Returns the measurements and the errors, both by GPU index. If only a repetition fails, the GPU stays slow.
+    """
+    found: dict[int, Measured] = {}
+    errors: dict[int, RuntimeError] = {}
+    for index in range(count):
+        try:
+            found[index] = measure_one(index)
+        except RuntimeError as error:
+            errors[index] = error
+    for _ in range(RETRIES):
+        for index in slow(found, limit):
+            with contextlib.suppress(RuntimeError):
+                found[index] = found[index].or_better(measure_one(index))
+    return found, errors
 
 
 def slow(found: Mapping[int, Measured], limit: float = SLOW) -> dict[int, float]:
@@ -160,26 +188,13 @@ def _kind() -> str:
     return found.type
 
 
-UNUSABLE = 0.5
-"""Share of the others' rate below which nobody is asked whether the host is to be used."""
-RETRIES = 3
-
-
 def examined() -> dict[str, Any]:
     """Names of the accelerators, and a line for each that is not as it should be. It takes some seconds."""
     kind = upstream.accelerator()
     module = None if kind is None else torch.get_device_module(kind)
     names = [] if module is None else [module.get_device_name(index) for index in range(module.device_count())]
-    found: dict[int, Measured] = {}
-    wrong = []
-    for index in range(len(names)):
-        try:
-            found[index] = measure(index)
-        except RuntimeError as error:
-            wrong.append(f"GPU {index} cannot be used: {one_line(error)}")
-    for _ in range(RETRIES):  # it may have been cold, or busy
-        for index in slow(found, UNUSABLE):
-            found[index] = found[index].or_better(measure(index))
+    found, errors = measure_all(len(names), measure, UNUSABLE)
+    wrong = [f"GPU {index} cannot be used: {one_line(error)}" for index, error in errors.items()]
     wrong += [f"GPU {index} computes wrongly" for index, one in found.items() if one.wrong]
     still_slow = slow(found, UNUSABLE).items()
     wrong += [f"GPU {index} is slow, at {share:.0%} of the others' rate" for index, share in still_slow]

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from monarch_titan.float8 import ops, reference
-from monarch_titan.float8.format import ELEMENTS, SCALES, Format
+from monarch_titan.float8.format import ELEMENTS, Format
 from monarch_titan.gpu_check import devices
 
 COLUMNS = 4096
@@ -42,8 +42,7 @@ class Call:
 
     @property
     def _tensors(self) -> list[torch.Tensor]:
-        listed = [argument if isinstance(argument, list) else [argument] for argument in self.arguments]
-        return [each for each in itertools.chain(*listed) if isinstance(each, torch.Tensor)]
+        return [argument for argument in self.arguments if isinstance(argument, torch.Tensor)]
 
     def run(self) -> None:
         """Write ``out`` on its device."""
@@ -51,19 +50,13 @@ class Call:
 
     def is_right(self) -> bool:
         """Whether it writes what the reference does on the host."""
-        host = [_on_host(argument) for argument in self.arguments]
+        host = [arg.cpu().clone() if isinstance(arg, torch.Tensor) else arg for arg in self.arguments]
         expected = getattr(reference, self.operation)(*host)
         self.run()
         pairs = [(self.out, expected.view(self.out.shape))]
         if self.operation == "quantize_pack_ef":
             pairs.append((self.arguments[1], host[1]))
         return all(torch.equal(ours.cpu().view(torch.uint8), theirs.view(torch.uint8)) for ours, theirs in pairs)
-
-
-def _on_host(argument: Any) -> Any:
-    if isinstance(argument, list):
-        return [_on_host(each) for each in argument]
-    return argument.cpu().clone() if isinstance(argument, torch.Tensor) else argument
 
 
 def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
@@ -73,14 +66,11 @@ def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
     residual = x.float() / 64
     yield Call(operation="quantize_pack", arguments=(x, 1, format), out=torch.empty_like(wire))
     yield Call(operation="quantize_pack_ef", arguments=(x, residual, 1, format), out=torch.empty_like(wire))
-    spans = [x.flip(0)], [x], None, 1, format
-    yield Call(operation="pseudograd_pack", arguments=spans, out=torch.empty_like(wire))
     yield Call(operation="unpack", arguments=(wire, x.numel(), x.dtype, format), out=torch.empty_like(x))
-    if format.scale == "fp32":  # rows have no other
-        matrix = x.view(-1, COLUMNS)
-        rows = kernels.quantize_rows(matrix, format)
-        yield Call(operation="quantize_rows", arguments=(matrix, format), out=torch.empty_like(rows))
-        yield Call(operation="dequantize_rows", arguments=(rows, x.dtype, format), out=torch.empty_like(matrix))
+    matrix = x.view(-1, COLUMNS)
+    rows = kernels.quantize_rows(matrix, format)
+    yield Call(operation="quantize_rows", arguments=(matrix, format), out=torch.empty_like(rows))
+    yield Call(operation="dequantize_rows", arguments=(rows, x.dtype, format), out=torch.empty_like(matrix))
 
 
 def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
@@ -96,10 +86,10 @@ def wrong(index: int) -> list[str]:
     device, random, numel = devices.select(index), torch.Generator().manual_seed(0), 16 * COLUMNS
     x = torch.randn(numel, generator=random) * torch.exp2(torch.randint(-20, 20, (numel,), generator=random))
     found = []
-    for element, scale, dtype in itertools.product(ELEMENTS, SCALES, (torch.float32, torch.bfloat16)):
-        given, format = x.to(device, dtype), Format(element=element, scale=scale)
+    for element, dtype in itertools.product(ELEMENTS, (torch.float32, torch.bfloat16)):
+        given, format = x.to(device, dtype), Format(element=element)
         several = itertools.chain(calls(given, format), sums(given, format))
-        found += [f"{call.name} ({element}, {scale})" for call in several if not call.is_right()]
+        found += [f"{call.name} ({element})" for call in several if not call.is_right()]
     return found
 
 

@@ -18,7 +18,7 @@ from monarch_titan.gpu_check import devices
 T = TypeVar("T")
 
 
-class NoAnswer(Exception):
+class NoAnswer(RuntimeError):
     """What was asked raised something, ended its process or took too long; the message says which."""
 
 

@@ -23,15 +23,15 @@ from dataclasses import dataclass
 
 import torch
 
-from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format
+from monarch_titan.float8.kernels import Library
 from monarch_titan.gpu_check import float8_kernels
 from tests.bench.common import Tables, spread
 
 NUMEL, CACHED = 1 << 25, 1 << 18
 TURNS = 15
 FORMAT = Format()
-FP8 = reference.DTYPES[FORMAT.element]
+FP8 = torch.float8_e4m3fn
 
 Call = Callable[[], object]
 
@@ -59,7 +59,7 @@ def dequantize(codes: torch.Tensor, scales: torch.Tensor, dtype: torch.dtype = t
 def one_tensor(x: torch.Tensor) -> list[Case]:
     codes, scales = quantize(x)
     narrow, wide = torch.empty_like(codes), torch.empty_like(x).view(codes.shape)
-    residual, start = torch.zeros_like(x, dtype=torch.float32), x.clone()
+    residual = torch.zeros_like(x, dtype=torch.float32)
 
     def quantize_with_feedback() -> object:
         wanted = x.view(-1, BLOCK).float() + residual.view(-1, BLOCK)
@@ -68,7 +68,6 @@ def one_tensor(x: torch.Tensor) -> list[Case]:
 
     eager = {
         "quantize_pack_ef": quantize_with_feedback,
-        "pseudograd_pack": lambda: quantize(start.float() - x.float()),
         "unpack": lambda: dequantize(codes, scales, x.dtype),
         "dequantize_rows": lambda: dequantize(codes, scales, x.dtype),
     }
@@ -128,9 +127,9 @@ def measure(case: Case, cached: Case, copy: Call, copied: int, seconds: Callable
 
 def with_avx2(call: float8_kernels.Call) -> Call:
     """The same with AVX2 on a CPU that has more, else itself."""
-    if call.out.device.type != "cpu" or float8_kernels.Library().variant != "avx512":
+    if call.out.device.type != "cpu" or Library().variant != "avx512":
         return call.run
-    operation = getattr(float8_kernels.Library("avx2"), call.operation)
+    operation = getattr(Library("avx2"), call.operation)
     return lambda: operation(*call.arguments, out=call.out)
 
 
@@ -149,7 +148,7 @@ def main(device: str) -> None:
     copied = torch.empty_like(x)
     tables = Tables(__spec__.name)
     chip = torch.cuda.get_device_name() if device == "cuda" else f"{torch.get_num_threads()} threads of torch"
-    title = f"{chip}; {NUMEL} elements, {FORMAT.element}, {FORMAT.scale} scales; {TURNS} turns: median (least to most)"
+    title = f"{chip}; {NUMEL} elements, {FORMAT.element}; {TURNS} turns: median (least to most)"
     few, copied_few = x[:CACHED], copied[:CACHED]
     gain = from_cache(lambda: copied.copy_(x), lambda: copied_few.copy_(few), NUMEL / CACHED, seconds)
     columns = ["operation", "GB/s", "% of a copy's rate", "eager torch", "torch.compile", "a bare cast", "AVX2"]

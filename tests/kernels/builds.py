@@ -76,14 +76,14 @@ class Fibers(Library):
         if fault is not None:
             raise Divergence(fault.decode())
 
-    def encode(self, values: torch.Tensor, element: str) -> torch.Tensor:
+    def encode(self, values: torch.Tensor) -> torch.Tensor:
         """What the conversion instruction makes of fp32 values."""
-        convert = getattr(self.library, f"encode_{element}")
+        convert = self.library.encode_e4m3
         convert.argtypes, convert.restype = (ctypes.c_float,), ctypes.c_uint8
         return torch.tensor([convert(value) for value in values.tolist()], dtype=torch.uint8)
 
-    def decode(self, codes: torch.Tensor, element: str) -> torch.Tensor:
-        convert = getattr(self.library, f"decode_{element}")
+    def decode(self, codes: torch.Tensor) -> torch.Tensor:
+        convert = self.library.decode_e4m3
         convert.argtypes, convert.restype = (ctypes.c_uint8,), ctypes.c_float
         return torch.tensor([convert(code) for code in codes.tolist()])
 

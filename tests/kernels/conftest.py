@@ -9,23 +9,23 @@ from pathlib import Path
 import pytest
 import torch
 
-from monarch_titan.float8 import kernels as cpu
+from monarch_titan.float8.kernels import Library
 from tests.kernels import builds, stand_in
 
 BUILT = os.environ.get("MONARCH_TITAN_TEST_LIBRARIES")
 """A folder with what is to be tested: test_sanitizers.py builds one and runs other tests with it."""
 
 if BUILT:
-    cpu.LIBRARY = Path(BUILT) / cpu.LIBRARY.name
+    Library.path = Path(BUILT) / Library.path.name
 
 
 @pytest.fixture(scope="session", autouse=True)
 def cpu_library() -> None:
     """A few seconds. Without a compiler the tests of the library are skipped."""
     newest = max(path.stat().st_mtime for path in builds.BUILD["sources"]())
-    built = cpu.LIBRARY.exists() and cpu.LIBRARY.stat().st_mtime >= newest
+    built = Library.path.exists() and Library.path.stat().st_mtime >= newest
     if not BUILT and not built and builds.has_compiler():
-        builds.BUILD["build_cpu"](cpu.LIBRARY.parent)
+        builds.BUILD["build_cpu"](Library.path.parent)
 
 
 @pytest.fixture(scope="session")

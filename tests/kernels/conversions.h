@@ -17,33 +17,27 @@ struct Pair {
     float operator[](int index) const { return values[index]; }
 };
 
-// Of an element with so many bits of mantissa: 3 for e4m3, 2 for e5m2.
-template <int mantissa>
-float decode(uint8_t code) {
-    constexpr int bias = (mantissa == 3 ? 7 : 15) + (kFnuz ? 1 : 0);
-    const int size = code & 0x7f, exponent = size >> mantissa, fraction = size & ((1 << mantissa) - 1);
-    if (kFnuz && code == 0x80) return NAN;
-    if (!kFnuz && mantissa == 3 && size == 0x7f) return NAN;
-    if (!kFnuz && mantissa == 2 && exponent == 31 && fraction) return NAN;
-    float value = ldexpf(float(exponent ? fraction + (1 << mantissa) : fraction), (exponent ? exponent : 1) - bias - mantissa);
-    if (!kFnuz && mantissa == 2 && exponent == 31) value = INFINITY;
+inline float decode(uint8_t code) {
+    constexpr int bias = kFnuz ? 8 : 7;
+    const int size = code & 0x7f, exponent = size >> 3, fraction = size & 7;
+    if (kFnuz ? code == 0x80 : size == 0x7f) return NAN;
+    const float value = float(exponent ? (fraction + 8) << exponent : fraction << 1) / float(8 << bias);
     return code & 0x80 ? -value : value;
 }
 
 // To nearest, ties to even. What is out of range becomes NaN, which no test overlooks: a kernel must not ask for it.
-template <int mantissa>
-uint8_t encode(float value) {
-    constexpr int last = kFnuz ? 0x7f : mantissa == 3 ? 0x7e : 0x7b;
+inline uint8_t encode(float value) {
+    constexpr int last = kFnuz ? 0x7f : 0x7e;
     constexpr uint8_t nan = kFnuz ? 0x80 : 0x7f;
     const double size = fabs(double(value));
     int low = 0, high = last + 1;  // codes are in the order of their values
     while (high - low > 1) {
         const int middle = (low + high) / 2;
-        (decode<mantissa>(uint8_t(middle)) <= size ? low : high) = middle;
+        (decode(uint8_t(middle)) <= size ? low : high) = middle;
     }
-    const double below = decode<mantissa>(uint8_t(low));
+    const double below = decode(uint8_t(low));
     // What the next code would be if the range went on.
-    const double step = low < last ? decode<mantissa>(uint8_t(low + 1)) - below : below - decode<mantissa>(uint8_t(low - 1));
+    const double step = low < last ? decode(uint8_t(low + 1)) - below : below - decode(uint8_t(low - 1));
     const double over = size - below;
     if (over > step / 2 || (over == step / 2 && low % 2)) low++;
     if (low > last || isnan(value)) return nan;
@@ -51,16 +45,13 @@ uint8_t encode(float value) {
     return uint8_t(low | (signbit(value) ? 0x80 : 0));
 }
 
-template <int mantissa>
-uint32_t encode4(float a, float b, float c, float d) {
-    return uint32_t(encode<mantissa>(a)) | uint32_t(encode<mantissa>(b)) << 8 | uint32_t(encode<mantissa>(c)) << 16 |
-           uint32_t(encode<mantissa>(d)) << 24;
+inline uint32_t encode4(float a, float b, float c, float d) {
+    return uint32_t(encode(a)) | uint32_t(encode(b)) << 8 | uint32_t(encode(c)) << 16 | uint32_t(encode(d)) << 24;
 }
 
 // The low two codes of a word.
-template <int mantissa>
-Pair decode2(uint32_t word) {
-    return Pair{{decode<mantissa>(uint8_t(word)), decode<mantissa>(uint8_t(word >> 8))}};
+inline Pair decode2(uint32_t word) {
+    return Pair{{decode(uint8_t(word)), decode(uint8_t(word >> 8))}};
 }
 
 }  // namespace conversions

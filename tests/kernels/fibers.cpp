@@ -2,10 +2,8 @@
 #include "../../kernels/cpu/variant.cpp"
 
 // The conversions that stand for the GPU's, one at a time.
-extern "C" MT_EXPORT float decode_e4m3(uint8_t code) { return conversions::decode<3>(code); }
-extern "C" MT_EXPORT float decode_e5m2(uint8_t code) { return conversions::decode<2>(code); }
-extern "C" MT_EXPORT uint8_t encode_e4m3(float value) { return conversions::encode<3>(value); }
-extern "C" MT_EXPORT uint8_t encode_e5m2(float value) { return conversions::encode<2>(value); }
+extern "C" MT_EXPORT float decode_e4m3(uint8_t code) { return conversions::decode(code); }
+extern "C" MT_EXPORT uint8_t encode_e4m3(float value) { return conversions::encode(value); }
 
 // Kernels that are right, or wrong in a way that the fibers must find.
 enum Kind : uint32_t {
@@ -43,7 +41,7 @@ struct Diverging {
                 }
                 break;
             case kTwoCopies:  // of one line of block_scale
-                largest = bit_cast<uint32_t>(lane() < 3 ? block_scale<E4M3>(values, false) : block_scale<E4M3>(values, false));
+                largest = bit_cast<uint32_t>(lane() < 3 ? block_scale<E4M3>(values) : block_scale<E4M3>(values));
                 break;
             case kBarrierSkipped:
                 if (team != 7) fibers::__syncthreads();

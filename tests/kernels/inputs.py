@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import torch
 
-from monarch_titan.float8.format import BLOCK, ELEMENTS, SCALES, Format
+from monarch_titan.float8.format import BLOCK, ELEMENTS, Format
 
-FORMATS = [Format(element=element, scale=scale) for element in ELEMENTS for scale in SCALES]
+FORMATS = [Format(element=element) for element in ELEMENTS]
 
 LENGTHS = [0, 1, 127, 128, 129, 4097]
 

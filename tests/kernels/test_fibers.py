@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from monarch_titan.float8 import reference
-from monarch_titan.float8.format import ELEMENTS, Format
+from monarch_titan.float8.format import Format
 from monarch_titan.float8.kernels import POINTER, U32, Operation
 from tests.kernels.builds import FLAVOURS, HERE, KERNELS, SOFT, Divergence, Fibers
 from tests.kernels.inputs import every_bf16, same, special_blocks, spread
 
-DTYPES = {"ocp": reference.DTYPES, "fnuz": reference.FNUZ_DTYPES}
-LARGEST = {"ocp": ELEMENTS, "fnuz": {"e4m3": 240.0, "e5m2": 57344.0}}
+DTYPES = {"ocp": torch.float8_e4m3fn, "fnuz": torch.float8_e4m3fnuz}
+LARGEST = {"ocp": 448.0, "fnuz": 240.0}
 ALL_CODES = torch.arange(256).to(torch.uint8)
 
 
@@ -29,46 +29,41 @@ def fibers(fibers_folder, flavour: str) -> Fibers:
     return Fibers(fibers_folder, flavour)
 
 
-@pytest.mark.parametrize("element", reference.DTYPES)
-def test_all_codes_are_converted_both_ways(fibers, flavour, element):
+def test_all_codes_are_converted_both_ways(fibers, flavour):
     """As torch does, which knows both flavours."""
-    values = ALL_CODES.view(DTYPES[flavour][element]).float()
-    same(fibers.decode(ALL_CODES, element), values)
+    values = ALL_CODES.view(DTYPES[flavour]).float()
+    same(fibers.decode(ALL_CODES), values)
     finite = values.isfinite()
-    same(fibers.encode(values[finite], element), ALL_CODES[finite])
+    same(fibers.encode(values[finite]), ALL_CODES[finite])
 
 
-@pytest.mark.parametrize("element", reference.DTYPES)
-def test_all_values_are_rounded_to_nearest_even(fibers, flavour, element):
-    grid = ALL_CODES.view(DTYPES[flavour][element]).float()
+def test_all_values_are_rounded_to_nearest_even(fibers, flavour):
+    grid = ALL_CODES.view(DTYPES[flavour]).float()
     grid = grid[grid.isfinite()].sort().values
     ties = (grid[1:] + grid[:-1]) / 2
     neighbours = [ties.nextafter(torch.tensor(limit)) for limit in (math.inf, -math.inf)]
     values = torch.cat([ties, *neighbours, every_bf16(), spread(4096, seed=1)])
-    values = values[values.abs() <= LARGEST[flavour][element]]
-    same(fibers.encode(values, element), values.to(DTYPES[flavour][element]).view(torch.uint8))
+    values = values[values.abs() <= LARGEST[flavour]]
+    same(fibers.encode(values), values.to(DTYPES[flavour]).view(torch.uint8))
 
 
-@pytest.mark.parametrize("element", reference.DTYPES)
-def test_what_is_out_of_range_is_no_number(fibers, flavour, element):
-    largest = LARGEST[flavour][element]
+def test_what_is_out_of_range_is_no_number(fibers, flavour):
+    largest = LARGEST[flavour]
     values = torch.tensor([2.0 * largest, -2.0 * largest, math.inf, math.nan])
-    assert fibers.decode(fibers.encode(values, element), element).isnan().all()
+    assert fibers.decode(fibers.encode(values)).isnan().all()
 
 
-@pytest.mark.parametrize("element", reference.DTYPES)
-def test_both_flavours_mean_the_same_by_all_codes(fibers_folder, element):
+def test_both_flavours_mean_the_same_by_all_codes(fibers_folder):
     """That the wire may hold: OCP's value is twice FNUZ's, and half of it is written as the same byte."""
     ocp, fnuz = (Fibers(fibers_folder, flavour) for flavour in FLAVOURS)
-    values = ocp.decode(ALL_CODES, element)
+    values = ocp.decode(ALL_CODES)
     held = values.isfinite() & (ALL_CODES != reference.NEGATIVE_ZERO)
-    same(fnuz.decode(ALL_CODES[held], element) * 2, values[held])
-    same(fnuz.encode(values[held] / 2, element), ocp.encode(values[held], element))
+    same(fnuz.decode(ALL_CODES[held]) * 2, values[held])
+    same(fnuz.encode(values[held] / 2), ocp.encode(values[held]))
 
 
-@pytest.mark.parametrize("element", reference.DTYPES)
-def test_gpus_without_instructions_for_it_write_and_read_the_same_bytes(fibers_folder, element):
-    soft, format = Fibers(fibers_folder, SOFT), Format(element=element)
+def test_gpus_without_instructions_for_it_write_and_read_the_same_bytes(fibers_folder):
+    soft, format = Fibers(fibers_folder, SOFT), Format()
     for values in (special_blocks(torch.float32), every_bf16(), spread(4097, seed=1)):
         wire = reference.quantize_pack(values, 1, format)
         same(soft.quantize_pack(values, 1, format), wire)

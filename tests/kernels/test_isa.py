@@ -22,9 +22,8 @@ ARCHITECTURES = ["gfx90a", "gfx942", "gfx950"]
 SOFT = ["gfx90a", "sm_80"]
 """GPUs without instructions for FP8."""
 
-WRITERS = {"quantize_pack", "quantize_pack_ef", "pseudograd_pack", "reduce_requant", "quantize_rows"}
-READERS = {"quantize_pack_ef", "pseudograd_pack", "reduce_segments", "reduce_requant", "unpack", "dequantize_rows"}
-FP8 = {"e4m3": "fp8", "e5m2": "bf8"}
+WRITERS = {"quantize_pack", "quantize_pack_ef", "reduce_requant", "quantize_rows"}
+READERS = {"quantize_pack_ef", "reduce_segments", "reduce_requant", "unpack", "dequantize_rows"}
 
 
 @dataclass(frozen=True)
@@ -68,9 +67,8 @@ def test_conversions_are_the_hardwares(built, arch, operation):
         if element == "int8" or arch in SOFT:
             assert "fp8" not in kernel.code and "bf8" not in kernel.code, kernel.name
             continue
-        kind = FP8[element]
-        assert (f"v_cvt_pk_{kind}_f32" in kernel.code) == (operation in WRITERS), kernel.name
-        assert (f"v_cvt_pk_f32_{kind}" in kernel.code) == (operation in READERS), kernel.name
+        assert ("v_cvt_pk_fp8_f32" in kernel.code) == (operation in WRITERS), kernel.name
+        assert ("v_cvt_pk_f32_fp8" in kernel.code) == (operation in READERS), kernel.name
 
 
 @pytest.mark.parametrize("arch", ARCHITECTURES)
@@ -154,7 +152,6 @@ def launch_everything(kernels: Kernels, dtype: torch.dtype, format: Format) -> N
     x, residual = torch.ones(128, dtype=dtype), torch.zeros(128)
     wire = kernels.quantize_pack(x, 1, format)
     kernels.quantize_pack_ef(x, residual, 1, format)
-    kernels.pseudograd_pack([x], [x], residual, 1, format)
     kernels.unpack(wire, 128, dtype, format)
     kernels.reduce_segments(wire, 128, format)
     kernels.reduce_requant(wire, format)
@@ -215,7 +212,7 @@ def test_nvidia(built_for_nvidia, arch):
         for code in (built_for_nvidia / arch / f"{argument.name}.ptx").read_text().split(".visible .entry ")[1:]:
             name = re.match(r"\w+", code)[0]
             kind = name.rsplit("_", 1)[1]
-            converts = kind in FP8 and arch not in SOFT
+            converts = kind == "e4m3" and arch not in SOFT
             assert (f"cvt.rn.satfinite.{kind}x2.f32" in code) == (argument.name in WRITERS and converts), name
             assert (f"cvt.rn.f16x2.{kind}x2" in code) == (argument.name in READERS and converts), name
             assert "ld.global.v4" in code and "st.global.v4" in code, name

@@ -14,9 +14,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from monarch_titan.float8 import kernels as cpu
 from monarch_titan.float8 import reference
-from monarch_titan.float8.format import BLOCK, Format, flat_numel
+from monarch_titan.float8.format import BLOCK, Format
 from monarch_titan.float8.kernels import Library
 from tests.kernels.builds import FLAVOURS, Fibers
 from tests.kernels.inputs import FORMATS, LENGTHS, every_bf16, same, special_blocks, spread
@@ -30,7 +29,7 @@ def runs(variant: str) -> bool:
     return FLAGS[variant] <= set(cpu.read_text(encoding="utf-8").split() if cpu.exists() else [])
 
 
-pytestmark = pytest.mark.parametrize("format", FORMATS, ids=lambda format: f"{format.element}-{format.scale}")
+pytestmark = pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
 
 
 CPU_VARIANTS = [variant for variant in FLAGS if runs(variant)]
@@ -45,7 +44,7 @@ def library(request: pytest.FixtureRequest) -> Library:
 
 @pytest.fixture(scope="module")
 def cpu_variants() -> dict[str, Library]:
-    if not cpu.LIBRARY.exists():
+    if not Library.path.exists():
         pytest.skip("there is no C++ compiler to build the library with")
     return {variant: Library(variant) for variant in CPU_VARIANTS}
 
@@ -110,8 +109,7 @@ def test_every_code_is_read(library, format):
     held = reference.decode(codes, format).isfinite() & (codes != reference.NEGATIVE_ZERO)
     codes = codes.where(held, 0).view(2, BLOCK)
     scales = torch.exp2(torch.arange(-126.0, 118.0))
-    if format.scale == "fp32":
-        scales = scales * torch.linspace(1, 1.999, len(scales))
+    scales = scales * torch.linspace(1, 1.999, len(scales))
     scales = torch.cat([scales, torch.tensor([torch.nan])]).repeat_interleave(2)
     wire = reference.write_segments(codes.repeat(len(scales) // 2, 1), scales, 1, format)
     for dtype in DTYPES:
@@ -191,30 +189,15 @@ def test_one_poisoned_rank_poisons_one_block_of_the_sum(library, format):
     assert torch.equal(again.view(5, BLOCK).isnan(), total.isnan())
 
 
-@pytest.mark.parametrize("feedback", [False, True])
-@pytest.mark.parametrize("segments", [1, 3, 64])
-@pytest.mark.parametrize("numels", [[], [0], [1], [0, 129, 0, 128, 1, 4097, 0]], ids=str)
-def test_many_parameters_in_one_buffer(library, format, numels, segments, feedback):
-    dtypes = [DTYPES[index % 2] for index in range(len(numels))]
-    before = [spread(numel, seed=1, dtype=dtype) for numel, dtype in zip(numels, dtypes, strict=True)]
-    after = [spread(numel, seed=2, dtype=dtype) for numel, dtype in zip(numels, dtypes, strict=True)]
-    flat = flat_numel(numels, segments)
-    ours, theirs = (spread(flat, seed=3) if feedback else None for _ in range(2))
-    wire = reference.pseudograd_pack(before, after, theirs, segments, format)
-    same(library.pseudograd_pack(before, after, ours, segments, format), wire)
-    if feedback:
-        same(ours, theirs)
-
-
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("shape", [(0, 128), (1, 128), (7, 384), (3, 7168), (4, 0)], ids=str)
 def test_rows(library, format, dtype, shape):
     x = spread(shape[0] * shape[1], seed=5, dtype=dtype).view(shape)
-    raw = reference.quantize_rows(x, Format(element=format.element))
+    raw = reference.quantize_rows(x, format)
     same(library.quantize_rows(x, format), raw)
     same(
         library.dequantize_rows(raw, dtype, format),
-        reference.dequantize_rows(raw, dtype, Format(element=format.element)),
+        reference.dequantize_rows(raw, dtype, format),
     )
 
 
@@ -235,7 +218,7 @@ _, library, kernel, folder, numel, blocks, stride = sys.argv
 numel, blocks, stride = int(numel), int(blocks), int(stride)
 x = ctypes.create_string_buffer(pathlib.Path(folder, "x").read_bytes())
 wire = ctypes.create_string_buffer(stride)
-operation = struct.pack("PPQQIII", ctypes.addressof(x), ctypes.addressof(wire), numel, numel, blocks, UE8M0, blocks)
+operation = struct.pack("PPQQIII", ctypes.addressof(x), ctypes.addressof(wire), numel, numel, blocks, 0, blocks)
 library = ctypes.CDLL(library)
 library.mt_launch(ctypes.cast(library[kernel], ctypes.c_void_p), operation, blocks, 3)
 pathlib.Path(folder, "wire").write_bytes(wire.raw)
@@ -249,7 +232,6 @@ def test_threads_without_torch(cpu_variants, format, variant, tmp_path):
     x = spread(1 << 19, seed=8)
     wire = cpu_variants[variant].quantize_pack(x, 1, format)
     (tmp_path / "x").write_bytes(x.numpy().tobytes())
-    script = WITHOUT_TORCH.replace("UE8M0", str(int(format.scale == "ue8m0")))
-    arguments = (cpu.LIBRARY, f"{variant}_quantize_pack_f32_{format.element}", tmp_path, x.numel(), x.numel() // BLOCK)
-    subprocess.run([sys.executable, "-c", script, *map(str, arguments), str(wire.numel())], check=True)
+    arguments = (Library.path, f"{variant}_quantize_pack_f32_{format.element}", tmp_path, x.numel(), x.numel() // BLOCK)
+    subprocess.run([sys.executable, "-S", "-c", WITHOUT_TORCH, *map(str, arguments), str(wire.numel())], check=True)
     assert (tmp_path / "wire").read_bytes() == wire.numpy().tobytes()

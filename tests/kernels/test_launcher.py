@@ -21,7 +21,7 @@ import torch
 
 from monarch_titan.float8 import checks, compiled, ops, reference
 from monarch_titan.float8.driver import CudaDriver, DriverError
-from monarch_titan.float8.format import Format, Layout, flat_numel
+from monarch_titan.float8.format import Format, Layout
 from monarch_titan.float8.gpu_kernels import Launcher
 from tests.kernels.inputs import FORMATS, same, special_blocks, spread
 from tests.kernels.stand_in import STREAM, StandIn, build_images
@@ -56,16 +56,12 @@ def results(kernels: Any, dtype: torch.dtype, format: Format, device: str = "cpu
             kernels.quantize_pack_ef(x, residual, 3, format),
         ]
         found += [residual, kernels.reduce_segments(wire, part, format), kernels.reduce_requant(wire, format)]
-        before, after = [x, x[:0], x.float()], [x * 2, x[:0], x.float() - 1]
-        residual = spread(flat_numel([tensor.numel() for tensor in before], 3), seed=4).to(device)
-        found += [kernels.pseudograd_pack(before, after, None, 3, format)]
-        found += [kernels.pseudograd_pack(before, after, residual, 3, format), residual]
     rows = spread(7 * 384, seed=5, dtype=dtype).view(7, 384).to(device)
-    raw = kernels.quantize_rows(rows, Format(element=format.element))
-    return [*found, raw, kernels.dequantize_rows(raw, dtype, Format(element=format.element))]
+    raw = kernels.quantize_rows(rows, format)
+    return [*found, raw, kernels.dequantize_rows(raw, dtype, format)]
 
 
-every_format = pytest.mark.parametrize("format", FORMATS, ids=lambda format: f"{format.element}-{format.scale}")
+every_format = pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
 every_dtype = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 
 
@@ -127,9 +123,9 @@ def test_gpus_read_bytes_at_multiples_of_four(gpu, monkeypatch):
 def test_the_argument_travels_by_value(gpu):
     """Byte for byte as the kernel's struct, whose fields and padding are written out here once more."""
     x = spread(1000, seed=1)
-    wire = gpu.launcher.quantize_pack(x, 2, Format(scale="ue8m0"))
+    wire = gpu.launcher.quantize_pack(x, 2, E4M3)
     [launch] = gpu.launches()
-    fields = (x.data_ptr(), wire.data_ptr(), 1000, 500, 4, 1, 8)
+    fields = (x.data_ptr(), wire.data_ptr(), 1000, 500, 4, 0, 8)
     assert bytes.fromhex(launch["argument"]) == struct.pack("<QQQQIII4x", *fields)
     assert launch == launch | {"kernel": "quantize_pack_f32_e4m3", "threads": "256", "groups": "1"}
 
@@ -142,9 +138,6 @@ def test_as_many_groups_as_the_device_holds(driver_library, code_objects, blocks
 
 
 def test_nothing_is_launched_for_nothing(gpu):
-    for numels in ([], [0, 0]):
-        empty = [torch.empty(numel) for numel in numels]
-        assert gpu.launcher.pseudograd_pack(empty, empty, None, 3, E4M3).shape == (3, 0)
     assert gpu.launcher.quantize_pack(torch.empty(0), 2, E4M3).shape == (2, 0)
     assert gpu.launches() == []
 

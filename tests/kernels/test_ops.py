@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from monarch_titan.float8 import checks, ops, reference
-from monarch_titan.float8 import kernels as cpu
-from monarch_titan.float8.format import Format, flat_numel, offsets
-from tests.kernels.inputs import LENGTHS, same, spread
+from monarch_titan.float8.format import Format
+from monarch_titan.float8.kernels import Library
+from tests.kernels.inputs import same, spread
 
 E4M3 = Format()
 X = spread(300, seed=1)
@@ -41,8 +41,6 @@ def test_any_shape_and_strides(name, segments):
     ours, theirs = noise.clone(), noise.clone()
     same(ops.quantize_pack_ef(x, ours, segments), reference.quantize_pack_ef(x.contiguous(), theirs, segments, E4M3))
     same(ours, theirs)
-    moved = reference.pseudograd_pack([x.contiguous()], [x.contiguous() * 2], None, segments, E4M3)
-    same(ops.pseudograd_pack([x], [x * 2], None, segments), moved)
 
 
 def test_residual_may_be_strided():
@@ -76,23 +74,9 @@ def test_results_may_be_written_into_what_the_caller_has(strided):
     ops.quantize_pack_ef_out(X, ours, wire, 2)
     same(wire.contiguous(), reference.quantize_pack_ef(X, theirs, 2, E4M3))
     same(ours, theirs)
-    params = ([X, X[:5]], [X * 2, X[:5]])
-    moved = room(tuple(WIRE.shape), torch.uint8)
-    ours, theirs = torch.ones(512), torch.ones(512)
-    ops.pseudograd_pack_out(*params, ours, moved, 2)
-    same(moved.contiguous(), reference.pseudograd_pack(*params, theirs, 2, E4M3))
-    same(ours, theirs)
-    ops.pseudograd_pack_out(*params, None, moved, 2)
-    same(moved.contiguous(), reference.pseudograd_pack(*params, None, 2, E4M3))
     segment = room(tuple(WIRE.shape[1:]), torch.uint8)
     ops.reduce_requant_out(WIRE, segment)
     same(segment.contiguous(), reference.reduce_requant(WIRE, E4M3))
-    rows = room(tuple(ROWS.shape), torch.uint8)
-    ops.quantize_rows_out(spread(512, seed=2).view(2, 256), rows)
-    same(rows.contiguous(), ROWS)
-    matrix = room((2, 256), torch.bfloat16)
-    ops.dequantize_rows_out(ROWS, matrix)
-    same(matrix.contiguous(), reference.dequantize_rows(ROWS, torch.bfloat16, E4M3))
     total = room((10, 15), torch.float32)
     ops.reduce_segments_out(WIRE, total)
     same(total.flatten(), reference.reduce_segments(WIRE, 150, E4M3))
@@ -101,20 +85,9 @@ def test_results_may_be_written_into_what_the_caller_has(strided):
     same(back.flatten(), reference.unpack(WIRE, 300, torch.bfloat16, E4M3))
 
 
-def test_parameters_are_found_where_offsets_say():
-    before = [spread(numel, seed=numel) for numel in LENGTHS]
-    after = [torch.zeros(numel) for numel in LENGTHS]
-    total = flat_numel(LENGTHS, segments=3)
-    flat = ops.unpack(ops.pseudograd_pack(before, after, None, 3), total)
-    for start, tensor in zip(offsets(LENGTHS), before, strict=True):
-        alone = ops.unpack(ops.quantize_pack(tensor), tensor.numel())
-        same(flat[start : start + tensor.numel()], alone)
-
-
 CALLS = {
-    "quantize_pack": (X, 2, "e5m2", "ue8m0"),
+    "quantize_pack": (X, 2, "int8"),
     "quantize_pack_ef": (X, torch.zeros(300), 3),
-    "pseudograd_pack": ([X, X[:5].bfloat16()], [X * 2, X[:5].bfloat16()], torch.zeros(512), 2),
     "reduce_segments": (WIRE, 150),
     "reduce_requant": (WIRE,),
     "unpack": (WIRE, 300, torch.bfloat16),
@@ -122,11 +95,8 @@ CALLS = {
     "reduce_segments_out": (WIRE, torch.empty(10, 15)),
     "unpack_out": (WIRE, torch.empty(30, 10, dtype=torch.bfloat16)),
     "quantize_pack_ef_out": (X, torch.zeros(300), torch.empty_like(WIRE), 2),
-    "pseudograd_pack_out": ([X], [X * 2], torch.zeros(512), torch.empty_like(WIRE), 2),
     "reduce_requant_out": (WIRE, torch.empty_like(WIRE[0])),
-    "quantize_rows_out": (X[:256].view(2, 128), torch.empty(2, 132, dtype=torch.uint8), "e5m2"),
-    "dequantize_rows_out": (ROWS, torch.empty(2, 256)),
-    "quantize_rows": (X[:256].view(2, 128), "e5m2"),
+    "quantize_rows": (X[:256].view(2, 128), "int8"),
     "dequantize_rows": (ROWS, torch.float32),
 }
 
@@ -140,8 +110,6 @@ def test_torch_finds_nothing_wrong(name):
 @pytest.mark.parametrize("name", [name for name in CALLS if not name.endswith("_out")])
 def test_shapes_are_known_without_data(name):
     def to_meta(argument):
-        if isinstance(argument, list):
-            return [tensor.to("meta") for tensor in argument]
         return argument.to("meta") if isinstance(argument, torch.Tensor) else argument
 
     real = getattr(torch.ops.monarch_titan, name)(*CALLS[name])
@@ -163,14 +131,9 @@ def test_compiles():
     [
         (lambda: ops.quantize_pack(X.half()), "x must be float32 or bfloat16, got float16."),
         (lambda: ops.quantize_pack(X, 0), "segments must be at least 1, got 0."),
-        (lambda: ops.quantize_pack(X, 1, "e3m4"), "element must be one of e4m3, e5m2, int8, got 'e3m4'."),
-        (lambda: ops.quantize_pack(X, 1, "e4m3", "fp64"), "scale must be one of fp32, ue8m0, got 'fp64'."),
+        (lambda: ops.quantize_pack(X, 1, "e3m4"), "element must be one of e4m3, int8, got 'e3m4'."),
         (lambda: ops.quantize_pack_ef(X, X.double()), "residual must be float32, got float64."),
         (lambda: ops.quantize_pack_ef(X, X[1:]), "residual must have the shape of x, (300,), got (299,)."),
-        (lambda: ops.pseudograd_pack([X], []), "local_params must be as many as global_params, 1, got 0."),
-        (lambda: ops.pseudograd_pack([X], [X.bfloat16()]), "local_params[0] must be float32, got bfloat16."),
-        (lambda: ops.pseudograd_pack([X, X], [X, X[1:]]), "local_params[1] must have the shape of global_params[1],"),
-        (lambda: ops.pseudograd_pack([X], [X], X), "residual must have the shape (384,), got (300,)."),
         (lambda: ops.reduce_segments(WIRE, 1000), "wire must have the shape (ranks, 1056) for 1000 elements"),
         (lambda: ops.reduce_segments(WIRE.int(), 150), "wire must be uint8, got int32."),
         (lambda: ops.reduce_segments(WIRE, -1), "numel must not be negative, got -1."),
@@ -183,10 +146,7 @@ def test_compiles():
         (lambda: ops.unpack_out(WIRE, X.half()), "out must be float32 or bfloat16, got float16."),
         (lambda: ops.reduce_segments_out(WIRE, X.bfloat16()), "out must be float32, got bfloat16."),
         (lambda: ops.quantize_pack_ef_out(X, X.clone(), WIRE), "out must have the shape (1, 400), got (2, 272)."),
-        (lambda: ops.pseudograd_pack_out([X], [X], None, WIRE), "out must have the shape (1, 400), got (2, 272)."),
         (lambda: ops.reduce_requant_out(WIRE, WIRE), "out must have the shape (272,), got (2, 272)."),
-        (lambda: ops.quantize_rows_out(X[:256].view(2, 128), WIRE), "out must have the shape (2, 132), got (2, 272)."),
-        (lambda: ops.dequantize_rows_out(ROWS, X), "out must have the shape (2, 256), got (300,)."),
         (lambda: ops.quantize_rows(X.view(3, 100)), "x must have the shape (rows, a multiple of 128), got (3, 100)."),
         (lambda: ops.dequantize_rows(ROWS[:, 1:]), "rows must have the shape (rows, a multiple of 132), got (2, 263)."),
     ],
@@ -208,7 +168,7 @@ def test_all_arguments_are_on_one_device_that_has_kernels():
 
 
 def test_which_implementation_runs_is_logged_once(caplog, monkeypatch, tmp_path):
-    monkeypatch.setattr(cpu, "LIBRARY", tmp_path / "none.so")
+    monkeypatch.setattr(Library, "path", tmp_path / "none.so")
     ops.implementation.cache_clear()
     try:
         with caplog.at_level(logging.INFO):

@@ -7,24 +7,21 @@ import math
 import pytest
 import torch
 
-from monarch_titan.float8 import format as wire_format
 from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format, Layout
 from tests.kernels.inputs import FORMATS, LENGTHS, SPECIAL, every_bf16, same, special_blocks, spread
 
-E4M3, E5M2, INT8 = Format(element="e4m3"), Format(element="e5m2"), Format(element="int8")
-BITS = {"e4m3": (3, 7), "e5m2": (2, 15)}
+E4M3, INT8 = Format(element="e4m3"), Format(element="int8")
+BITS = {"e4m3": (3, 7)}
 """Of the mantissa, and the exponent's bias."""
 
 
-def value_of(code: int, element: str) -> float:
+def value_of(code: int) -> float:
     """What OCP's specification says a byte means."""
-    mantissa_bits, bias = BITS[element]
+    mantissa_bits, bias = BITS["e4m3"]
     sign, exponent, mantissa = code >> 7, code >> mantissa_bits & (0x7F >> mantissa_bits), code % (1 << mantissa_bits)
-    if element == "e4m3" and code & 0x7F == 0x7F:
+    if code & 0x7F == 0x7F:
         return math.nan
-    if element == "e5m2" and exponent == 31:
-        return math.nan if mantissa else (-math.inf if sign else math.inf)
     significand = mantissa / (1 << mantissa_bits) + (exponent > 0)
     return math.copysign(significand * 2.0 ** (max(exponent, 1) - bias), -1 if sign else 1)
 
@@ -55,36 +52,33 @@ def nearest(values: torch.Tensor, format: Format) -> torch.Tensor:
     return torch.where((values < 0) & (codes > 0), codes | 0x80, codes)
 
 
-@pytest.mark.parametrize("element", BITS)
-def test_all_codes_mean_what_the_specification_says(element):
-    meant = torch.tensor([value_of(code, element) for code in range(256)])
-    same(reference.decode(torch.arange(256).to(torch.uint8), Format(element=element)), meant)
+def test_all_codes_mean_what_the_specification_says():
+    meant = torch.tensor([value_of(code) for code in range(256)])
+    same(reference.decode(torch.arange(256).to(torch.uint8), E4M3), meant)
 
 
-@pytest.mark.parametrize("format", [E4M3, E5M2, INT8], ids=lambda format: format.element)
+@pytest.mark.parametrize("format", [E4M3, INT8], ids=lambda format: format.element)
 def test_codes_come_back(format):
     codes = finite_codes(format)
     same(reference.encode(reference.decode(codes, format), format), codes)
 
 
-@pytest.mark.parametrize("format", [E4M3, E5M2], ids=lambda format: format.element)
-def test_fnuz_writes_and_reads_the_same_bytes(format):
-    codes = finite_codes(format)
-    same(reference.decode_fnuz(codes, format), reference.decode(codes, format))
+def test_fnuz_writes_and_reads_the_same_bytes():
+    codes = finite_codes(E4M3)
+    same(codes.view(torch.float8_e4m3fnuz).float() * 2, reference.decode(codes, E4M3))
     values = torch.cat([every_bf16(), spread(1 << 16, seed=1)])
-    values = values[values.abs() <= format.max]
-    same(reference.encode_fnuz(values, format), reference.encode(values, format))
+    values = values[values.abs() <= E4M3.max]
+    same((values / 2).to(torch.float8_e4m3fnuz).view(torch.uint8), reference.encode(values, E4M3))
 
 
-@pytest.mark.parametrize("format", [E4M3, E5M2], ids=lambda format: format.element)
-def test_encoding_rounds_to_nearest_even(format):
-    grid = reference.decode(finite_codes(format), format).sort().values
+def test_encoding_rounds_to_nearest_even():
+    grid = reference.decode(finite_codes(E4M3), E4M3).sort().values
     ties = (grid[1:] + grid[:-1]) / 2
     values = torch.cat(
         [grid, ties, ties.nextafter(torch.tensor(9e9)), ties.nextafter(torch.tensor(-9e9)), every_bf16()]
     )
-    values = values[values.abs() <= format.max]
-    same(reference.encode(values, format), nearest(values, format))
+    values = values[values.abs() <= E4M3.max]
+    same(reference.encode(values, E4M3), nearest(values, E4M3))
 
 
 @pytest.mark.parametrize("format", FORMATS, ids=str)
@@ -99,16 +93,10 @@ def test_layout_and_error(numel, segments, format):
     back = reference.unpack(wire, numel, torch.float32, format)
     amax = reference.split(x, layout).abs().amax(dim=1, keepdim=True).repeat(1, BLOCK)
     mantissa_bits, bias = BITS.get(format.element, (1, 0))  # even steps of 1
-    step = 2.0 ** (1 - bias - mantissa_bits) / format.max * (2 if format.scale == "ue8m0" else 1)
-    relative = 2.0 ** -(mantissa_bits + 1) if format.element in reference.DTYPES else 0.0
+    step = 2.0 ** (1 - bias - mantissa_bits) / format.max
+    relative = 2.0 ** -(mantissa_bits + 1) if format == E4M3 else 0.0
     bound = torch.maximum(x.abs() * relative, reference.join(amax, layout) * step / 2) * (1 + 1e-5)
     assert ((back - x).abs() <= bound).all()
-
-
-def test_offsets_keep_blocks_apart():
-    assert wire_format.offsets([1, 0, 128, 129]) == [0, 128, 128, 256]
-    assert wire_format.flat_numel([1, 0, 128, 129], segments=3) == 6 * BLOCK
-    assert wire_format.flat_numel([], segments=3) == 0
 
 
 @pytest.mark.parametrize("format", FORMATS, ids=str)
@@ -116,14 +104,14 @@ def test_offsets_keep_blocks_apart():
 def test_special_blocks(format, dtype):
     x = special_blocks(dtype)
     wire = reference.quantize_pack(x, 1, format)
-    codes, scales = reference.read_segments(wire, format)
+    codes, scales = reference.read_segments(wire)
     back = reference.unpack(wire, x.numel(), torch.float32, format)
     poisoned = ~x.float().view(-1, BLOCK).isfinite().all(dim=1)
     names = [name for special in SPECIAL for name in (special, "plain")]
     for name, code, scale, values, poison in zip(names, codes, scales, back.view(-1, BLOCK), poisoned, strict=True):
         assert bool(scale.isnan()) == bool(poison) == bool(values.isnan().all()), name
         # A scale that was rounded up, past the end of fp32's range.
-        overflows = "max finite" in name and (format.scale == "ue8m0" or format.element == "int8")
+        overflows = "max finite" in name and format == INT8
         assert poison or overflows or values.isfinite().all(), name
         assert not (code == reference.NEGATIVE_ZERO).any(), name
         if name in ("zeros", "negative zero"):
@@ -139,8 +127,7 @@ def test_error_feedback_makes_up_for_what_was_lost(format):
         plain += reference.unpack(reference.quantize_pack(x, 3, format), 4097, torch.float32, format)
     error = (sent - rounds * x).norm() / (rounds * x).norm()
     assert error < 0.1 * (plain - rounds * x).norm() / (rounds * x).norm()
-    if format in (E4M3, INT8):
-        assert error < 0.001
+    assert error < 0.001
 
 
 def test_reduction_is_the_sum_of_what_is_unpacked():
@@ -178,9 +165,3 @@ def test_integers_lose_less():
     x = torch.randn(1 << 18, generator=torch.Generator().manual_seed(0))
     back = reference.unpack(reference.quantize_pack(x, 1, INT8), x.numel(), torch.float32, INT8)
     assert (back - x).norm() / x.norm() < 0.0075
-
-
-@pytest.mark.parametrize("keys", [{"element": "e3m4"}, {"scale": "fp16"}])
-def test_unknown_formats_are_named(keys):
-    with pytest.raises(ValueError, match=f"{next(iter(keys))} must be one of"):
-        Format(**keys)

@@ -46,7 +46,7 @@ def run(environment: dict[str, str], *arguments: str) -> subprocess.CompletedPro
 def test_kernel_tests_run_clean(environment):
     """But those that only try more values at the same addresses, and of the formats the two that differ most."""
     tests = [str(Path(__file__).with_name(name)) for name in ("test_kernels.py", "test_fibers.py")]
-    formats = "(e4m3-fp32 or e5m2-ue8m0 or test_fibers)"
+    formats = "(e4m3 or int8 or test_fibers)"
     few = f"{formats} and not every_bf16_for_fixed_scales and not every_number_of_ranks and not number_of_threads"
     done = run(environment, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", few, *tests)
     assert done.returncode == 0, (done.stdout + done.stderr)[-5000:]
@@ -64,11 +64,11 @@ CALL = """
 import sys
 from pathlib import Path
 import torch
-from monarch_titan.float8 import cpu
+from monarch_titan.float8.kernels import Library
 from monarch_titan.float8.format import Format
 from tests.kernels.builds import Fibers
-cpu.LIBRARY = Path(sys.argv[1]) / cpu.LIBRARY.name
-library = Fibers(Path(sys.argv[1]), "ocp") if sys.argv[2] == "fibers" else cpu.Library(sys.argv[2])
+Library.path = Path(sys.argv[1]) / Library.path.name
+library = Fibers(Path(sys.argv[1]), "ocp") if sys.argv[2] == "fibers" else Library(sys.argv[2])
 wire, out = library.quantize_pack(torch.ones(512), 1, Format()), torch.empty(512)
 {mistake}
 library.unpack(wire, 512, torch.float32, Format(), out)

@@ -12,7 +12,7 @@ from monarch_titan import cli
 from monarch_titan.float8 import reference
 from monarch_titan.float8.format import Format
 from monarch_titan.gpu_check import float8_kernels
-from monarch_titan.gpu_check.devices import Measured, slow
+from monarch_titan.gpu_check.devices import SLOW, Measured, measure_all, slow
 from monarch_titan.gpu_check.probe_process import NoAnswer, Prober
 
 GPU = Measured(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=3000.0)
@@ -39,6 +39,19 @@ def test_another_look_counts_where_it_is_better():
     assert replace(GPU, wrong=50).or_better(again) == replace(GPU, gigabytes=3100.0, wrong=50)
 
 
+def test_only_slow_gpus_are_measured_again():
+    half, error = replace(GPU, teraflops=300.0), NoAnswer("hung")
+    results = [[GPU], [GPU], [half, GPU], [half, error, half, half], [error]]
+
+    def measure(index):
+        if (result := results[index].pop(0)) is error:
+            raise error
+        return result
+
+    assert measure_all(5, measure, SLOW) == ({0: GPU, 1: GPU, 2: GPU, 3: half}, {4: error})
+    assert not any(results)
+
+
 def test_machine_without_accelerators_is_told_in_one_line(capsys):
     assert cli.main(["check"]) == 2
     assert capsys.readouterr().err.startswith("monarch-titan: error: this machine must have an accelerator that torch ")
@@ -60,7 +73,7 @@ def test_prober_goes_on_after_what_it_asks_fails_dies_or_hangs(tmp_path):
 def test_an_operation_that_writes_something_else_is_found(monkeypatch):
     x = torch.linspace(-3, 5, 2 * float8_kernels.COLUMNS)
     calls = [*float8_kernels.calls(x, Format()), *float8_kernels.sums(x, Format())]
-    assert len({call.operation for call in calls}) == 8
+    assert len({call.operation for call in calls}) == 7
     assert all(call.is_right() for call in calls)
     unpack = reference.unpack
     monkeypatch.setattr(reference, "unpack", lambda *arguments: unpack(*arguments).add_(1e-6))

@@ -107,12 +107,12 @@ def test_a_compiled_layer_does_the_same(mesh, backend):
 
 def test_every_dispatcher_of_a_model_is_swapped():
     config = deepseek_v3_debugmodel()
-    config.override = OverrideConfig(imports=[(OVERRIDE, {"element": "e5m2"})])
+    config.override = OverrideConfig(imports=[(OVERRIDE, {"element": "int8"})])
     found = len(list(config.model_spec.model.traverse(AllToAllTokenDispatcher.Config)))
     apply_overrides(config.override, config)
     dispatchers = [part for _, part, *_ in config.model_spec.model.traverse(Float8TokenDispatcher.Config)]
     assert len(dispatchers) == found > 0
-    assert {dispatcher.element for dispatcher in dispatchers} == {"e5m2"}
+    assert {dispatcher.element for dispatcher in dispatchers} == {"int8"}
 
 
 def test_dispatchers_of_experts_in_low_precision_keep_their_padding():
