@@ -27,14 +27,14 @@ SOFT = "soft"
 SANITIZERS = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-g1", "-O0")
 
 # Optimized less than the CPU library, so that calls stay apart which the fibers tell by their addresses.
-FIBER_FLAGS = ("-O1", "-DMT_FIBERS", "-DMT_VARIANT=fibers", f"-I{HERE}", f"-I{KERNELS / 'include'}", "-shared")
+FIBER_FLAGS = ("-Og", "-DMT_FIBERS", "-DMT_VARIANT=fibers", f"-I{HERE}", f"-I{KERNELS / 'include'}", "-shared")
 
 
 def fibers_library(folder: Path, flavour: str) -> Path:
     return folder / f"fibers_{flavour}.so"
 
 
-def build_fibers(folder: Path, flags: Sequence[str] = ()) -> None:
+def build_fibers(folder: Path, flags: Sequence[str] = (), flavours: Sequence[str] = (*FLAVOURS, SOFT)) -> None:
     """Compile the kernels as threads of a GPU, in all flavours. Raises BuildError."""
 
     def build(flavour: str) -> None:
@@ -43,7 +43,7 @@ def build_fibers(folder: Path, flags: Sequence[str] = ()) -> None:
 
     folder.mkdir(parents=True, exist_ok=True)
     with ThreadPoolExecutor() as pool:
-        list(pool.map(build, [*FLAVOURS, SOFT]))
+        list(pool.map(build, flavours))
 
 
 def sanitizer_runtime() -> Path | None:

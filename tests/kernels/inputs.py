@@ -55,6 +55,10 @@ def every_bf16() -> torch.Tensor:
 
 def same(ours: torch.Tensor, theirs: torch.Tensor) -> None:
     """Equal to the bit, but that a NaN is any NaN."""
+    assert (ours.shape, ours.dtype) == (theirs.shape, theirs.dtype)
+    bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32}[ours.itemsize]
+    if torch.equal(ours.view(bits), theirs.view(bits)):
+        return  # the usual case, and much cheaper than the comparison below
     torch.testing.assert_close(ours, theirs, rtol=0, atol=0, equal_nan=True)
     numbers = ~ours.isnan() if ours.is_floating_point() else slice(None)
     assert torch.equal(ours[numbers].view(torch.uint8), theirs[numbers].view(torch.uint8))  # the sign of zero too

@@ -29,7 +29,7 @@ def names(operation: str) -> list[str]:
 
 def build_driver(folder: Path) -> ctypes.CDLL:
     """The stand-in, under the name of HIP's library."""
-    flags = ("-std=c++17", "-O1", "-fPIC", "-shared", "-ffp-contract=off", "-Wall", "-Wextra", "-Wno-unknown-pragmas")
+    flags = ("-std=c++17", "-O0", "-fPIC", "-shared", "-ffp-contract=off", "-Wall", "-Wextra", "-Wno-unknown-pragmas")
     target = folder / driver.HIP_LIBRARY
     BUILD["run"](BUILD["compiler"](), *flags, BUILD["INCLUDE"], HERE / "driver.cpp", "-o", target)
     library = ctypes.CDLL(str(target))

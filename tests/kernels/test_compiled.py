@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import re
-import subprocess
-import sys
-import time
 
 import pytest
 
@@ -43,22 +40,6 @@ def test_code_of_the_package_comes_first(cache):
     for gpu, expected in {"sm_86": b"sm_80", "sm_89": b"sm_89", "sm_90": b"sm_89", "sm_120": b"sm_89"}.items():
         assert compiled.code(gpu) == dict.fromkeys(OPERATIONS, expected)
     assert not compiled.images(compiled.PACKAGE, "sm_75")
-
-
-@pytest.mark.slow
-def test_processes_that_need_code_at_the_same_time_compile_it_once(cache):
-    """As the ranks of a host do. The second half finds the result of the first."""
-    program = (
-        f"from pathlib import Path; from monarch_titan.float8 import compiled; compiled.PACKAGE = Path({str(cache)!r});"
-        "print(*sorted(compiled.code('gfx942')))"
-    )
-    ranks = [subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) for _ in range(3)]
-    assert [rank.communicate(timeout=300)[0].split() for rank in ranks] == [OPERATIONS] * 3
-    assert [path.name for path in compiled.cache().iterdir() if path.is_dir()] == ["gfx942"]
-    assert all(code.startswith(b"\x7fELF") for code in compiled.code("gfx942").values())
-    begin = time.monotonic()
-    compiled.code("gfx942")
-    assert time.monotonic() - begin < 1
 
 
 def test_code_of_other_sources_is_not_taken(cache, monkeypatch, without_compilers):

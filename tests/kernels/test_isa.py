@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import importlib.util
 import re
+import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from monarch_titan.float8 import compiled
 from monarch_titan.float8.compiled import images
 from monarch_titan.float8.format import ELEMENTS, Format
 from monarch_titan.float8.kernels import Kernels, Operation
@@ -122,12 +124,21 @@ def test_registers_suffice(built, arch, operation):
             assert kernel.resources["Occupancy"] >= waves, kernel.name
 
 
-@pytest.mark.parametrize("arch", ["gfx942"])
-def test_code_objects_are_the_same_each_time(built, arch, tmp_path):
-    build_gpu(arch, tmp_path)
-    for operation in OPERATIONS:
-        again, first = (folder / arch / f"{operation}.hsaco" for folder in (tmp_path, built))
-        assert again.read_bytes() == first.read_bytes(), operation
+@pytest.mark.slow
+def test_ranks_compile_once_on_first_use_and_get_the_same_bytes_as_another_build(built, tmp_path, monkeypatch):
+    monkeypatch.setenv(compiled.CACHE, str(tmp_path))
+    program = f"""
+from pathlib import Path
+from monarch_titan.float8 import compiled
+compiled.PACKAGE, build_gpu = Path({str(tmp_path / "package")!r}), compiled.build.build_gpu
+compiled.build.build_gpu = lambda *arguments: print("compiling") or build_gpu(*arguments)
+print(*sorted(compiled.code("gfx942")))
+"""
+    ranks = [subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) for _ in range(3)]
+    outputs = sorted((rank.communicate(timeout=300)[0].split() for rank in ranks), key=len)
+    assert outputs == [OPERATIONS, OPERATIONS, ["compiling", *OPERATIONS]]
+    assert [path.name for path in compiled.cache().iterdir() if path.is_dir()] == ["gfx942"]
+    assert images(compiled.cache(), "gfx942") == images(built, "gfx942")
 
 
 @pytest.mark.parametrize("arch", ARCHITECTURES)
@@ -221,7 +232,7 @@ def test_nvidia(built_for_nvidia, arch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gpu", ["sm_80", "sm_86", "sm_89", "sm_90", "sm_100", "sm_120"])
+@pytest.mark.parametrize("gpu", ["sm_80", "sm_89", "sm_90", "sm_100"])
 def test_nvidias_own_compiler_takes_the_code_and_spills_nothing(built_for_nvidia, tmp_path, gpu):
     """As each GPU's driver will when it is first used."""
     code = images(built_for_nvidia, gpu)

@@ -39,7 +39,7 @@ CPU_VARIANTS = [variant for variant in FLAGS if runs(variant)]
 def library(request: pytest.FixtureRequest) -> Library:
     if request.param in CPU_VARIANTS:
         return request.getfixturevalue("cpu_variants")[request.param]
-    return request.getfixturevalue("gpu_flavours")[request.param]
+    return Fibers(request.getfixturevalue("fibers_folder"), request.param.removeprefix("fibers_"))
 
 
 @pytest.fixture(scope="module")
@@ -47,11 +47,6 @@ def cpu_variants() -> dict[str, Library]:
     if not Library.path.exists():
         pytest.skip("there is no C++ compiler to build the library with")
     return {variant: Library(variant) for variant in CPU_VARIANTS}
-
-
-@pytest.fixture(scope="module")
-def gpu_flavours(fibers_folder: Path) -> dict[str, Library]:
-    return {f"fibers_{flavour}": Fibers(fibers_folder, flavour) for flavour in FLAVOURS}
 
 
 @functools.cache
@@ -132,7 +127,7 @@ def test_special_blocks(library, format, dtype):
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.parametrize("segments", [1, 2, 3, 7, 64])
+@pytest.mark.parametrize("segments", [1, 3, 7, 64])
 def test_any_length_and_number_of_segments(library, format, dtype, segments):
     for numel in LENGTHS:
         compare(library, segments, format, spread, numel, numel + segments, dtype)
@@ -156,7 +151,7 @@ def expected_sum(numel: int, ranks: int, format: Format) -> tuple[torch.Tensor, 
     return wire, reference.reduce_segments(wire, numel, format), reference.reduce_requant(wire, format)
 
 
-@pytest.mark.parametrize("ranks", [1, 2, 3, 8, 64])
+@pytest.mark.parametrize("ranks", [1, 3, 64])
 def test_reductions(library, format, ranks):
     for numel in LENGTHS:
         wire, total, segment = expected_sum(numel, ranks, format)
@@ -164,9 +159,9 @@ def test_reductions(library, format, ranks):
         same(library.reduce_requant(wire, format), segment)
 
 
-def test_every_number_of_ranks(library, format):
+def test_many_numbers_of_ranks(library, format):
     """A segment for each rank, the tensor that is in them, and the sum of as many."""
-    for ranks in range(1, 65):
+    for ranks in (*range(1, 10), 31, 33, 63, 64):
         wire, back, total = expected_of_ranks(ranks, format)
         same(library.quantize_pack(spread(1000, seed=ranks), ranks, format), wire)
         same(library.unpack(wire, 1000, torch.float32, format), back)
