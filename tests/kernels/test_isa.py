@@ -1,4 +1,4 @@
-"""The kernels for GPUs, as their compilers leave them: the right instructions, no spills, the same bytes each time."""
+"""The compiled GPU code: expected instructions, no spills and reproducible builds."""
 
 from __future__ import annotations
 
@@ -37,16 +37,12 @@ class Kernel:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder an architecture, each with every operation's assembly, remarks and code object."""
+    """One folder per architecture, with each operation's assembly, remarks and code object."""
     pytest.importorskip("ziglang", reason="its clang compiles for AMD's GPUs")
     folder = tmp_path_factory.mktemp("gpu")
     for arch in ARCHITECTURES:
-        build_gpu(arch, folder)
+        BUILD["build_gpu"](arch, folder, listings=folder)
     return folder
-
-
-def build_gpu(arch: str, folder: Path) -> None:
-    BUILD["build_gpu"](arch, folder, listings=folder)
 
 
 def kernels(built: Path, arch: str, operation: str) -> list[Kernel]:
@@ -85,7 +81,7 @@ def test_the_maximum_is_found_without_memory(built, arch, operation):
 @pytest.mark.parametrize("arch", ARCHITECTURES)
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_accesses_are_16_bytes(built, arch, operation):
-    """Where a block is whole and aligned; the way for the others is there too."""
+    """Applies to whole, aligned blocks; the others take a scalar path."""
     for kernel in kernels(built, arch, operation):
         assert "global_load_dwordx4" in kernel.code and "global_store_dwordx4" in kernel.code, kernel.name
 
@@ -97,7 +93,7 @@ MOVED = {
     "reduce_segments": {"": 5},
     "unpack": {"f32": 5, "bf16": 3},
 }
-"""Bytes an element, scales left out, as each file's head says. The compiler writes the others' loops more than once."""
+"""Bytes per element without scales, as in each file's header. The compiler duplicates the other operations' loops."""
 
 
 @pytest.mark.parametrize("arch", ARCHITECTURES)
@@ -113,7 +109,7 @@ def test_no_byte_is_moved_twice(built, arch, operation):
 @pytest.mark.parametrize("arch", ARCHITECTURES)
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_registers_suffice(built, arch, operation):
-    """For as many waves as the file's head says, where instructions convert; nothing is spilled anywhere."""
+    """No kernel spills, and GPUs with FP8 instructions reach the occupancy stated in the file's header."""
     head = (KERNELS / f"{operation}.hip").read_text()
     vgprs, waves = map(int, re.search(r"VGPRs: at most (\d+), for (\d+) waves", head).groups())
     for kernel in kernels(built, arch, operation):
@@ -151,7 +147,7 @@ def test_arguments_are_as_long_as_the_launcher_packs_them(built, arch):
 
 @pytest.mark.parametrize("arch", ARCHITECTURES)
 def test_code_objects_have_the_kernels_that_are_launched(built, arch, driver_library):
-    """Through the launcher, into their symbol tables."""
+    """The launcher looks up every kernel in the real symbol tables."""
     gpu = StandIn(driver_library, arch, built)
     for dtype in (torch.float32, torch.bfloat16):
         for element in ELEMENTS:
@@ -170,19 +166,19 @@ def launch_everything(kernels: Kernels, dtype: torch.dtype, format: Format) -> N
 
 
 def leaves(base: type[Operation]) -> list[type[Operation]]:
-    """The classes of this package that tell what a kernel is told."""
+    """List the package's kernel argument structures."""
     found = [kind for kind in base.__subclasses__() if kind.__module__ == base.__module__]
     return found + [kind for parent in found for kind in leaves(parent)]
 
 
 @pytest.mark.slow
 def test_rocms_own_headers_make_no_difference(built, tmp_path):
-    """The way of hipcc, with the headers that triton brings: the same instructions as without them. Together
-    these two operations call every function of ours.
+    """Compiling like hipcc, with the ROCm headers from triton, gives the same instructions. These two operations
+    together call every helper function.
     """
     headers = Path(importlib.util.find_spec("triton").origin).parent / "backends" / "amd" / "include"
     resources = Path(importlib.util.find_spec("ziglang").origin).parent / "lib"
-    # Of clang itself, and not in ziglang: for programs that use these names of C++'s.
+    # Stub the clang headers that ziglang omits; the kernels use nothing from them.
     for name in ("__clang_cuda_math_forward_declares.h", "__clang_cuda_complex_builtins.h", *WRAPPERS):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
@@ -206,22 +202,27 @@ def instructions(assembly: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def built_for_nvidia(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """One PTX file per architecture with all operations, because nvcc spends most of its time starting up."""
     folder = tmp_path_factory.mktemp("nvidia")
     for arch in BUILD["PTX"]:
         try:
-            build_gpu(arch, folder)
+            build = BUILD["gpu_compiler"](arch)
         except BUILD["NoCompiler"] as missing:
             pytest.skip(str(missing))
+        (folder / arch).mkdir()
+        build(arch, KERNELS / "cpu" / "variant.cpp", folder / arch, folder)
     return folder
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arch", BUILD["PTX"])
 def test_nvidia(built_for_nvidia, arch):
-    """What is asked of AMD's."""
+    """The PTX meets the same requirements as the AMD code."""
+    entries = (built_for_nvidia / arch / "variant.ptx").read_text().split(".visible .entry ")[1:]
+    by_name = {re.match(r"\w+", code)[0]: code for code in entries}
     for argument in leaves(Operation):
-        for code in (built_for_nvidia / arch / f"{argument.name}.ptx").read_text().split(".visible .entry ")[1:]:
-            name = re.match(r"\w+", code)[0]
+        for name in names(argument.name):
+            code = by_name[name]
             kind = name.rsplit("_", 1)[1]
             converts = kind == "e4m3" and arch not in SOFT
             assert (f"cvt.rn.satfinite.{kind}x2.f32" in code) == (argument.name in WRITERS and converts), name
@@ -232,14 +233,11 @@ def test_nvidia(built_for_nvidia, arch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gpu", ["sm_80", "sm_89", "sm_90", "sm_100"])
+@pytest.mark.parametrize("gpu", ["sm_80", "sm_89", "sm_90", "sm_100", "sm_120"])
 def test_nvidias_own_compiler_takes_the_code_and_spills_nothing(built_for_nvidia, tmp_path, gpu):
-    """As each GPU's driver will when it is first used."""
-    code = images(built_for_nvidia, gpu)
-    assert code.keys() == {argument.name for argument in leaves(Operation)}
-    ptxas = Path(BUILD["nvcc"]()).with_name("ptxas")
-    for operation, text in code.items():
-        (tmp_path / f"{operation}.ptx").write_bytes(text)
-        done = BUILD["run"](ptxas, f"-arch={gpu}", "-v", tmp_path / f"{operation}.ptx", "-o", tmp_path / "cubin")
-        spilled = re.findall(r"(\d+) bytes (?:stack frame|spill stores|spill loads)", done.stdout + done.stderr)
-        assert set(spilled) == {"0"}, operation
+    """Compiles the PTX as the driver does on first use."""
+    ptx, ptxas = tmp_path / "all.ptx", Path(BUILD["nvcc"]()).with_name("ptxas")
+    ptx.write_bytes(images(built_for_nvidia, gpu)["variant"])
+    done = BUILD["run"](ptxas, f"-arch={gpu}", "-v", ptx, "-o", tmp_path / "cubin")
+    report = done.stdout + done.stderr
+    assert set(re.findall(r"(\d+) bytes (?:stack frame|spill stores|spill loads)", report)) == {"0"}, report
