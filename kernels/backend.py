@@ -1,7 +1,7 @@
-"""setuptools' way to build the package, with compilers for GPUs where a wheel shall have their kernels.
+"""setuptools' build backend, extended to compile GPU kernels into a wheel on request.
 
-``pip install .`` compiles the operations for CPUs only, and GPUs' are compiled on first use. ``make wheel`` passes the
-setting ``gpus=all``, or some architectures, as in ``pip install -C gpus=gfx942 .``.
+``pip install .`` compiles only the CPU kernels; GPU kernels are compiled on first use. ``make wheel`` passes the
+setting ``gpus=all``. It can also name architectures: ``pip install -C gpus=gfx942 .``.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from setuptools import build_meta
 from setuptools.build_meta import *  # noqa: F403
 
 GPUS = "MONARCH_TITAN_GPUS"
-"""The variable in which setup.py finds the setting."""
+"""Environment variable that passes the setting to setup.py."""
 
 COMPILERS = ("ziglang==0.17.*", "nvidia-cuda-nvcc==13.5.*")
-"""700 MB. The extra ``kernels`` of pyproject.toml has the same."""
+"""GPU compilers, 700 MB in total. Must match the ``kernels`` extra in pyproject.toml."""
 
 
 def get_requires_for_build_wheel(config_settings: dict[str, Any] | None = None) -> list[str]:

@@ -1,13 +1,12 @@
-"""Build the kernels: ``python kernels/build.py`` for this machine's CPU, ``--gpu gfx942 gfx950`` for GPUs too.
+"""Build the kernels: ``python kernels/build.py`` for this host's CPU, ``--gpu gfx942 gfx950`` for GPUs too.
 
-What is built goes into ``monarch_titan/float8/lib``, where the package looks for it, and needs no torch:
+The build needs no torch. It writes to ``monarch_titan/float8/lib``, where the package looks for:
 
-- the CPU library by a C++ compiler (``CXX``, g++ or clang++), in seconds;
-- code objects for AMD's GPUs by the clang in the PyPI package ``ziglang``, without ROCm, or by ROCm's own hipcc where
+- the CPU library, built by a C++ compiler (``CXX``, g++ or clang++), in seconds;
+- AMD code objects, built without ROCm by the clang in the PyPI package ``ziglang``, or by ROCm's hipcc if
   that package is not installed or ``--hipcc`` is given (not tried with a real ROCm yet);
-- PTX for NVIDIA's GPUs by CUDA's nvcc, that of the PyPI package ``nvidia-cuda-nvcc`` or another from 12 on. A GPU's
-  driver compiles it when it is first used: that for sm_80 for all from there on, that for sm_89, with the instructions
-  for FP8, for all from there on.
+- NVIDIA PTX, built by nvcc 12 or newer, for example from the PyPI package ``nvidia-cuda-nvcc``. The driver compiles it
+  on first use. sm_89 and newer GPUs run the sm_89 build, which uses FP8 instructions; older ones run the sm_80 build.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ KERNELS = Path(__file__).resolve().parent
 INCLUDE = f"-I{KERNELS / 'include'}"
 LIBRARY = "libmonarch_titan_cpu.so"
 PACKAGE = KERNELS.parent if KERNELS.parent.name == "monarch_titan" else KERNELS.parent / "monarch_titan"
-"""The package that this folder is a part of when it is installed, and lies beside in a clone."""
+"""The package folder: this folder's parent when installed, its sibling in a clone."""
 DEFAULT_OUTPUT = PACKAGE / "float8" / "lib"
 
-# Never fused or reassociated: every variant gives the same bits. (Only what nobody looks at is given up: floating
-# point exceptions and errno.)
+# No fusing or reassociation, so that every variant gives the same bits. Only floating-point exceptions and errno, which
+# nothing reads, are disabled.
 CPU_FLAGS = (
     *(
         "-std=c++17",
@@ -47,7 +46,7 @@ CPU_FLAGS = (
     *("-Wall", "-Wextra", "-Werror", "-Wno-unknown-pragmas", "-Wno-psabi"),
 )
 
-# In place of loops g++ calls memcpy, which copies 16 bytes at a time what is read 32 at a time just after, and waits.
+# g++ would replace loops with memcpy, whose 16-byte stores stall the 32-byte loads that follow.
 GXX_FLAGS = ("-fno-tree-loop-distribute-patterns",)
 
 VARIANTS = {
@@ -56,44 +55,44 @@ VARIANTS = {
     "avx512": ("-march=x86-64-v4", "-mtune=generic", "-mprefer-vector-width=512"),
 }
 
-# The kernels for GPUs have no calls and no state, and no bits that depend on the compiler: see CPU_FLAGS.
+# GPU kernels have no calls and no state, and their results must not depend on the compiler: see CPU_FLAGS.
 HIP_FLAGS = (
     *("-x", "hip", "--offload-device-only", "-std=c++17", "-O3", "-ffp-contract=off", "-fno-gpu-rdc"),
     *("-fuse-cuid=none", "-mcode-object-version=5", "-Wall", "-Wextra", "-Werror", "-Wno-unused-command-line-argument"),
 )
 
-# A clang that has neither ROCm's headers nor its library. It tells what resources a kernel takes.
+# For a clang without ROCm's headers and libraries. The remarks report each kernel's resource usage.
 BARE_FLAGS = ("-DMT_BARE", "-nogpuinc", "-nogpulib", "-nostdinc", "-Rpass-analysis=kernel-resource-usage")
 
 CUDA_FLAGS = ("-x", "cu", "-std=c++17", "-O3", "-fmad=false", "-Werror", "all-warnings")
 
 PTX = {"sm_80": "7.8", "sm_89": "8.1"}
-"""Architecture -> the version of PTX that its code gets, in place of nvcc's own: older drivers can compile it, too."""
+"""PTX version declared for each architecture instead of nvcc's own, so that older drivers accept the code."""
 
 ARCHITECTURES = ("gfx90a", "gfx942", "gfx950", *PTX)
-"""Those that a wheel of ``make wheel`` has code objects for."""
+"""Architectures that ``make wheel`` compiles for."""
 
 
 class BuildError(Exception):
-    """The library could not be built; the message holds what the compiler said."""
+    """The build failed; the message includes the compiler's output."""
 
 
 class NoCompiler(BuildError):
-    """This machine lacks a compiler."""
+    """A required compiler is not installed."""
 
 
 def operations() -> list[Path]:
-    """A file for each."""
+    """List the source file of each operation."""
     return sorted(KERNELS.glob("*.hip"))
 
 
 def sources() -> list[Path]:
-    """All files that the library is made of, this one included."""
+    """List all files that affect the build, including this one."""
     return sorted(path for path in KERNELS.rglob("*") if path.suffix in (".hip", ".h", ".cpp", ".py"))
 
 
 def compiler() -> str:
-    """The C++ compiler of this machine. Raises NoCompiler."""
+    """Find the C++ compiler. Raises NoCompiler."""
     for candidate in (os.environ.get("CXX"), "g++", "c++", "clang++"):
         if candidate and shutil.which(candidate):
             return candidate
@@ -101,7 +100,7 @@ def compiler() -> str:
 
 
 def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a compiler. Raises BuildError with what it says where it fails."""
+    """Run a compiler. Raises BuildError with its output if it fails."""
     done = subprocess.run([str(part) for part in command], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise BuildError(f"{' '.join(map(str, command))}\n{done.stderr}")
@@ -109,7 +108,7 @@ def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 def build_cpu(output: Path, more_flags: Sequence[str] = ()) -> list[Path]:
-    """Write the CPU library into a folder: all variants that this kind of machine may run. Raises BuildError."""
+    """Build the CPU library in ``output``, with all variants for this CPU architecture. Raises BuildError."""
     cxx = compiler()
     is_clang = "__clang__" in run(cxx, "-dM", "-E", "-x", "c++", os.devnull).stdout
     common = (*CPU_FLAGS, *(() if is_clang else GXX_FLAGS), *more_flags)
@@ -124,7 +123,7 @@ def build_cpu(output: Path, more_flags: Sequence[str] = ()) -> list[Path]:
             return target
 
         objects = list(pool.map(compile_variant, names))
-        # Replaced in one step: processes that run keep the library that they have loaded.
+        # Replace the file atomically, so that running processes keep the library they have loaded.
         staged = output / f".{LIBRARY}.{os.getpid()}"
         source = KERNELS / "cpu" / "launch.cpp"
         run(cxx, *common, "-shared", "-pthread", source, *objects, "-ldl", "-o", staged)
@@ -133,29 +132,29 @@ def build_cpu(output: Path, more_flags: Sequence[str] = ()) -> list[Path]:
 
 
 def build_gpu(arch: str, output: Path, *, listings: Path | None = None, hipcc: bool = False) -> list[Path]:
-    """Write a code object of every operation into a folder of the architecture's name. Raises BuildError.
+    """Build each operation's code object in ``output / arch``. Raises BuildError.
 
     Args:
-        listings: where to write each one's assembly and the compiler's remarks, into such a folder too.
-        hipcc: use it, whether ziglang is there or not; it writes no listings.
+        listings: folder for assembly and compiler remarks, also with a subfolder per architecture.
+        hipcc: use hipcc even if ziglang is installed; hipcc writes no listings.
     """
     build = gpu_compiler(arch, hipcc)
     folder = output / arch
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch, ThreadPoolExecutor(os.cpu_count()) as pool:
-        beside = (listings or Path(scratch)) / arch
-        beside.mkdir(parents=True, exist_ok=True)
-        return list(pool.map(lambda source: build(arch, source, folder, beside), operations()))
+        listing_folder = (listings or Path(scratch)) / arch
+        listing_folder.mkdir(parents=True, exist_ok=True)
+        return list(pool.map(lambda source: build(arch, source, folder, listing_folder), operations()))
 
 
 def gpu_compiler(arch: str, hipcc: bool = False) -> Callable[[str, Path, Path, Path], Path]:
-    """What makes code objects for an architecture on this machine. Raises NoCompiler."""
+    """Return the function that compiles for an architecture on this host. Raises NoCompiler."""
     if arch.startswith("sm_"):
         if arch not in PTX:
-            raise BuildError(f"{arch} runs what is built for {' or '.join(PTX)}.")
+            raise BuildError(f"{arch} is not a build target; use {' or '.join(PTX)}.")
         program = nvcc()
         if program is None or int(re.findall(r"release (\d+)", run(program, "--version").stdout)[0]) < 12:
-            raise NoCompiler(f"for {arch}, neither the PyPI package nvidia-cuda-nvcc nor an nvcc from 12 on was found.")
+            raise NoCompiler(f"for {arch}, neither the PyPI package nvidia-cuda-nvcc nor nvcc 12 or newer was found.")
         return build_with_nvcc
     if importlib.util.find_spec("ziglang") and not hipcc:
         return build_with_ziglang
@@ -165,9 +164,9 @@ def gpu_compiler(arch: str, hipcc: bool = False) -> Callable[[str, Path, Path, P
 
 
 def nvcc() -> str | None:
-    """CUDA's compiler: that on the path, or of the PyPI package."""
-    if found := shutil.which("nvcc"):
-        return found
+    """Find nvcc on the PATH or in its PyPI package."""
+    if on_path := shutil.which("nvcc"):
+        return on_path
     spec = importlib.util.find_spec("nvidia")
     folders = (spec.submodule_search_locations if spec else None) or []
     return next((str(program) for folder in folders for program in Path(folder).glob("cu*/bin/nvcc")), None)
@@ -194,19 +193,19 @@ def build_with_hipcc(arch: str, source: Path, folder: Path, listings: Path) -> P
 
 
 def build_with_nvcc(arch: str, source: Path, folder: Path, listings: Path) -> Path:
-    written = folder / f"{source.stem}.ptx"
-    run(nvcc() or "nvcc", f"-arch={arch.replace('sm', 'compute')}", *CUDA_FLAGS, INCLUDE, "-ptx", source, "-o", written)
-    code = written.read_text()
-    written.write_text(re.sub(r"^\.version .*", f".version {PTX[arch]}", code, count=1, flags=re.MULTILINE))
-    return written
+    ptx = folder / f"{source.stem}.ptx"
+    run(nvcc() or "nvcc", f"-arch={arch.replace('sm', 'compute')}", *CUDA_FLAGS, INCLUDE, "-ptx", source, "-o", ptx)
+    code = ptx.read_text()
+    ptx.write_text(re.sub(r"^\.version .*", f".version {PTX[arch]}", code, count=1, flags=re.MULTILINE))
+    return ptx
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--output", type=Path, default=DEFAULT_OUTPUT, help="folder for what is built")
+    parser.add_argument("--output", type=Path, default=DEFAULT_OUTPUT, help="output folder")
     parser.add_argument("--gpu", nargs="*", default=[], metavar="ARCH", help=", ".join(ARCHITECTURES))
     parser.add_argument("--listings", type=Path, help="folder for the assembly of code objects")
-    parser.add_argument("--hipcc", action="store_true", help="compile for AMD's GPUs with ROCm's compiler")
+    parser.add_argument("--hipcc", action="store_true", help="compile for AMD GPUs with ROCm's compiler")
     options = parser.parse_args()
     try:
         built = build_cpu(options.output)

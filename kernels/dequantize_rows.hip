@@ -2,11 +2,11 @@
 //
 // In:    rows, uint8 [rows, columns + columns / 32].
 // Out:   out, f32 or bf16 [rows, columns].
-// Lanes: 8 a block, 16 elements each; 32 blocks a workgroup. Rows start at multiples of 4 bytes, which is enough for
-//        accesses of 16.
-// Bytes: an element: 5.03 to f32, 3.03 to bf16.
-// VGPRs: at most 64, for 8 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. Rows are 4-byte aligned, which is enough for
+//        16-byte accesses on AMD GPUs.
+// Bytes per element: 5.03 to f32, 3.03 to bf16.
+// VGPRs: at most 64, for 8 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class T, class E>
@@ -14,7 +14,7 @@ struct DequantizeRows {
     const uint8_t* rows;
     T* out;
     uint32_t row_blocks;
-    uint32_t blocks;  // of all rows
+    uint32_t blocks;  // total over all rows
 
     MT_METHOD void run(uint32_t block) const {
         const uint32_t row = block / row_blocks, at = block - row * row_blocks;

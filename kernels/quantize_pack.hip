@@ -2,11 +2,11 @@
 //
 // In:    x, f32 or bf16 [numel], contiguous; segment w holds x[w * segment_numel ...] (format.Layout).
 // Out:   wire, uint8 [segments, stride]: codes, scales, zeros. Every byte is written.
-// Lanes: 8 a block, 16 elements each; 32 blocks a workgroup. One pass, no shared memory; amax by three DPP maxima.
-//        A block whose elements do not start at 16 bytes, or that is cut off, is read element by element.
-// Bytes: an element: 5.03 from f32, 3.03 from bf16.
-// VGPRs: at most 72, for 7 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. One pass, no shared memory; amax by three DPP maxima.
+//        A block that is partial or not 16-byte aligned is read element by element.
+// Bytes per element: 5.03 from f32, 3.03 from bf16.
+// VGPRs: at most 72, for 7 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class T, class E>
@@ -16,15 +16,15 @@ struct QuantizePack {
     uint64_t numel;
     uint64_t segment_numel;
     Segment segment;
-    uint32_t blocks;  // of all segments
+    uint32_t blocks;  // total over all segments
 
     MT_METHOD void run(uint32_t block) const {
-        const Place place = find_block(block, segment, segment_numel, numel);
+        const Position position = find_block(block, segment, segment_numel, numel);
         float values[kElements];
-        load(x + place.start, place.count, values);
+        load(x + position.start, position.count, values);
         const float scale = block_scale<E>(values);
         const Codes codes = quantize<E>(values, scale);
-        write_block(wire + place.segment * segment.stride(), segment, place.block, codes, scale);
+        write_block(wire + position.segment * segment.stride(), segment, position.block, codes, scale);
     }
 };
 

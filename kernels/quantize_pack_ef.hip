@@ -1,11 +1,11 @@
 // quantize_pack_ef: quantize_pack with error feedback (DiLoCo's outer gradients).
 //
-// In:    x, f32 or bf16 [numel]; residual, f32 [numel]: what earlier rounds lost, added before.
-// Out:   wire as of quantize_pack; residual, in place: (x + residual) - what the wire holds; 0 in a poisoned block.
+// In:    x, f32 or bf16 [numel]; residual, f32 [numel]: the rounding error of earlier rounds, added to x.
+// Out:   wire as in quantize_pack; residual, in place: (x + residual) - its quantized value; 0 in a non-finite block.
 // Lanes: as quantize_pack.
-// Bytes: an element: 13.03 from f32, 11.03 from bf16.
-// VGPRs: at most 96, for 5 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Bytes per element: 13.03 from f32, 11.03 from bf16.
+// VGPRs: at most 96, for 5 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class T, class E>
@@ -19,11 +19,11 @@ struct QuantizePackEf {
     uint32_t blocks;
 
     MT_METHOD void run(uint32_t block) const {
-        const Place place = find_block(block, segment, segment_numel, numel);
+        const Position position = find_block(block, segment, segment_numel, numel);
         float values[kElements], scale;
-        load(x + place.start, place.count, values);
-        const Codes codes = quantize_with_feedback<E>(values, residual + place.start, place.count, scale);
-        write_block(wire + place.segment * segment.stride(), segment, place.block, codes, scale);
+        load(x + position.start, position.count, values);
+        const Codes codes = quantize_with_feedback<E>(values, residual + position.start, position.count, scale);
+        write_block(wire + position.segment * segment.stride(), segment, position.block, codes, scale);
     }
 };
 

@@ -1,12 +1,12 @@
-// quantize_rows: tokens -> rows of codes and fp32 scales that travel as one (expert parallelism's dispatch).
+// quantize_rows: tokens -> rows of codes and fp32 scales in one buffer (expert-parallel dispatch).
 //
-// In:    x, f32 or bf16 [rows, columns], contiguous; columns divide by 128.
+// In:    x, f32 or bf16 [rows, columns], contiguous; columns is a multiple of 128.
 // Out:   out, uint8 [rows, columns + columns / 32]: a row's codes, then its scales.
-// Lanes: 8 a block, 16 elements each; 32 blocks a workgroup. Rows start at multiples of 4 bytes, which is enough for
-//        accesses of 16.
-// Bytes: an element: 5.03 from f32, 3.03 from bf16.
-// VGPRs: at most 64, for 8 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. Rows are 4-byte aligned, which is enough for
+//        16-byte accesses on AMD GPUs.
+// Bytes per element: 5.03 from f32, 3.03 from bf16.
+// VGPRs: at most 64, for 8 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class T, class E>
@@ -14,7 +14,7 @@ struct QuantizeRows {
     const T* x;
     uint8_t* out;
     uint32_t row_blocks;
-    uint32_t blocks;  // of all rows
+    uint32_t blocks;  // total over all rows
 
     MT_METHOD void run(uint32_t block) const {
         const uint32_t row = block / row_blocks, at = block - row * row_blocks;

@@ -2,10 +2,10 @@
 //
 // In:    wire, uint8 [ranks, stride].
 // Out:   out, uint8 [stride]: the sum of reduce_segments, quantized as by quantize_pack.
-// Lanes: 8 a block, 16 elements each, in registers throughout; 32 blocks a workgroup.
-// Bytes: an element: 1.031 a rank + 1.031.
-// VGPRs: at most 64, for 8 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Lanes: 8 per block, 16 elements each, in registers throughout; 32 blocks per workgroup.
+// Bytes per element: 1.031 per rank + 1.031.
+// VGPRs: at most 64, for 8 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class E>
@@ -14,7 +14,7 @@ struct ReduceRequant {
     uint8_t* out;
     Segment segment;
     uint32_t ranks;
-    uint32_t blocks;  // of one segment
+    uint32_t blocks;  // per segment
 
     MT_METHOD void run(uint32_t block) const {
         float total[kElements];

@@ -1,11 +1,11 @@
 // reduce_segments: one segment from each rank -> their sum in fp32 (FSDP's reduce-scatter).
 //
 // In:    wire, uint8 [ranks, stride].
-// Out:   out, f32 [numel]. Added in the order of ranks, each product rounded, nothing fused: the same bits everywhere.
-// Lanes: 8 a block, 16 elements each, which stay in registers over all ranks; 32 blocks a workgroup.
-// Bytes: an element: 1.031 a rank + 4.
-// VGPRs: at most 80, for 6 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Out:   out, f32 [numel]. Added in rank order, each product rounded, nothing fused: the same bits everywhere.
+// Lanes: 8 per block, 16 elements each, which stay in registers over all ranks; 32 blocks per workgroup.
+// Bytes per element: 1.031 per rank + 4.
+// VGPRs: at most 80, for 6 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class E>
@@ -15,7 +15,7 @@ struct ReduceSegments {
     uint64_t numel;
     Segment segment;
     uint32_t ranks;
-    uint32_t blocks;  // of one segment
+    uint32_t blocks;  // per segment
 
     MT_METHOD void run(uint32_t block) const {
         float total[kElements];

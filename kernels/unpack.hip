@@ -1,12 +1,12 @@
 // unpack: a wire buffer of segments -> the tensor (all-gather, the end of an all-reduce).
 //
 // In:    wire, uint8 [segments, stride].
-// Out:   out, f32 or bf16 [numel]; code * scale rounded to f32, then for bf16 once more.
-// Lanes: 8 a block, 16 elements each; 32 blocks a workgroup. A block that would not be stored at 16 bytes, or that is
-//        cut off, is written element by element.
-// Bytes: an element: 5.03 to f32, 3.03 to bf16.
-// VGPRs: at most 96, for 5 waves a SIMD; no scratch, no spills.
-// Share of the limit: CPU in README.md; GPU not measured.
+// Out:   out, f32 or bf16 [numel]; code * scale rounded to f32, and then to bf16 if needed.
+// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. A block that is partial or not 16-byte aligned
+//        is written element by element.
+// Bytes per element: 5.03 to f32, 3.03 to bf16.
+// VGPRs: at most 96, for 5 waves per SIMD; no scratch, no spills.
+// Speed: see README.md for CPUs; not measured on a GPU.
 #include "block.h"
 
 template <class T, class E>
@@ -16,13 +16,13 @@ struct Unpack {
     uint64_t numel;
     uint64_t segment_numel;
     Segment segment;
-    uint32_t blocks;  // of all segments
+    uint32_t blocks;  // total over all segments
 
     MT_METHOD void run(uint32_t block) const {
-        const Place place = find_block(block, segment, segment_numel, numel);
+        const Position position = find_block(block, segment, segment_numel, numel);
         float values[kElements];
-        read_block<E>(wire + place.segment * segment.stride(), segment, place.block, values);
-        store(out + place.start, place.count, values);
+        read_block<E>(wire + position.segment * segment.stride(), segment, position.block, values);
+        store(out + position.start, position.count, values);
     }
 };
 

@@ -1,9 +1,8 @@
-// Runs a kernel of the library on this machine's cores, as a driver does on a GPU.
+// Runs a CPU kernel on several threads.
 //
-// On torch's own threads, where it is there and has OpenMP: between its operations they wait busily for the next one,
-// so threads of ours would have to share their cores. As with torch, a process that was forked from one whose threads
-// had started must not use more than one. Else on threads that are started for the launch and gone after it, about
-// 20 us each.
+// Uses torch's OpenMP pool if it is loaded: its threads spin between operations and would compete with ours for cores.
+// As with torch, a process forked after the pool has started must use only one thread. Without OpenMP, each launch
+// starts and joins its own threads, at about 20 us each.
 #include <dlfcn.h>
 #include <stdint.h>
 
@@ -18,10 +17,10 @@ namespace {
 
 typedef void (*Kernel)(const void* operation, uint32_t begin, uint32_t end);
 
-// What compilers call for `#pragma omp parallel`: part of OpenMP's ABI in all of its libraries.
+// The entry point behind `#pragma omp parallel`, which every OpenMP runtime exports.
 typedef void (*OmpParallel)(void (*body)(void*), void* data, unsigned threads, unsigned flags);
 
-constexpr uint32_t kShare = 512;  // blocks that a thread takes at a time: 65,536 elements, which outweigh its start
+constexpr uint32_t kShare = 512;  // blocks per work item: 65,536 elements, enough to amortize a thread's start
 
 struct Launch {
     Kernel kernel;
@@ -30,7 +29,7 @@ struct Launch {
     std::atomic<uint64_t> next;
 };
 
-// What each thread does, whether there are as many of them as were asked for or fewer.
+// The loop of each thread. It also works with fewer threads than were requested.
 void take_shares(void* data) {
     Launch& launch = *static_cast<Launch*>(data);
     for (;;) {
@@ -47,7 +46,7 @@ void run_on_own_threads(Launch& launch, uint32_t threads) {
         try {
             others.emplace_back(take_shares, &launch);
         } catch (const std::system_error&) {
-            break;  // the machine gives no more threads: those that run do all of it
+            break;  // out of threads: the running ones do all the work
         }
     }
     take_shares(&launch);
@@ -56,7 +55,7 @@ void run_on_own_threads(Launch& launch, uint32_t threads) {
 
 }  // namespace
 
-// The name of the best variant that this machine runs.
+// Returns the name of the best variant that this CPU supports.
 MT_EXPORT const char* mt_best_variant() {
 #if defined(__x86_64__)
     __builtin_cpu_init();
@@ -68,7 +67,7 @@ MT_EXPORT const char* mt_best_variant() {
     return "portable";
 }
 
-// Runs all blocks of an operation on up to so many threads, this one among them, and returns when they are done.
+// Runs all blocks of an operation on up to `threads` threads, including the caller, and waits for them.
 MT_EXPORT void mt_launch(Kernel kernel, const void* operation, uint32_t blocks, uint32_t threads) {
     const uint32_t shares = blocks / kShare + (blocks % kShare != 0);
     if (threads > shares) threads = shares;

@@ -1,7 +1,7 @@
 // All operations for one instruction set, MT_VARIANT, which the compiler's options choose.
 //
-// Nothing of the standard library: its inline functions would exist once in the linked library, perhaps in
-// instructions that the machine lacks.
+// Do not use the standard library here: the linker keeps one copy of each inline function, possibly one with
+// instructions that the CPU lacks.
 #include "../dequantize_rows.hip"
 #include "../quantize_pack.hip"
 #include "../quantize_pack_ef.hip"

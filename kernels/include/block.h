@@ -1,8 +1,8 @@
-// A block's way between elements in memory and its codes and scale on the wire (monarch_titan/float8/format.py).
+// Loading, quantizing and storing one block in the wire format (monarch_titan/float8/format.py).
 #pragma once
 #include "codes.h"
 
-// Where a segment's parts lie: codes, then scales, then zeros up to a multiple of 16 bytes.
+// The layout of a segment: codes, then scales, then zero padding to a multiple of 16 bytes.
 struct Segment {
     uint32_t blocks;
     uint32_t reserved;  // always 0, so that a library built from older sources still reads the same arguments
@@ -20,7 +20,7 @@ MT_DEVICE bool is_aligned(const T* address) {
     return (uint64_t(address) & 15u) == 0;
 }
 
-// 16 bytes at a time: both addresses must be aligned.
+// Copies 16 bytes at a time; both addresses must be aligned.
 MT_DEVICE void copy(void* to, const void* from, uint32_t bytes) {
 #if defined(__CUDACC__)
     MT_UNROLL for (uint32_t i = 0; i < bytes / 16; i++) static_cast<uint4*>(to)[i] = static_cast<const uint4*>(from)[i];
@@ -47,12 +47,12 @@ MT_DEVICE void store_all(T* x, const float (&values)[kElements]) {
 
 template <class T>
 MT_DEVICE bool is_aligned(const T*) {
-    return true;  // enough for a CPU
+    return true;  // CPUs need no alignment
 }
 
 template <class T>
 MT_DEVICE void load_all(const T* x, float (&values)[kElements]) {
-    // 16 blocks ahead: a block takes so many instructions that the processor itself does not look beyond it.
+    // Prefetch 16 blocks ahead: one block takes more instructions than the CPU's out-of-order window holds.
     const uintptr_t ahead = uintptr_t(x) + 16 * kBlock * sizeof(T);
     for (uint32_t i = 0; i < kBlock * sizeof(T); i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
     for (uint32_t i = 0; i < kElements; i++) values[i] = to_float(x[i]);
@@ -65,7 +65,7 @@ MT_DEVICE void store_all(T* x, const float (&values)[kElements]) {
 
 #endif
 
-// The lane's elements of a block at `x`, of which `count` exist (any number); the others are zero.
+// Loads the lane's elements of the block at `x`. Elements from `count` on are zero; `count` may exceed a block.
 template <class T>
 MT_DEVICE void load(const T* x, uint64_t count, float (&values)[kElements]) {
     if (count >= kBlock && is_aligned(x)) {
@@ -90,13 +90,13 @@ MT_DEVICE void store(T* x, uint64_t count, const float (&values)[kElements]) {
     }
 }
 
-// What the block's codes are multiplied with, NaN if an element is not finite. The same on all lanes of the team.
+// Returns the block's scale on all lanes of the team, or NaN if an element is not finite.
 //
-// amax / max <= scale, so no element times the inverse exceeds max by more than the roundings, which the codes' own
-// rounding takes back: nothing needs to be clamped.
+// amax / max <= scale, so a scaled element exceeds max only by fp32 rounding error, which rounding to a code removes.
+// No clamping is needed.
 template <class E>
 MT_DEVICE float block_scale(const float (&values)[kElements]) {
-    uint32_t amax = 0;  // of the bits without sign, which are in the order of the values; NaN is above all
+    uint32_t amax = 0;  // unsigned bit patterns sort like magnitudes, with NaN above all
     MT_UNROLL for (uint32_t i = 0; i < kElements; i++) {
         const uint32_t size = bit_cast<uint32_t>(values[i]) & 0x7fffffffu;
         amax = amax > size ? amax : size;
@@ -122,7 +122,7 @@ MT_DEVICE void dequantize(const Codes& codes, float scale, float (&values)[kElem
     decode<E>(codes, scale * E::decode, values);
 }
 
-// On a GPU an fp32 scale lies at a multiple of 4 bytes, as segments and rows start there. nvcc must be told.
+// On a GPU, segments and rows are 4-byte aligned, and so are their scales. nvcc needs this hint.
 template <class T>
 MT_DEVICE T* as_word(T* address) {
 #if defined(MT_GPU)
@@ -143,16 +143,16 @@ MT_DEVICE float read_scale(const uint8_t* scales, uint32_t block) {
 }
 
 #if defined(MT_GPU) && !defined(__CUDACC__)
-// 16 bytes in one access, for which AMD's hardware wants no more than 4 bytes of alignment: rows have no more.
+// A 16-byte access. AMD GPUs need only 4-byte alignment for it, which is all that rows have.
 typedef uint32_t CodeWords __attribute__((vector_size(16), aligned(4), may_alias));
 #endif
 
-// The lane's codes of the block whose codes start at `from`.
+// Loads the lane's codes of the block at `from`.
 MT_DEVICE Codes load_codes(const uint8_t* from) {
 #if defined(__CUDACC__)
     const uint32_t* words = reinterpret_cast<const uint32_t*>(from + first_element());
     if (is_aligned(from)) return *reinterpret_cast<const Codes*>(words);
-    return Codes{{words[0], words[1], words[2], words[3]}};  // of a row
+    return Codes{{words[0], words[1], words[2], words[3]}};  // rows are only 4-byte aligned
 #elif defined(MT_GPU)
     const CodeWords words = *reinterpret_cast<const CodeWords*>(from + first_element());
     return Codes{{words[0], words[1], words[2], words[3]}};
@@ -179,7 +179,7 @@ MT_DEVICE void store_codes(uint8_t* to, const Codes& codes) {
 #endif
 }
 
-// Writes one block of a segment, and after the last one the zeros. On a GPU segments start at multiples of 4 bytes.
+// Writes one block of a segment, and the padding after the last block. On a GPU, segments are 4-byte aligned.
 MT_DEVICE void write_block(uint8_t* wire, Segment segment, uint32_t block, const Codes& codes, float scale) {
     store_codes(wire + uint64_t(block) * kBlock, codes);
     if (lane() != 0) return;
@@ -194,26 +194,26 @@ MT_DEVICE void read_block(const uint8_t* wire, Segment segment, uint32_t block, 
     dequantize<E>(load_codes(wire + uint64_t(block) * kBlock), scale, values);
 }
 
-// Where a block of a tensor in segments lies (format.Layout).
-struct Place {
+// The position of a block in a segmented tensor (format.Layout).
+struct Position {
     uint32_t segment;
-    uint32_t block;  // of the segment
-    uint64_t start;  // of the tensor's elements
-    uint64_t count;  // of the elements from there on that belong to the segment
+    uint32_t block;  // index within the segment
+    uint64_t start;  // index of its first element in the tensor
+    uint64_t count;  // elements from start to the end of the segment
 };
 
-MT_DEVICE Place find_block(uint32_t block, Segment segment, uint64_t segment_numel, uint64_t numel) {
-    Place place;
-    place.segment = block / segment.blocks;
-    place.block = block - place.segment * segment.blocks;
-    place.start = place.segment * segment_numel + uint64_t(place.block) * kBlock;
-    const uint64_t segment_end = (place.segment + uint64_t(1)) * segment_numel;
+MT_DEVICE Position find_block(uint32_t block, Segment segment, uint64_t segment_numel, uint64_t numel) {
+    Position position;
+    position.segment = block / segment.blocks;
+    position.block = block - position.segment * segment.blocks;
+    position.start = position.segment * segment_numel + uint64_t(position.block) * kBlock;
+    const uint64_t segment_end = (position.segment + uint64_t(1)) * segment_numel;
     const uint64_t end = segment_end < numel ? segment_end : numel;
-    place.count = end > place.start ? end - place.start : 0;
-    return place;
+    position.count = end > position.start ? end - position.start : 0;
+    return position;
 }
 
-// The sum of one block of the segments of all ranks, added in their order.
+// Sums one block over all ranks' segments, in rank order.
 template <class E>
 MT_DEVICE void sum_ranks(const uint8_t* wire, uint32_t ranks, Segment segment, uint32_t block,
                          float (&total)[kElements]) {
@@ -225,17 +225,17 @@ MT_DEVICE void sum_ranks(const uint8_t* wire, uint32_t ranks, Segment segment, u
     }
 }
 
-// Quantizes values + residual; what the codes do not hold of it becomes the residual, 0 in a block that is not finite.
+// Quantizes values + residual and stores the rounding error in the residual, or 0 for a non-finite block.
 template <class E>
 MT_DEVICE Codes quantize_with_feedback(float (&values)[kElements], float* residual, uint64_t count, float& scale) {
-    float kept[kElements];
-    load(residual, count, kept);
-    MT_UNROLL for (uint32_t i = 0; i < kElements; i++) values[i] += kept[i];
+    float error[kElements];
+    load(residual, count, error);
+    MT_UNROLL for (uint32_t i = 0; i < kElements; i++) values[i] += error[i];
     scale = block_scale<E>(values);
     const Codes codes = quantize<E>(values, scale);
-    dequantize<E>(codes, scale, kept);
+    dequantize<E>(codes, scale, error);
     const bool poisoned = is_nan(scale);
-    MT_UNROLL for (uint32_t i = 0; i < kElements; i++) kept[i] = poisoned ? 0.0f : values[i] - kept[i];
-    store(residual, count, kept);
+    MT_UNROLL for (uint32_t i = 0; i < kElements; i++) error[i] = poisoned ? 0.0f : values[i] - error[i];
+    store(residual, count, error);
     return codes;
 }

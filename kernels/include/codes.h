@@ -1,7 +1,7 @@
-// fp32 and bf16 to codes of a byte and back, a lane's elements at a time.
+// Conversions between fp32 or bf16 and one-byte codes, one lane's elements at a time.
 //
-// Codes are OCP's on every device. gfx942 converts in the FNUZ flavour (MT_FNUZ), where every code means half as much,
-// so there the caller multiplies by kEncode before and kDecode after, both folded into the block's scale.
+// Codes are OCP on every device. gfx942 converts to the FNUZ variant (MT_FNUZ), in which every code has half its OCP
+// value. The caller compensates by folding kEncode and kDecode into the block's scale.
 #pragma once
 #include "target.h"
 
@@ -22,14 +22,14 @@ struct I8 {
     static constexpr float max = 127.0f, encode = 1.0f, decode = 1.0f;
 };
 
-// A value of up to 2^22, added to this, is rounded to an integer, ties to even, which the sum's low bits are.
+// Adding this to a value of up to 2^22 rounds it to an integer (ties to even) in the low bits of the sum.
 constexpr float kIntegers = 12582912.0f;
 
 MT_DEVICE uint32_t encode_integer(float value) { return bit_cast<uint32_t>(value + kIntegers) & 0xffu; }
 
-// A code is its binade's first code and a count of steps, of which a binade has 2^mantissa; the lowest binade goes on
-// down to zero. Adding 2^dropped binades above a value makes the sum's own step that of the codes: it rounds, ties to
-// even, and its low bits count the steps, from `magic` up or, for negative values, down.
+// A code is its binade's first code plus a number of steps. A binade has 2^mantissa steps, and the lowest one extends
+// down to zero. Adding a constant `dropped` binades above the value makes the sum's ulp equal to one step. The addition
+// then rounds (ties to even), and the sum's bits minus `magic` are the signed number of steps.
 template <class E>
 struct Rounding {
     static constexpr int32_t dropped = 23 - E::mantissa;
@@ -37,16 +37,16 @@ struct Rounding {
     static constexpr int32_t magic = (dropped << 23) + (1 << 22);
 };
 
-// The value of a code, which is a signed byte.
+// Decodes a sign-extended code.
 template <class E>
 MT_DEVICE float decode_float(int32_t code) {
     constexpr uint32_t rebias = 127 - E::bias;
     const uint32_t size = uint32_t(code) << (23 - E::mantissa) & (0x7fu << (23 - E::mantissa));
-    // Right for a normal code, too large for a subnormal one, which has no implicit one; and the other way round.
+    // Decode as normal and as subnormal. The wrong reading is never the smaller one, so take the minimum.
     const int32_t normal = int32_t(size + (rebias << 23));
     const int32_t subnormal =
         bit_cast<int32_t>(bit_cast<float>(size + ((rebias + 1) << 23)) - bit_cast<float>((rebias + 1) << 23));
-    const int32_t value = normal < subnormal ? normal : subnormal;  // as floats: neither is negative
+    const int32_t value = normal < subnormal ? normal : subnormal;  // non-negative floats sort like integers
     return bit_cast<float>(uint32_t(value) | (uint32_t(code) & 0x80000000u));
 }
 
@@ -93,7 +93,7 @@ MT_DEVICE Pair decode2(I8, uint32_t word) {
 
 #if defined(MT_GPU) && defined(MT_SOFT)
 
-// As the CPU does it, see encode_floats.
+// The same algorithm as encode_floats on the CPU.
 template <class E>
 MT_DEVICE uint32_t encode_float(float value) {
     typedef Rounding<E> R;
@@ -127,7 +127,7 @@ MT_DEVICE auto decode2(E4M3, uint32_t word) {
 
 #elif defined(__CUDACC__)
 
-// The instructions take and give the upper half first. Out of half precision no value is rounded.
+// The instructions put their first operand in the upper half. Decoding through fp16 is exact.
 MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) {
     uint16_t low, high;
     asm("cvt.rn.satfinite.e4m3x2.f32 %0, %1, %2;" : "=h"(low) : "f"(b), "f"(a));
@@ -146,7 +146,7 @@ MT_DEVICE Pair decode2(E4M3, uint32_t word) {
 
 #elif defined(MT_FIBERS)
 
-// What AMD's instructions do.
+// Emulation of AMD's conversion instructions.
 MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) { return conversions::encode4(a, b, c, d); }
 template <bool high>
 MT_DEVICE conversions::Pair decode2(E4M3, uint32_t word) {
@@ -157,7 +157,7 @@ MT_DEVICE conversions::Pair decode2(E4M3, uint32_t word) {
 
 #if defined(MT_GPU)
 
-// Four codes of OCP without the sign of zeros; FNUZ has no negative zero to begin with.
+// Clears the sign of zeros in four OCP codes; FNUZ has no negative zero.
 MT_DEVICE uint32_t canonical(uint32_t word) {
 #if defined(MT_FNUZ)
     return word;
@@ -167,7 +167,7 @@ MT_DEVICE uint32_t canonical(uint32_t word) {
 #endif
 }
 
-// values * inverse must be within the element's range, or `keep` false: then all codes are zero.
+// values * inverse must be within the element's range unless `keep` is false, which makes all codes zero.
 template <class E>
 MT_DEVICE Codes encode(const float (&values)[kElements], float inverse, bool keep) {
     Codes codes;
@@ -193,13 +193,13 @@ MT_DEVICE void decode(const Codes& codes, float scale, float (&values)[kElements
 
 #else
 
-// For the vectorizer: no branches, no comparisons of one width that choose values of another.
+// Written for the vectorizer: no branches, and no selects whose condition and values differ in width.
 
 #if defined(__AVX2__) && !defined(__AVX512F__)
 #include <immintrin.h>
 
-// The loops below in instructions, 32 codes at a time, a tenth faster than compilers make them: AVX2 narrows four
-// vectors into one with one change of order at the end. AVX-512 has an instruction for it, which they use.
+// The loops below as intrinsics, 32 codes at a time and 10% faster than compiled code: four vectors are packed into one
+// with a single final permutation. AVX-512 has a narrowing instruction, which compilers already use.
 template <class E>
 MT_DEVICE Codes encode_floats(const float (&values)[kElements], float inverse, bool keep) {
     typedef Rounding<E> R;
@@ -241,7 +241,7 @@ MT_DEVICE Codes encode_floats(const float (&values)[kElements], float inverse, b
         const float scaled = values[i] * inverse;
         const int32_t exponent = int32_t(bit_cast<uint32_t>(scaled) & 0x7f800000u);
         const int32_t binade = exponent > R::lowest ? exponent : R::lowest;
-        const uint32_t magic = uint32_t(binade) + uint32_t(R::magic);  // may overflow for what is not kept
+        const uint32_t magic = uint32_t(binade) + uint32_t(R::magic);  // may overflow if `keep` is false
         steps[i] = int8_t(bit_cast<uint32_t>(scaled + bit_cast<float>(magic)) - magic);
         codes.bytes[i] = uint8_t((binade - R::lowest) >> R::dropped);
     }

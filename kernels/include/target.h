@@ -1,18 +1,17 @@
-// What differs between the compilers, so that each operation is written once.
+// Hides the differences between compilers, so that each operation is written once.
 //
-// A team owns one block of 128 elements. On a GPU it is 8 lanes of 16 elements, which makes every access to codes one
-// of 16 bytes; on a CPU it is one thread with all 128, in loops that the compiler vectorizes.
+// A team processes one block of 128 elements. On a GPU it is 8 lanes of 16 elements, so that every access to codes is
+// 16 bytes wide. On a CPU it is one thread, with loops that the compiler vectorizes.
 //
-// Compilers: hipcc with ROCm's headers; clang alone (MT_BARE: no ROCm, no headers at all); nvcc; any C++17 compiler for
-// a CPU, and for tests the way of a GPU on a CPU (MT_FIBERS: every thread of a workgroup is a fiber). Nothing here
-// knows torch.
+// Targets: hipcc with ROCm's headers; plain clang (MT_BARE: no ROCm, no headers); nvcc; any C++17 compiler for a CPU;
+// and, for tests, the GPU code on a CPU with one fiber per thread (MT_FIBERS). Nothing here depends on torch.
 #pragma once
 
 #if defined(__HIP__) || defined(__CUDACC__) || defined(MT_FIBERS)
 #define MT_GPU
 #endif
 #if defined(__gfx942__) && !defined(MT_FNUZ)
-#define MT_FNUZ  // what the conversion instructions write
+#define MT_FNUZ  // the conversion instructions use the FNUZ variant
 #endif
 
 #if defined(__gfx90a__) || (defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 890)
@@ -56,7 +55,7 @@ typedef unsigned long uint64_t;
 #define MT_THREAD threadIdx.x
 #define MT_GROUP blockIdx.x
 #define MT_GROUPS gridDim.x
-#else  // the compiler's own, with or without ROCm: its gridDim is a call of a library
+#else  // builtins, with or without ROCm, whose gridDim is a library call
 #define MT_TEAM_THREADS __attribute__((amdgpu_flat_work_group_size(256, 256)))
 #define MT_THREAD __builtin_amdgcn_workitem_id_x()
 #define MT_GROUP __builtin_amdgcn_workgroup_id_x()
@@ -73,7 +72,7 @@ typedef unsigned long uint64_t;
 #define MT_DEVICE static inline __attribute__((always_inline))
 #define MT_METHOD inline __attribute__((always_inline))
 #define MT_UNROLL
-// VARIANT_NAME, for the blocks from begin to end: cpu/variant.cpp says which variant this is.
+// Defines <MT_VARIANT>_<NAME>, which processes the blocks from begin to end.
 #define MT_JOIN_(variant, name) variant##_##name
 #define MT_JOIN(variant, name) MT_JOIN_(variant, name)
 #define MT_ENTRY(NAME, OPERATION)                                                                    \
@@ -83,7 +82,7 @@ typedef unsigned long uint64_t;
     }
 #endif
 
-// Makes an entry point NAME of an operation, a type whose template arguments may have commas.
+// Defines the entry point NAME for an operation type. Variadic because template arguments may contain commas.
 #define MT_KERNEL(NAME, ...)           \
     typedef __VA_ARGS__ NAME##_operation; \
     MT_ENTRY(NAME, NAME##_operation)
@@ -91,7 +90,7 @@ typedef unsigned long uint64_t;
 #if defined(MT_GPU)
 constexpr uint32_t kLanes = 8;
 
-// What a thread does: one workgroup of 256 threads is 32 teams, which stride over the blocks together.
+// The grid-stride loop of a thread. A workgroup has 256 threads, or 32 teams.
 template <class Operation>
 MT_DEVICE void run_blocks(const Operation& operation) {
     for (uint32_t block = MT_GROUP * 32u + MT_THREAD / kLanes; block < operation.blocks; block += MT_GROUPS * 32u)
@@ -102,7 +101,7 @@ constexpr uint32_t kLanes = 1;
 #endif
 
 constexpr uint32_t kBlock = 128;
-constexpr uint32_t kElements = kBlock / kLanes;  // a lane's own
+constexpr uint32_t kElements = kBlock / kLanes;  // per lane
 
 template <class To, class From>
 MT_DEVICE To bit_cast(From from) {
@@ -120,7 +119,7 @@ MT_DEVICE uint32_t lane() {
 #endif
 }
 
-// The largest of the team's values, given to all of its lanes. All lanes of a team must call it together.
+// Returns the team's maximum on all of its lanes. All lanes of a team must call it together.
 #if defined(MT_FIBERS)
 using fibers::team_max;
 #else
@@ -137,7 +136,7 @@ MT_DEVICE uint32_t team_max(uint32_t value) {
     MT_MAX_WITH(0x141)  // row_half_mirror
 #undef MT_MAX_WITH
 #elif defined(__CUDACC__)
-    const uint32_t team = 0xffu << (MT_THREAD % 32 / kLanes * kLanes);  // its lanes of the warp
+    const uint32_t team = 0xffu << (MT_THREAD % 32 / kLanes * kLanes);  // mask of the team's lanes in the warp
     MT_UNROLL for (uint32_t distance = 1; distance < kLanes; distance *= 2) {
         const uint32_t other = __shfl_xor_sync(team, value, distance);
         value = value > other ? value : other;

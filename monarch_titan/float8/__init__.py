@@ -1,1 +1,1 @@
-"""FP8 communication: a wire format, the operations on it, and what they are compared with."""
+"""FP8 communication: the wire format, its operations and the collectives built on them."""

@@ -1,4 +1,4 @@
-"""What an argument of an operation must be; a ValueError names the one that is not."""
+"""Argument checks for the FP8 operations. Each raises a ValueError that names the bad argument."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ import torch
 from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
 
 FLOATS = (torch.float32, torch.bfloat16)
+
+DEVICES = ["cpu", "cuda"]
+"""Device types that the operations support."""
 
 
 def check_dtype(name: str, tensor: torch.Tensor, dtypes: Sequence[torch.dtype]) -> None:
@@ -27,16 +30,12 @@ def check_output(dtype: torch.dtype) -> None:
         raise ValueError(f"dtype must be {' or '.join(map(dtype_name, FLOATS))}, got {dtype_name(dtype)}.")
 
 
-DEVICES = ["cpu", "cuda"]
-"""Types that the operations run on."""
-
-
 def check_devices(tensors: Mapping[str, torch.Tensor]) -> torch.device:
-    """The device that all arguments, by name, are on: a CPU or a GPU, which torch calls cuda under ROCm too."""
+    """Return the common device of the named tensors: a CPU or a GPU (``cuda``, under ROCm too)."""
     (first, tensor), *others = tensors.items()
     device = tensor.device
     if device.type not in DEVICES:
-        raise ValueError(f"{first} must be on a CPU, or a GPU of CUDA or ROCm, got {device}.")
+        raise ValueError(f"{first} must be on a CPU, or a CUDA or ROCm GPU, got {device}.")
     for name, other in others:
         if other.device != device:
             raise ValueError(f"{name} must be on the device of {first}, {device}, got {other.device}.")
@@ -51,7 +50,7 @@ def check_segments(segments: int) -> None:
 def check_wire(wire: torch.Tensor, layout: Layout, rows: str) -> None:
     check_dtype("wire", wire, (torch.uint8,))
     if wire.ndim != 2 or wire.shape[0] < 1 or wire.shape[1] != layout.stride:
-        wanted = f"({rows}, {layout.stride}) for {layout.segment} elements a segment"
+        wanted = f"({rows}, {layout.stride}) for {layout.segment} elements per segment"
         raise ValueError(f"wire must have the shape {wanted}, got {tuple(wire.shape)}.")
 
 
@@ -59,7 +58,7 @@ def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-# Of an operation's arguments each, real or without data. They return what the arguments say of the wire.
+# One check per operation, for real and fake tensors. Each returns the format or layout that the arguments imply.
 
 
 def quantize_pack(x: torch.Tensor, segments: int, element: str) -> Format:

@@ -1,10 +1,7 @@
-"""Code objects of the FP8 operations: the package's own, or compiled when a GPU first needs them.
+"""GPU code objects for the FP8 operations: shipped with the package, or compiled on first use.
 
-A wheel of ``make wheel`` has them. Any other installation compiles them in seconds and keeps them in a cache folder:
-``MONARCH_TITAN_CACHE``, or ``~/.cache/monarch-titan``. The hosts that a run borrows use the run's folder, which all of
-them see.
-
-Which GPU this machine has, found out without touching it: a driver that was touched does not survive a fork.
+A wheel built by ``make wheel`` includes them. Other installations compile them in seconds and cache them in
+``MONARCH_TITAN_CACHE`` or ``~/.cache/monarch-titan``. Cluster hosts use the run's shared folder.
 """
 
 from __future__ import annotations
@@ -25,7 +22,12 @@ PACKAGE = Path(__file__).parent / "lib"
 SUFFIXES = (".hsaco", ".ptx")
 
 CACHE = "MONARCH_TITAN_CACHE"
-"""The variable with the cache folder."""
+"""Environment variable that names the cache folder."""
+
+TOPOLOGY = Path("/sys/class/kfd/kfd/topology/nodes")
+"""The sysfs folder that describes AMD GPUs."""
+
+SMI = ("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
 
 
 class NoCodeObjects(RuntimeError):
@@ -33,36 +35,36 @@ class NoCodeObjects(RuntimeError):
 
 
 def code(architecture: str) -> dict[str, bytes]:
-    """Operation -> the code object that a GPU of this architecture (``gfx942``, ``sm_90``) loads.
+    """Return each operation's code object for an architecture such as ``gfx942`` or ``sm_90``.
 
-    Raises NoCodeObjects where it would have to be compiled and cannot be.
+    Raises NoCodeObjects if they are missing and cannot be compiled.
     """
     for folder in (PACKAGE, cache()):
-        if found := images(folder, architecture):
-            return found
+        if objects := images(folder, architecture):
+            return objects
     return images(_compile(architecture), architecture)
 
 
 def check(architecture: str) -> None:
     """Raise NoCodeObjects if there is no code for a GPU and no compiler for it; compile nothing."""
     if not (images(PACKAGE, architecture) or images(cache(), architecture)):
-        _compiler(architecture)
+        _compile_target(architecture)
 
 
 def images(folder: Path, architecture: str) -> dict[str, bytes]:
-    """Operation -> its code object in a folder with a folder for each architecture; empty where none fits."""
+    """Read each operation's code object from the matching architecture subfolder; empty if none matches."""
     target = _target(architecture, architectures(folder))
-    found = [path for path in (folder / target).glob("*") if path.suffix in SUFFIXES] if target else []
-    return {path.stem: path.read_bytes() for path in found}
+    paths = [path for path in (folder / target).glob("*") if path.suffix in SUFFIXES] if target else []
+    return {path.stem: path.read_bytes() for path in paths}
 
 
 def architectures(folder: Path) -> list[str]:
-    """The architectures that a folder has code objects for."""
+    """List the architectures that a folder has code objects for."""
     return sorted({path.parent.name for path in folder.glob("*/*") if path.suffix in SUFFIXES})
 
 
 def cache() -> Path:
-    """The folder of the code objects that were compiled from this version of the sources."""
+    """Return the cache folder for this version of the kernel sources."""
     root = os.environ.get(CACHE) or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "monarch-titan")
     return Path(root).expanduser() / "kernels" / _version()
 
@@ -76,15 +78,15 @@ def _version() -> str:
 
 
 def _target(architecture: str, built: Sequence[str]) -> str | None:
-    """The folder whose code a GPU runs: its own architecture's, or for NVIDIA's GPUs that of the newest older one."""
+    """Pick the build that a GPU can run: an exact match for AMD, the newest compatible one for NVIDIA."""
     if not architecture.startswith("sm_"):
         return architecture if architecture in built else None
     older = [name for name in built if name.startswith("sm_") and int(name[3:]) <= int(architecture[3:])]
     return max(older, key=lambda name: int(name[3:]), default=None)
 
 
-def _compiler(architecture: str) -> str:
-    """The architecture to compile for, for which this machine has a compiler."""
+def _compile_target(architecture: str) -> str:
+    """Return the architecture to compile for. Raises NoCodeObjects if it is unsupported or has no compiler."""
     if (target := _target(architecture, build.ARCHITECTURES)) is None:
         raise NoCodeObjects(f"FP8 operations run on {', '.join(build.ARCHITECTURES)} and newer, not on {architecture}.")
     try:
@@ -98,8 +100,8 @@ def _compiler(architecture: str) -> str:
 
 
 def _compile(architecture: str) -> Path:
-    """Compile all operations into the cache, once for all processes that ask at the same time; the cache's folder."""
-    target, folder = _compiler(architecture), cache()
+    """Compile all operations into the cache and return its folder. Concurrent callers share one build."""
+    target, folder = _compile_target(architecture), cache()
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with open(folder / f"{target}.lock", "w") as lock:
@@ -115,30 +117,27 @@ def _compile(architecture: str) -> Path:
     return folder
 
 
-TOPOLOGY = Path("/sys/class/kfd/kfd/topology/nodes")
-"""Where the kernel tells of AMD's GPUs."""
-
-SMI = ("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
-
-
 def architecture() -> str | None:
-    """Of the first one, as the folders of code are called: ``gfx942``, ``sm_90``; None where nobody says."""
-    return _amds() or _nvidias()
+    """Return the architecture of this host's first GPU, such as ``gfx942`` or ``sm_90``, or None if unknown.
+
+    Does not initialize the driver, which would not survive a fork.
+    """
+    return _amd_architecture() or _nvidia_architecture()
 
 
-def _amds() -> str | None:
+def _amd_architecture() -> str | None:
     for properties in sorted(TOPOLOGY.glob("*/properties")):
-        found = re.search(r"^gfx_target_version (\d+)$", properties.read_text(), re.MULTILINE)
-        if found and (version := int(found[1])):  # a CPU has 0
+        match = re.search(r"^gfx_target_version (\d+)$", properties.read_text(), re.MULTILINE)
+        if match and (version := int(match[1])):  # a CPU has 0
             major, minor, stepping = version // 10000, version // 100 % 100, version % 100
             return f"gfx{major}{minor:x}{stepping:x}"
     return None
 
 
-def _nvidias() -> str | None:
+def _nvidia_architecture() -> str | None:
     try:
-        said = subprocess.run(SMI, capture_output=True, text=True, timeout=30, check=True).stdout
+        output = subprocess.run(SMI, capture_output=True, text=True, timeout=30, check=True).stdout
     except (OSError, subprocess.SubprocessError):
         return None
-    found = re.match(r"(\d+)\.(\d+)", said)
-    return f"sm_{found[1]}{found[2]}" if found else None
+    match = re.match(r"(\d+)\.(\d+)", output)
+    return f"sm_{match[1]}{match[2]}" if match else None

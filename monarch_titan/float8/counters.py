@@ -1,6 +1,6 @@
-"""How many bytes the FP8 paths of this rank have sent, how many they would have sent without, and how long it took.
+"""Traffic counters for this rank's FP8 paths: bytes sent, bytes without FP8, and time.
 
-Python counts when it launches a message: what a CUDA graph replays is counted once, when it is captured.
+Messages are counted at launch, so a message in a CUDA graph is counted once, at capture.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ import torch
 
 @dataclass(kw_only=True, slots=True, frozen=True)
 class Total:
-    """Of one path, since the start."""
+    """Totals of one path since the process started."""
 
     messages: int
     bytes: int
-    """Sent to other ranks in FP8, scales and padding included."""
+    """Bytes sent to other ranks, including scales and padding."""
     plain_bytes: int
-    """What the same messages are in the dtype that they had."""
+    """Size of the same messages in their original dtype."""
     seconds: float
-    """From the values to the values: quantizing, the wire, and back. On a GPU the time of its streams. An exchange
-    that was started ahead counts from when it is waited for."""
+    """Time to quantize, transfer and dequantize; stream time on a GPU. For a prefetched exchange, the transfer counts
+    only from the start of the wait."""
 
 
 @dataclass(slots=True)
 class Counter:
-    """Counts one path; all calls come from one thread."""
+    """Traffic counter of one path. Not thread-safe."""
 
     messages: int = 0
     bytes: int = 0
@@ -40,14 +40,14 @@ class Counter:
     _running: collections.deque[tuple[torch.Event, torch.Event]] = field(default_factory=collections.deque)
 
     def add(self, sent: int, plain: int) -> None:
-        """One message of so many bytes, instead of so many."""
+        """Count a message of ``sent`` bytes that would have taken ``plain`` bytes without FP8."""
         self.messages += 1
         self.bytes += sent
         self.plain_bytes += plain
 
     @contextlib.contextmanager
     def timed(self, device: torch.device) -> Generator[None]:
-        """Add what happens inside to the seconds, on a GPU without a wait; nothing while a graph is captured."""
+        """Time the block without synchronizing the GPU. Does nothing during graph capture."""
         if device.type == "cpu":
             start = time.perf_counter()
             yield
@@ -69,7 +69,7 @@ class Counter:
             self._seconds += begin.elapsed_time(end) / 1000
 
     def total(self) -> Total:
-        """Without what a GPU has not finished."""
+        """Return the totals, excluding the time of unfinished GPU work."""
         self._collect()
         return Total(
             messages=self.messages, bytes=self.bytes, plain_bytes=self.plain_bytes, seconds=round(self._seconds, 6)
@@ -78,5 +78,5 @@ class Counter:
 
 @functools.cache
 def counter(path: str) -> Counter:
-    """Of this process, by the name of the path in ``[float8_comm]``."""
+    """Return this process's counter for a path, named as in ``[float8_comm]``."""
     return Counter()

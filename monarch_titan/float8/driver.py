@@ -1,7 +1,7 @@
-"""A GPU's driver, called directly: code objects are loaded, their functions found and launched.
+"""ctypes bindings to the GPU driver, to load code objects and launch their kernels.
 
-HIP's and CUDA's driver do this alike, under names of their own. ctypes suffices, so nothing has to be compiled against
-one version of either, or of torch.
+HIP and CUDA offer the same calls under different names. With ctypes, nothing has to be compiled against a specific
+version of either, or of torch.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from typing import ClassVar
 HIP_LIBRARY = "libamdhip64.so"
 CUDA_LIBRARY = "libcuda.so.1"
 
-# How the list of a launch's extra parameters is marked in both; what ends it differs.
+# Markers in a launch's list of extra parameters. Only the terminator differs between HIP and CUDA.
 BUFFER_POINTER, BUFFER_SIZE = 1, 2
 
 
 class DriverError(RuntimeError):
-    """A call of the driver failed; the message names the call, what it was for, and the driver's reason."""
+    """A driver call failed; the message names the call, its purpose and the driver's reason."""
 
 
 class Driver(ABC):
-    """One device's driver. Handles of modules and functions are the driver's own.
+    """Driver API for one device. Modules and functions are raw driver handles.
 
     Args:
         library: path or name of the shared library.
-        device: the device's index, as torch counts.
+        device: torch's index of the device.
     """
 
     load_call: ClassVar[str]
@@ -38,7 +38,7 @@ class Driver(ABC):
     launch_call: ClassVar[str]
     text_call: ClassVar[str]
     end: ClassVar[int]
-    """What ends the list of extra parameters."""
+    """Terminator of the list of extra parameters."""
 
     def __init__(self, library: str | Path, device: int) -> None:
         self.library = ctypes.CDLL(str(library))
@@ -49,21 +49,21 @@ class Driver(ABC):
         self.declare(self.text_call, c_int, c_void_p)
 
     def declare(self, name: str, *types: type) -> None:
-        """The C types of a call's arguments. Without them ctypes would cut handles to 32 bits."""
+        """Declare a call's argument types; otherwise ctypes would truncate handles to 32 bits."""
         getattr(self.library, name).argtypes = types
 
     @abstractmethod
     def selected(self, purpose: str) -> AbstractContextManager[None]:
-        """The device as this thread's current one, which the other calls need; the previous one again at the end."""
+        """Make the device current on this thread, as the other calls require; restore the previous one on exit."""
 
     def load(self, image: bytes, purpose: str) -> c_void_p:
-        """The module of a code object. The image must stay in memory: HIP does not promise to copy it."""
+        """Load a code object as a module. The image must stay in memory: HIP does not promise to copy it."""
         module = c_void_p()
         self.call(self.load_call, purpose, byref(module), image)
         return module
 
     def find(self, module: c_void_p, name: str) -> c_void_p:
-        """A module's function."""
+        """Look up a function in a module."""
         function = c_void_p()
         self.call(self.find_call, name, byref(function), module, name.encode())
         return function
@@ -79,7 +79,7 @@ class Driver(ABC):
         self.call(self.launch_call, purpose, function, groups, 1, 1, threads, 1, 1, 0, stream, None, extra)
 
     def call(self, name: str, purpose: str, *args: object) -> None:
-        """Call the driver; ``purpose`` is the kernel, or whatever else an error should say that it was for."""
+        """Call the driver or raise DriverError. ``purpose``, usually the kernel's name, appears in the message."""
         code = getattr(self.library, name)(*args)
         if code != 0:
             text = c_char_p()
@@ -89,7 +89,7 @@ class Driver(ABC):
 
 
 class HipDriver(Driver):
-    """AMD's; by default the library that torch has loaded."""
+    """AMD's driver; by default the HIP library that torch has loaded."""
 
     load_call = "hipModuleLoadData"
     find_call = "hipModuleGetFunction"
@@ -117,7 +117,7 @@ class HipDriver(Driver):
 
 
 class CudaDriver(Driver):
-    """NVIDIA's."""
+    """NVIDIA's driver."""
 
     load_call = "cuModuleLoadData"
     find_call = "cuModuleGetFunction"
@@ -135,12 +135,12 @@ class CudaDriver(Driver):
         handle, self.context = c_int(), c_void_p()
         self.call("cuInit", "FP8 operations", 0)
         self.call("cuDeviceGet", "FP8 operations", byref(handle), device)
-        # The context that torch uses. It is held for as long as the process lives, as torch holds it.
+        # The primary context, shared with torch and likewise retained for the life of the process.
         self.call("cuDevicePrimaryCtxRetain", "FP8 operations", byref(self.context), handle)
 
     @contextmanager
     def selected(self, purpose: str) -> Generator[None]:
-        # Pushed each time: a new thread, autograd's for one, has no context until its first call of the runtime.
+        # Push every time: a new thread, such as autograd's, has no context until its first runtime call.
         self.call("cuCtxPushCurrent_v2", purpose, self.context)
         try:
             yield
@@ -149,9 +149,9 @@ class CudaDriver(Driver):
 
 
 def loaded(name: str) -> str:
-    """The path under which this process has a library loaded, else its name.
+    """Return the path of a library that this process has loaded, or ``name`` if it is not loaded.
 
-    torch's wheels for ROCm bring a HIP of their own beside the system's, and modules of one mean nothing to the other.
+    torch's ROCm wheels bundle their own HIP, whose modules cannot be used with the system's.
     """
     for line in Path("/proc/self/maps").read_text(encoding="utf-8").splitlines():
         path = Path("/" + line.partition("/")[2])

@@ -1,16 +1,16 @@
-"""What FP8 bytes look like on a wire, the same on every device.
+"""The FP8 wire format, which is identical on every device.
 
-A tensor travels as segments, one a receiver. Each holds whole blocks of 128 elements, in three parts::
+A tensor is sent as segments, one per receiver. Each holds whole blocks of 128 elements, in three parts::
 
-    codes:  128 bytes a block, OCP e4m3 or e5m2, or int8; never a NaN, an infinity, the negative zero or -128
-    scales: one a block, what its codes are multiplied with: fp32 little-endian, or ue8m0, a power of two's exponent
-    zeros:  up to the next 16 bytes
+    codes:  128 bytes per block, OCP e4m3 or int8; never NaN, negative zero or -128
+    scales: one little-endian fp32 per block; value = code * scale
+    zeros:  padding to a multiple of 16 bytes
 
-Codes lie together, not beside their scales, so that every device reads them 16 bytes at a time. A block with a value
-that is not finite has the scale NaN and codes of zero: the poison reaches whoever reads the block, and no other block.
+Codes are contiguous, not interleaved with scales, so that every device can read them 16 bytes at a time. A block with a
+non-finite value has a NaN scale and zero codes: it decodes as all NaN, and other blocks are unaffected.
 
-AMD's gfx942 (MI300X, MI325X) converts only to the FNUZ flavour, where every code means half as much: it converts half
-of a value to the same byte, so the wire holds OCP bytes there too. Integers need no such instruction.
+AMD's gfx942 (MI300X, MI325X) converts only to the FNUZ variant, in which every code has half its OCP value. Converting
+half of each value therefore gives the OCP byte. int8 needs no conversion instruction.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ BLOCK = 128
 """Elements that share a scale."""
 
 ALIGNMENT = 16
-"""Bytes: every segment starts at a multiple of it."""
+"""Alignment of every segment, in bytes."""
 
 ELEMENTS = {"e4m3": 448.0, "int8": 127.0}
-"""The largest value of each."""
+"""Largest value of each element type."""
 
 BLOCK_BYTES = BLOCK + 4
 """Size of a block on the wire: its codes and its fp32 scale."""
@@ -35,11 +35,12 @@ SMALLEST_SCALE = 2.0**-126
 
 @dataclass(kw_only=True, slots=True, frozen=True)
 class Format:
-    """How a block is written."""
+    """The encoding of a block."""
 
     element: str = "e4m3"
-    """``e4m3``, 3 bits of mantissa; ``e5m2``, 2 bits and more range; ``int8``, even steps, which lose less of a block
-    whose values are of about one size and all of what is a 255th of its largest."""
+    """``e4m3`` has 3 mantissa bits. ``int8`` has uniform steps: it is more accurate for values of similar magnitude,
+    but flushes values below 1/254 of the block's maximum to zero, and values within a rounding step of the fp32 limit
+    may decode as infinity."""
 
     def __post_init__(self) -> None:
         if self.element not in ELEMENTS:
@@ -50,21 +51,21 @@ class Format:
         return ELEMENTS[self.element]
 
     def stride(self, blocks: int) -> int:
-        """Bytes of a segment of so many blocks."""
+        """Return the size in bytes of a segment with ``blocks`` blocks."""
         return round_up(blocks * BLOCK_BYTES, ALIGNMENT)
 
     def blocks(self, stride: int) -> int | None:
-        """Blocks of a segment of so many bytes, or None where no segment has that size."""
+        """Return the number of blocks in a segment of ``stride`` bytes, or None if no segment has that size."""
         blocks = stride // BLOCK_BYTES
         return blocks if self.stride(blocks) == stride else None
 
 
 @dataclass(kw_only=True, slots=True, frozen=True)
 class Layout:
-    """Where the elements of a flat tensor lie on the wire.
+    """The division of a flat tensor into segments.
 
-    Segment w holds the elements from ``w * segment`` on, ``segment`` of them or what is left; the rest of its last
-    block, and of the last segments where the division does not work out, is zeros.
+    Segment w holds up to ``segment`` elements, starting at ``w * segment``. Partial blocks and segments are padded with
+    zeros.
     """
 
     format: Format
@@ -80,22 +81,22 @@ class Layout:
 
     @property
     def segment(self) -> int:
-        """Elements a segment."""
+        """Elements per segment."""
         return -(-self.numel // self.segments)
 
     @property
     def blocks(self) -> int:
-        """Blocks a segment."""
+        """Blocks per segment."""
         return -(-self.segment // BLOCK)
 
     @property
     def stride(self) -> int:
-        """Bytes a segment."""
+        """Bytes per segment."""
         return self.format.stride(self.blocks)
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Of the wire buffer, uint8."""
+        """Shape of the uint8 wire buffer."""
         return self.segments, self.stride
 
 

@@ -1,24 +1,22 @@
-"""FSDP2's communication inside a replica in FP8.
+"""FP8 all-gather and reduce-scatter for FSDP2 inside a replica.
 
-All-gather: each rank quantizes its shard once, all receive the same bytes, and everybody reads all shards from them,
-its own too, so that all ranks compute with the same parameters, bit for bit. The shards themselves stay as they are.
+All-gather: each rank quantizes its shard once and dequantizes all shards, including its own, so that all ranks compute
+with bitwise identical parameters. The shards are not modified.
 
-Reduce-scatter: each rank quantizes the parts of its gradient, an all-to-all brings all versions of a part to its owner,
-and the owner adds them in float32 in the order of ranks. So a gradient is rounded once, however many ranks there are; a
-ring would round it at each of them, and no library adds FP8 numbers well.
+Reduce-scatter: each rank quantizes its gradient, an all-to-all sends each shard to its owner, and the owner sums in
+float32 in rank order. A gradient is thus rounded once for any number of ranks. A ring would round at every hop, and no
+library sums FP8 accurately.
 
 In HSDP the all-reduce that follows stays in the dtype of the reduction.
 
-Rows of numbers as a message: FP8, but for the columns that must arrive as they are.
-
-A row of it, uint8, for each row of numbers::
+A message has one row of bytes per shard. Columns that must not be quantized are called exact::
 
     one segment (format.py) of all columns
-    the exact columns once more, in their own dtype
-    zeros up to the next 16 bytes
+    the exact columns again, in their original dtype
+    zero padding to a multiple of 16 bytes
 
-Norms and routers are small beside the matrices of their layer, and FSDP sends both in one message: a byte more for
-each of them keeps it at one segment, which is one kernel to write and one to read.
+FSDP sends a layer's small norms and routers in the same message as its matrices. Quantizing them too wastes one byte
+per element but keeps a single segment, which takes one kernel to write and one to read.
 """
 
 from __future__ import annotations
@@ -44,11 +42,11 @@ logger = logging.getLogger(__name__)
 
 
 def install(model: nn.Module, config: Float8Comm) -> None:
-    """Let the FSDP modules of a model communicate as ``config`` says, and log for how many parameters that is.
+    """Install FP8 collectives in a model's FSDP modules, and log how many parameters they cover.
 
-    A parameter whose name has a part of ``config.skip`` in it, or with fewer than two dimensions, is exchanged as it
-    is: in the same message as the others of its layer, or as before where a message has nothing else or fewer than
-    ``config.min_numel`` elements.
+    Parameters whose name contains an entry of ``config.skip``, or that have fewer than two dimensions, are sent
+    unquantized in their group's message. A group keeps FSDP's own collectives if they are at least half of its
+    elements, or if it has fewer than ``config.min_numel`` elements.
     """
     names = {id(module): name for name, module in model.named_modules()}
     quantized = exact = untouched = 0
@@ -57,36 +55,86 @@ def install(model: nn.Module, config: Float8Comm) -> None:
             numels = group.shard_numels()
             keep = _exact(group, names, config.skip)
             kept = sum(numel for numel, kept in zip(numels, keep, strict=True) if kept)
-            # Twice the exact elements: each costs its own bytes on top of a code, 3 instead of 2 in bfloat16.
+            # An exact element costs a code plus its own bytes (3 instead of 2 in bfloat16), so half is break-even.
             if group.ranks == 1 or sum(numels) * group.ranks < config.min_numel or 2 * kept >= sum(numels):
                 untouched += sum(numels) * group.ranks
                 continue
             quantized += (sum(numels) - kept) * group.ranks
             exact += kept * group.ranks
-            layout = _Layout(group, keep, Format(element=config.format))
+            layout = _GroupLayouts(group, keep, Format(element=config.format))
             if config.all_gather and not group.transforms:
                 group.set_all_gather(Float8AllGather(layout, counter("all_gather")))
             if config.reduce_scatter:
                 group.set_reduce_scatter(Float8ReduceScatter(layout, counter("reduce_scatter")))
     logger.info(
-        "FSDP exchanges %s of this rank's groups' parameters in FP8, %s in the same messages as they are and %s as "
-        "before.", f"{quantized:,}", f"{exact:,}", f"{untouched:,}",
+        "Parameters in this rank's FSDP groups: %s sent in FP8, %s unquantized in the same messages, %s by FSDP's "
+        "own collectives.", f"{quantized:,}", f"{exact:,}", f"{untouched:,}",
     )  # fmt: skip
 
 
 def _exact(group: FsdpGroup, names: dict[int, str], skip: Sequence[str]) -> list[bool]:
-    """Whether each parameter of a group is exchanged as it is."""
+    """Return, for each parameter of a group, whether it is sent unquantized."""
     return [
         parameter.ndim < 2 or any(part in f"{names[id(module)]}.{name}" for part in skip)
         for module, name, parameter in group.parameters()
     ]
 
 
-class _Layout:
-    """What the messages of a group look like, one a number of elements and dtype; None for those that stay as they are.
+class Message:
+    """The wire layout of rows of ``numel`` float32 or bfloat16 values.
 
-    They do where a dtype is not one that is quantized, such as the bytes that FSDP sends for parameters of several
-    dtypes, and where a message has fewer parameters than the group: one without a gradient is left out.
+    Args:
+        exact: (first column, number of columns) of each unquantized range.
+    """
+
+    def __init__(self, numel: int, dtype: torch.dtype, format: Format, exact: Sequence[tuple[int, int]] = ()) -> None:
+        self.numel, self.dtype, self.format, self.exact = numel, dtype, format, exact
+        self._codes = Layout(format=format, numel=numel).stride
+        self._exact_bytes = sum(count for _, count in exact) * dtype.itemsize
+        self.stride = self._codes + round_up(self._exact_bytes, ALIGNMENT)
+        """Bytes of a row."""
+
+    def pack(self, rows: torch.Tensor) -> torch.Tensor:
+        """Encode (rows, numel) values as uint8 (rows, stride). The result does not alias the input."""
+        codes = ops.quantize_pack(rows, rows.shape[0], self.format.element)
+        if not self.exact:
+            return codes
+        wire = codes.new_zeros(rows.shape[0], self.stride)
+        wire[:, : self._codes] = codes
+        torch.cat([rows[:, start : start + count] for start, count in self.exact], 1, out=self._values(wire))
+        return wire
+
+    def unpack(self, wire: torch.Tensor, out: torch.Tensor) -> None:
+        """Decode a message into ``out``, contiguous (rows, numel)."""
+        ops.unpack_out(wire[:, : self._codes], out, self.format.element)
+        self._restore(self._values(wire), out)
+
+    def reduce(self, wire: torch.Tensor, out: torch.Tensor) -> None:
+        """Write the sum of all rows, added in their order in float32, into ``out``, contiguous (numel,)."""
+        codes, element = wire[:, : self._codes], self.format.element
+        if out.dtype == torch.float32:
+            ops.reduce_segments_out(codes, out, element)
+        else:
+            out.copy_(ops.reduce_segments(codes, self.numel, element))
+        if self.exact:
+            self._restore(self._values(wire).sum(0, keepdim=True, dtype=torch.float32), out.unsqueeze(0))
+
+    def _values(self, wire: torch.Tensor) -> torch.Tensor:
+        """Return a view of a message's exact columns."""
+        return wire[:, self._codes : self._codes + self._exact_bytes].view(self.dtype)
+
+    def _restore(self, values: torch.Tensor, out: torch.Tensor) -> None:
+        end = 0
+        for start, count in self.exact:
+            out[:, start : start + count] = values[:, end : end + count]
+            end += count
+
+
+class _GroupLayouts:
+    """The message layouts of a parameter group, cached by size and dtype.
+
+    A message is not quantized if its dtype is unsupported (FSDP sends mixed dtypes as bytes), or if it lacks some of
+    the group's parameters (FSDP omits parameters without a gradient).
     """
 
     def __init__(self, group: FsdpGroup, exact: list[bool], format: Format) -> None:
@@ -94,7 +142,7 @@ class _Layout:
         self._messages: dict[tuple[int, torch.dtype], Message | None] = {}
 
     def message(self, numel: int, dtype: torch.dtype) -> Message | None:
-        """Of one rank's part of ``numel`` elements."""
+        """Return the layout for a shard of ``numel`` elements, or None to send it unquantized."""
         if (numel, dtype) not in self._messages:
             self._messages[numel, dtype] = self._new(numel, dtype)
         return self._messages[numel, dtype]
@@ -102,7 +150,11 @@ class _Layout:
     def _new(self, numel: int, dtype: torch.dtype) -> Message | None:
         numels = self._group.shard_numels()
         if dtype not in FLOATS or sum(numels) != numel:
-            logger.warning("FSDP messages of %d elements of %s are not what a group holds, and stay.", numel, dtype)
+            logger.warning(
+                "FSDP messages of %d %s elements are sent without FP8: unsupported dtype or partial group.",
+                numel,
+                dtype,
+            )
             return None
         parts, start = [], 0
         for count, exact in zip(numels, self._exact, strict=True):
@@ -114,25 +166,25 @@ class _Layout:
         return Message(numel, dtype, self._format, parts)
 
 
-class _Allocates:
-    """What torch asks of an object that communicates: memory for what goes in and comes out."""
+class _Allocator:
+    """The buffer allocation that FSDP requires of a custom collective."""
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
 
-class Float8AllGather(_Allocates):
-    """For one group of parameters; ``torch.distributed.fsdp``'s ``AllGather``."""
+class Float8AllGather(_Allocator):
+    """FP8 collective for one parameter group; implements ``torch.distributed.fsdp``'s ``AllGather``."""
 
-    def __init__(self, layout: _Layout, counter: Counter) -> None:
+    def __init__(self, layout: _GroupLayouts, counter: Counter) -> None:
         self._layout, self._counter = layout, counter
 
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
     ) -> dist.Work | None:
-        """Gather (numel,) of each rank into (ranks * numel,), which the input is a part of.
+        """Gather (numel,) from each rank into (ranks * numel,). The input is a view into the output.
 
-        With ``async_op`` the result is there when the returned work was waited for, on the stream that waits.
+        With ``async_op``, the result is ready after waiting for the returned work, on the waiting stream.
         """
         message = self._layout.message(input_tensor.numel(), input_tensor.dtype)
         if message is None:
@@ -153,30 +205,30 @@ class Float8AllGather(_Allocates):
                 work.wait()
                 message.unpack(wire, output_tensor.view(ranks, -1))
 
-        return _Then(unpack, keep=(sent, wire))
+        return _DeferredWork(unpack, keep=(sent, wire))
 
 
-class _Then(dist.Work):
-    """Work whose result is made by whoever waits for it first."""
+class _DeferredWork(dist.Work):
+    """Work that runs ``finish`` in the first call of ``wait``."""
 
     def __init__(self, finish: Callable[[], None], keep: Any) -> None:
         super().__init__()
         self._finish: Callable[[], None] | None = finish
         self._keep = keep
-        """Tensors that the wire reads and writes until then."""
+        """Buffers that must stay alive until the transfer ends."""
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait as long as the process group allows."""
+        """Wait with the process group's timeout; ``timeout`` is ignored."""
         if self._finish is not None:
             self._finish()
             self._finish = self._keep = None
         return True
 
 
-class Float8ReduceScatter(_Allocates):
-    """For one group of parameters; ``torch.distributed.fsdp``'s ``ReduceScatter``."""
+class Float8ReduceScatter(_Allocator):
+    """FP8 collective for one parameter group; implements ``torch.distributed.fsdp``'s ``ReduceScatter``."""
 
-    def __init__(self, layout: _Layout, counter: Counter) -> None:
+    def __init__(self, layout: _GroupLayouts, counter: Counter) -> None:
         self._layout, self._counter = layout, counter
 
     def __call__(
@@ -187,13 +239,13 @@ class Float8ReduceScatter(_Allocates):
         op: Any,
         async_op: bool = False,
     ) -> None:
-        """Add (ranks * numel,) of all ranks and leave this rank's part, (numel,), in the output.
+        """Sum (ranks * numel,) over all ranks and write this rank's shard, (numel,), to the output.
 
-        torch asks for no work and ignores what is returned, so the result is there, or in the present stream's order,
-        when this returns. Raises ValueError for another reduction than a sum.
+        FSDP ignores the return value, so on return the result is ready or queued on the current stream. Raises
+        ValueError for anything but a synchronous sum.
         """
         if op != dist.ReduceOp.SUM or async_op:
-            raise ValueError(f"FP8 gradients can be summed, and not asynchronously, got {op} with async_op={async_op}.")
+            raise ValueError(f"FP8 gradients support only a synchronous sum, got {op} with async_op={async_op}.")
         message = self._layout.message(output_tensor.numel(), input_tensor.dtype)
         if message is None:
             dist.reduce_scatter_single(output_tensor, input_tensor, op=op, group=group)
@@ -205,53 +257,3 @@ class Float8ReduceScatter(_Allocates):
             dist.all_to_all_single(wire, sent, group=group)
             message.reduce(wire, output_tensor)
         self._counter.add((ranks - 1) * message.stride, (ranks - 1) * output_tensor.nbytes)
-
-
-class Message:
-    """How rows of ``numel`` numbers of a dtype, float32 or bfloat16, are written.
-
-    Args:
-        exact: first column and number of columns, for each part that is sent as it is.
-    """
-
-    def __init__(self, numel: int, dtype: torch.dtype, format: Format, exact: Sequence[tuple[int, int]] = ()) -> None:
-        self.numel, self.dtype, self.format, self.exact = numel, dtype, format, exact
-        self._codes = Layout(format=format, numel=numel).stride
-        self._exact_bytes = sum(count for _, count in exact) * dtype.itemsize
-        self.stride = self._codes + round_up(self._exact_bytes, ALIGNMENT)
-        """Bytes of a row."""
-
-    def pack(self, rows: torch.Tensor) -> torch.Tensor:
-        """The bytes, uint8 (rows, stride), of (rows, numel) numbers; their memory may be overwritten afterwards."""
-        codes = ops.quantize_pack(rows, rows.shape[0], self.format.element)
-        if not self.exact:
-            return codes
-        wire = codes.new_zeros(rows.shape[0], self.stride)
-        wire[:, : self._codes] = codes
-        torch.cat([rows[:, start : start + count] for start, count in self.exact], 1, out=self._values(wire))
-        return wire
-
-    def unpack(self, wire: torch.Tensor, out: torch.Tensor) -> None:
-        """Write the numbers into ``out``, contiguous (rows, numel)."""
-        ops.unpack_out(wire[:, : self._codes], out, self.format.element)
-        self._restore(self._values(wire), out)
-
-    def reduce(self, wire: torch.Tensor, out: torch.Tensor) -> None:
-        """Write the sum of all rows, added in their order in float32, into ``out``, contiguous (numel,)."""
-        codes, element = wire[:, : self._codes], self.format.element
-        if out.dtype == torch.float32:
-            ops.reduce_segments_out(codes, out, element)
-        else:
-            out.copy_(ops.reduce_segments(codes, self.numel, element))
-        if self.exact:
-            self._restore(self._values(wire).sum(0, keepdim=True, dtype=torch.float32), out.unsqueeze(0))
-
-    def _values(self, wire: torch.Tensor) -> torch.Tensor:
-        """The exact columns of a wire, sharing its memory."""
-        return wire[:, self._codes : self._codes + self._exact_bytes].view(self.dtype)
-
-    def _restore(self, values: torch.Tensor, out: torch.Tensor) -> None:
-        end = 0
-        for start, count in self.exact:
-            out[:, start : start + count] = values[:, end : end + count]
-            end += count

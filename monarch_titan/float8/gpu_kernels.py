@@ -1,8 +1,7 @@
-"""The operations on a GPU: code objects, launched on torch's current stream.
+"""The FP8 kernels on a GPU, launched on torch's current stream.
 
-AMD's GPUs run machine code. For NVIDIA's there is PTX, which the driver compiles for the GPU at hand. A code object is
-loaded at the first call of its operation, once a device, so a stream that is captured into a graph should have run the
-operation before.
+AMD GPUs load machine code; NVIDIA GPUs load PTX, which the driver compiles. A code object is loaded on the first call
+of its operation on each device, so run an operation once before capturing it in a graph.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ from monarch_titan.float8 import compiled
 from monarch_titan.float8.driver import CudaDriver, Driver, HipDriver
 from monarch_titan.float8.kernels import Kernels, Operation
 
-# Of kernels/include/target.h: threads of a workgroup, and the blocks that it works on at a time.
+# Threads per workgroup, and the blocks it processes at a time. Must match kernels/include/target.h.
 THREADS, TEAMS = 256, 32
 
 GROUPS_PER_UNIT = 8
-"""Workgroups that a compute unit holds at a time, at most 2,048 threads; more would only wait for their turn."""
+"""Resident workgroups per compute unit (2,048 threads); more would only queue."""
 
 
 class Launcher(Kernels):
-    """The kernels on one GPU; :meth:`on` finds out the arguments.
+    """The kernels on one GPU. Use :meth:`on` to create one for a torch device.
 
     Args:
-        driver: of the device.
+        driver: the device's driver.
         architecture: ``gfx942``, ``sm_90``, ...
         units: the device's compute units or multiprocessors.
         stream: returns the handle of the stream to launch on.
@@ -50,7 +49,7 @@ class Launcher(Kernels):
 
     @classmethod
     def on(cls, device: torch.device) -> Launcher:
-        """The kernels on a device of torch's type ``cuda``, which ROCm's builds use too. Raises NoCodeObjects."""
+        """Create the launcher for a ``cuda`` device (CUDA or ROCm). Raises NoCodeObjects."""
         properties = torch.cuda.get_device_properties(device)
         if torch.version.hip:
             driver, architecture = HipDriver(device.index), properties.gcnArchName.split(":")[0]
@@ -74,7 +73,7 @@ class Launcher(Kernels):
 
     def launch(self, kernel: str, operation: Operation) -> None:
         if operation.blocks == 0:
-            return  # to a driver, a grid of no workgroups is an error
+            return  # drivers reject an empty grid
         groups = min(-(-operation.blocks // TEAMS), self.units * GROUPS_PER_UNIT)
         with self.driver.selected(kernel):
             function = self.function(operation.name, kernel)

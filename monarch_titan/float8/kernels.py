@@ -1,10 +1,7 @@
-"""The operations as the kernels are asked for them: results allocated, arguments packed, a kernel launched.
+"""Kernel calls: output allocation and argument packing for all devices, and the CPU library.
 
-The structures are those of the ``.hip`` file of each operation, field by field, the same on a CPU and on a GPU.
-Arguments are taken for valid, tensors for contiguous, aligned and on the device of the kernels; ``ops`` sees to all
-of it. A result is written into ``out`` where that is given.
-
-The operations on this machine's CPU, by the library that ``kernels/build.py`` builds when the package is.
+The structures mirror the ``.hip`` files field by field. Arguments are not checked here: ``ops`` ensures that they are
+valid, contiguous, aligned and on the right device. Results are written to ``out`` if it is given.
 """
 
 from __future__ import annotations
@@ -25,10 +22,10 @@ DTYPES = {torch.float32: "f32", torch.bfloat16: "bf16"}
 
 
 class Operation(ctypes.Structure):
-    """What a kernel is told; the last field of each is the number of blocks."""
+    """A kernel's arguments; the last field is always the number of blocks."""
 
     name: ClassVar[str]
-    """Of the ``.hip`` file."""
+    """Stem of the ``.hip`` file."""
     blocks: int
 
 
@@ -83,14 +80,14 @@ class DequantizeRows(QuantizeRows):
 
 
 class Kernels(ABC):
-    """All operations, on the device that a subclass launches kernels on."""
+    """The FP8 operations. Subclasses implement the launch for their device."""
 
     @abstractmethod
     def launch(self, kernel: str, operation: Operation) -> None:
-        """Run a kernel by its name, after what torch was asked before to do on the device."""
+        """Run the named kernel, ordered after torch's earlier work on the device."""
 
     def run(self, operation: Operation, *types: str) -> None:
-        """Run the operation's kernel for some types, ``f32``, ``e4m3``."""
+        """Run the operation's kernel for the given types, such as ``f32`` and ``e4m3``."""
         self.launch("_".join((operation.name, *types)), operation)
 
     def quantize_pack(
@@ -98,8 +95,8 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=x.numel(), segments=segments)
         wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out
-        where = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
-        self.run(QuantizePack(x.data_ptr(), wire.data_ptr(), *where), DTYPES[x.dtype], format.element)
+        sizes = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
+        self.run(QuantizePack(x.data_ptr(), wire.data_ptr(), *sizes), DTYPES[x.dtype], format.element)
         return wire
 
     def quantize_pack_ef(
@@ -112,9 +109,9 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=x.numel(), segments=segments)
         wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out
-        where = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
+        sizes = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
         self.run(
-            QuantizePackEf(x.data_ptr(), residual.data_ptr(), wire.data_ptr(), *where), DTYPES[x.dtype], format.element
+            QuantizePackEf(x.data_ptr(), residual.data_ptr(), wire.data_ptr(), *sizes), DTYPES[x.dtype], format.element
         )
         return wire
 
@@ -123,15 +120,15 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         out = wire.new_empty(numel, dtype=torch.float32) if out is None else out
         blocks = Layout(format=format, numel=numel).blocks
-        where = (numel, Segment(blocks), len(wire), blocks)
-        self.run(ReduceSegments(wire.data_ptr(), out.data_ptr(), *where), format.element)
+        sizes = (numel, Segment(blocks), len(wire), blocks)
+        self.run(ReduceSegments(wire.data_ptr(), out.data_ptr(), *sizes), format.element)
         return out
 
     def reduce_requant(self, wire: torch.Tensor, format: Format, out: torch.Tensor | None = None) -> torch.Tensor:
         out = wire.new_empty(wire.shape[1]) if out is None else out
         blocks = wire.shape[1] // BLOCK_BYTES
-        where = (Segment(blocks), len(wire), blocks)
-        self.run(ReduceRequant(wire.data_ptr(), out.data_ptr(), *where), format.element)
+        sizes = (Segment(blocks), len(wire), blocks)
+        self.run(ReduceRequant(wire.data_ptr(), out.data_ptr(), *sizes), format.element)
         return out
 
     def unpack(
@@ -139,8 +136,8 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=numel, segments=len(wire))
         out = wire.new_empty(numel, dtype=dtype) if out is None else out
-        where = (numel, layout.segment, Segment(layout.blocks), len(wire) * layout.blocks)
-        self.run(Unpack(wire.data_ptr(), out.data_ptr(), *where), DTYPES[dtype], format.element)
+        sizes = (numel, layout.segment, Segment(layout.blocks), len(wire) * layout.blocks)
+        self.run(Unpack(wire.data_ptr(), out.data_ptr(), *sizes), DTYPES[dtype], format.element)
         return out
 
     def quantize_rows(self, x: torch.Tensor, format: Format, out: torch.Tensor | None = None) -> torch.Tensor:
@@ -167,9 +164,9 @@ class Kernels(ABC):
 
 
 class Library(Kernels):
-    """The kernels for one instruction set: ``avx512``, ``avx2`` or ``portable``, by default the best there is.
+    """The CPU kernels for one instruction set: ``avx512``, ``avx2`` or ``portable``; by default the best supported.
 
-    Raises OSError where the library was not built, AttributeError for a variant that it lacks.
+    Raises OSError if ``kernels/build.py`` has not built the library, and AttributeError for an unknown variant.
     """
 
     path: ClassVar[Path] = Path(__file__).parent / "lib" / "libmonarch_titan_cpu.so"
@@ -182,7 +179,7 @@ class Library(Kernels):
         self.variant = variant or self.library.mt_best_variant().decode()
         self.kernel("reduce_segments_e4m3")
 
-    @functools.cache  # noqa: B019 (there are a few libraries in a process, for as long as it lives)
+    @functools.cache  # noqa: B019 (the few instances live as long as the process)
     def kernel(self, name: str) -> int:
         return ctypes.cast(getattr(self.library, f"{self.variant}_{name}"), POINTER).value or 0
 

@@ -1,10 +1,10 @@
-"""The operations as torch ops, ``torch.ops.monarch_titan.*``: tensors in, bytes for a wire out, and back.
+"""The FP8 operations as custom ops, ``torch.ops.monarch_titan.*``.
 
-Any shape, any strides, empty tensors, float32 and bfloat16. ``element`` and ``scale`` are those of ``format.Format``.
-All of them raise ValueError naming the argument that does not fit; none is differentiable. They are opaque to
-torch.compile, with shapes that it can derive.
+They accept float32 and bfloat16 tensors of any shape and strides, including empty ones; see ``format.Format`` for
+``element``. A bad argument raises a ValueError that names it. The ops are not differentiable. They are opaque to
+torch.compile, which can still infer their output shapes.
 
-The bytes are the same whichever implementation runs. The log says once which does.
+All implementations produce the same bytes. The one in use is logged once.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 @functools.cache
 def implementation(device: torch.device) -> Any:
-    """The kernels on a device, or for a CPU the reference, where the package was built without a compiler."""
+    """Return the kernels for a device, or the reference if the CPU library was not built."""
     if device.type == "cuda":
         launcher = Launcher.on(device)
         logger.info("FP8 operations on %s run the kernels for %s.", device, launcher.architecture)
@@ -44,13 +44,13 @@ def implementation(device: torch.device) -> Any:
 
 
 def kernels(**tensors: torch.Tensor) -> Any:
-    """The implementation on the one device of these arguments."""
+    """Return the implementation for the tensors' common device."""
     return implementation(checks.check_devices(tensors))
 
 
 @torch.library.custom_op("monarch_titan::quantize_pack", mutates_args=())
 def quantize_pack(x: torch.Tensor, segments: int = 1, element: str = "e4m3") -> torch.Tensor:
-    """A wire buffer, uint8 (segments, stride), of a tensor of any shape, cut into as many segments.
+    """Quantize a tensor of any shape into a wire buffer, uint8 (segments, stride).
 
     Segment w holds the elements from ``w * ceil(numel / segments)`` on, so rows of a matrix become segments.
     """
@@ -66,16 +66,16 @@ def _(x: torch.Tensor, segments: int = 1, element: str = "e4m3") -> torch.Tensor
 
 @torch.library.custom_op("monarch_titan::quantize_pack_ef", mutates_args=("residual",))
 def quantize_pack_ef(x: torch.Tensor, residual: torch.Tensor, segments: int = 1, element: str = "e4m3") -> torch.Tensor:
-    """The same of ``x + residual``; what the wire does not hold of it becomes the residual, in place.
+    """Quantize ``x + residual`` like :func:`quantize_pack`, and store the rounding error in ``residual``.
 
     Args:
-        residual: float32, of the shape of ``x``; zeros before the first round. 0 in blocks that are not finite.
+        residual: float32, of the shape of ``x``; zeros before the first round. Reset to 0 in non-finite blocks.
     """
     format = checks.quantize_pack_ef(x, residual, segments, element)
-    kept = residual.contiguous()
-    wire = kernels(x=x, residual=residual).quantize_pack_ef(x.contiguous(), kept, segments, format)
-    if kept is not residual:
-        residual.copy_(kept)
+    contiguous = residual.contiguous()
+    wire = kernels(x=x, residual=residual).quantize_pack_ef(x.contiguous(), contiguous, segments, format)
+    if contiguous is not residual:
+        residual.copy_(contiguous)
     return wire
 
 
@@ -87,7 +87,7 @@ def _(x: torch.Tensor, residual: torch.Tensor, segments: int = 1, element: str =
 
 @torch.library.custom_op("monarch_titan::reduce_segments", mutates_args=())
 def reduce_segments(wire: torch.Tensor, numel: int, element: str = "e4m3") -> torch.Tensor:
-    """The sum, float32 (numel,), of one segment from each rank, uint8 (ranks, stride), added in the order of ranks."""
+    """Sum one segment per rank, uint8 (ranks, stride), in rank order into float32 (numel,)."""
     layout = checks.reduce_segments(wire, numel, element)
     return kernels(wire=wire).reduce_segments(aligned(wire), numel, layout.format)
 
@@ -100,7 +100,7 @@ def _(wire: torch.Tensor, numel: int, element: str = "e4m3") -> torch.Tensor:
 
 @torch.library.custom_op("monarch_titan::reduce_requant", mutates_args=())
 def reduce_requant(wire: torch.Tensor, element: str = "e4m3") -> torch.Tensor:
-    """The same sum as a segment again: uint8 (ranks, stride) to (stride,)."""
+    """Sum like :func:`reduce_segments` and quantize the result: uint8 (ranks, stride) to (stride,)."""
     format = checks.reduce_requant(wire, element)
     return kernels(wire=wire).reduce_requant(aligned(wire), format)
 
@@ -113,7 +113,7 @@ def _(wire: torch.Tensor, element: str = "e4m3") -> torch.Tensor:
 
 @torch.library.custom_op("monarch_titan::unpack", mutates_args=())
 def unpack(wire: torch.Tensor, numel: int, dtype: torch.dtype = torch.float32, element: str = "e4m3") -> torch.Tensor:
-    """The flat tensor, float32 or bfloat16 (numel,), of the wire buffer, uint8 (segments, stride), that holds it."""
+    """Dequantize a wire buffer, uint8 (segments, stride), into float32 or bfloat16 (numel,)."""
     layout = checks.unpack(wire, numel, dtype, element)
     return kernels(wire=wire).unpack(aligned(wire), numel, dtype, layout.format)
 
@@ -126,7 +126,8 @@ def _(wire: torch.Tensor, numel: int, dtype: torch.dtype = torch.float32, elemen
 
 @torch.library.custom_op("monarch_titan::quantize_rows", mutates_args=())
 def quantize_rows(x: torch.Tensor, element: str = "e4m3") -> torch.Tensor:
-    """Rows, uint8 (rows, columns + columns / 32), of a matrix whose columns divide by 128: codes, then fp32 scales."""
+    """Quantize a matrix into uint8 (rows, columns + columns / 32): each row's codes, then its fp32 scales. The number
+    of columns must be a multiple of 128."""
     format = checks.quantize_rows(x, element)
     return kernels(x=x).quantize_rows(x.contiguous(), format)
 
@@ -139,7 +140,7 @@ def _(x: torch.Tensor, element: str = "e4m3") -> torch.Tensor:
 
 @torch.library.custom_op("monarch_titan::dequantize_rows", mutates_args=())
 def dequantize_rows(rows: torch.Tensor, dtype: torch.dtype = torch.bfloat16, element: str = "e4m3") -> torch.Tensor:
-    """The matrix, float32 or bfloat16 (rows, columns), of the rows that :func:`quantize_rows` made."""
+    """Dequantize the output of :func:`quantize_rows` into float32 or bfloat16 (rows, columns)."""
     format = checks.dequantize_rows(rows, dtype, element)
     return kernels(rows=rows).dequantize_rows(aligned(rows), dtype, format)
 
@@ -150,13 +151,13 @@ def _(rows: torch.Tensor, dtype: torch.dtype = torch.bfloat16, element: str = "e
     return rows.new_empty(rows.shape[0], rows.shape[1] // 33 * 32, dtype=dtype)
 
 
-# Fresh memory costs a large tensor more than the kernels do: on a CPU the system clears every page of it first. These
-# write into what the caller keeps.
+# The _out forms reuse the caller's buffer. For large CPU tensors, the system takes longer to zero new pages than the
+# kernels take to run.
 
 
 @torch.library.custom_op("monarch_titan::quantize_pack_out", mutates_args=("out",))
 def quantize_pack_out(x: torch.Tensor, out: torch.Tensor, segments: int = 1, element: str = "e4m3") -> None:
-    """:func:`quantize_pack` into a wire buffer, uint8 (segments, stride)."""
+    """Run :func:`quantize_pack` into a wire buffer, uint8 (segments, stride)."""
     format = checks.quantize_pack(x, segments, element)
     checks.check_out(out, Layout(format=format, numel=x.numel(), segments=segments).shape, (torch.uint8,))
     write(out, kernels(x=x, out=out).quantize_pack, x.contiguous(), segments, format)
@@ -166,19 +167,19 @@ def quantize_pack_out(x: torch.Tensor, out: torch.Tensor, segments: int = 1, ele
 def quantize_pack_ef_out(
     x: torch.Tensor, residual: torch.Tensor, out: torch.Tensor, segments: int = 1, element: str = "e4m3"
 ) -> None:
-    """:func:`quantize_pack_ef` into a wire buffer, uint8 (segments, stride)."""
+    """Run :func:`quantize_pack_ef` into a wire buffer, uint8 (segments, stride)."""
     format = checks.quantize_pack_ef(x, residual, segments, element)
     checks.check_out(out, Layout(format=format, numel=x.numel(), segments=segments).shape, (torch.uint8,))
-    kept = residual.contiguous()
+    contiguous = residual.contiguous()
     operation = kernels(x=x, residual=residual, out=out).quantize_pack_ef
-    write(out, operation, x.contiguous(), kept, segments, format)
-    if kept is not residual:
-        residual.copy_(kept)
+    write(out, operation, x.contiguous(), contiguous, segments, format)
+    if contiguous is not residual:
+        residual.copy_(contiguous)
 
 
 @torch.library.custom_op("monarch_titan::reduce_segments_out", mutates_args=("out",))
 def reduce_segments_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4m3") -> None:
-    """:func:`reduce_segments` into a tensor of any shape, float32."""
+    """Run :func:`reduce_segments` into a tensor of any shape, float32."""
     checks.check_out(out, out.shape, checks.FLOATS[:1])
     format = checks.reduce_segments(wire, out.numel(), element).format
     write(out, kernels(wire=wire, out=out).reduce_segments, aligned(wire), out.numel(), format)
@@ -186,7 +187,7 @@ def reduce_segments_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e
 
 @torch.library.custom_op("monarch_titan::reduce_requant_out", mutates_args=("out",))
 def reduce_requant_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4m3") -> None:
-    """:func:`reduce_requant` into a segment, uint8 (stride,)."""
+    """Run :func:`reduce_requant` into a segment, uint8 (stride,)."""
     format = checks.reduce_requant(wire, element)
     checks.check_out(out, wire.shape[1:], (torch.uint8,))
     write(out, kernels(wire=wire, out=out).reduce_requant, aligned(wire), format)
@@ -194,7 +195,7 @@ def reduce_requant_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4
 
 @torch.library.custom_op("monarch_titan::unpack_out", mutates_args=("out",))
 def unpack_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4m3") -> None:
-    """:func:`unpack` into a tensor of any shape, float32 or bfloat16."""
+    """Run :func:`unpack` into a tensor of any shape, float32 or bfloat16."""
     checks.check_out(out, out.shape, checks.FLOATS)
     format = checks.unpack(wire, out.numel(), out.dtype, element).format
     write(out, kernels(wire=wire, out=out).unpack, aligned(wire), out.numel(), out.dtype, format)
@@ -206,11 +207,11 @@ def unpack_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4m3") -> 
 @reduce_requant_out.register_fake
 @unpack_out.register_fake
 def _(*args: object, **kwargs: object) -> None:
-    """Nothing is returned."""
+    """Return nothing: the ``_out`` forms have no result."""
 
 
 def write(out: torch.Tensor, operation: Callable[..., torch.Tensor], *args: object) -> None:
-    """What an operation returns, into ``out``: without a copy where the operation can write there itself."""
+    """Run an operation into ``out``, through a copy only if it cannot write there directly."""
     if operation.__module__ == reference.__name__ or aligned(out) is not out:
         out.copy_(operation(*args).view(out.shape))
     else:
@@ -222,7 +223,7 @@ def empty_wire(like: torch.Tensor, layout: Layout) -> torch.Tensor:
 
 
 def aligned(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor, or a copy that is contiguous and starts at a multiple of 4 bytes, where a GPU can read words."""
+    """Return the tensor, copied if necessary to be contiguous and 4-byte aligned, as GPUs require."""
     if tensor.is_contiguous() and tensor.data_ptr() % 4 == 0:
         return tensor
     return tensor.clone(memory_format=torch.contiguous_format)

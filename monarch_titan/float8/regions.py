@@ -1,14 +1,14 @@
-"""Sums over replicas in several regions, of which little is to cross the lines between these.
+"""Hierarchical all-reduce that minimizes the traffic between regions. Every stage sends one byte per element.
 
-    in each region     all-to-all: member w gets segment w of everybody and sums it     one byte an element
-    between regions    members w sum theirs, as in ``collectives.py``                   one byte an element of a segment
-    in each region     everybody gets the sums, in the bytes in which they came
+    in each region     all-to-all: member w gets segment w of every member and sums it
+    between regions    the owners of segment w all-reduce it, as in ``collectives.py``
+    in each region     the owners forward the quantized sums to all members
 
-With four replicas a region, a quarter crosses of what does where all exchange with all. There are as many segments as
-the smallest region has members; who else a region has owns none. A sum has three roundings in the place of two, and
-error feedback makes up for all of them: who owns a segment carries what its region's sum lost.
+With four replicas per region, the links between regions carry a quarter of a flat all-reduce's traffic. The size of the
+smallest region is the number of segments; extra members of larger regions own none. Values are rounded three times
+instead of twice. Error feedback covers all three: a segment's owner keeps the error of its region's sum.
 
-Everything is in the host's memory, where gloo can send it from.
+All tensors are on the CPU, as gloo's point-to-point messages require.
 """
 
 from __future__ import annotations
@@ -24,53 +24,53 @@ from monarch_titan.float8 import collectives, ops
 from monarch_titan.float8.collectives import PairWire, Sum
 from monarch_titan.float8.format import Format, Layout
 
-STRETCH = 1 << 24
-"""Elements that take the three steps together. Who owns no segment waits for those who do: with all elements at once,
-that could take longer than the limit of a message."""
+BUCKET = 1 << 24
+"""Elements per pass through the three stages. Ranks without a segment wait for the owners; for a whole tensor, that
+wait could exceed the message timeout."""
 
 
 class Regions:
-    """Carries bytes between ranks of which some are far away.
+    """Byte transport between ranks that are grouped into regions.
 
     Args:
-        group: as :class:`PairWire` takes it.
-        rank: our own in it.
-        regions: the ranks of each, ours among them; each has some.
+        group: a process group, as for :class:`PairWire`.
+        rank: this process's rank in the group.
+        regions: the ranks of each region. No region is empty, and one contains ``rank``.
     """
 
     def __init__(self, group: Any, rank: int, regions: Sequence[Sequence[int]]) -> None:
         self._group = group
-        self._near = next(members for members in regions if rank in members)
-        self.own = self._near.index(rank)
-        """Our place in our region, and the segment that we own if there are as many."""
-        self.size, self.regions, self.segments = len(self._near), len(regions), min(map(len, regions))
-        self.far: PairWire | None = None
-        """To the owners of the same segment in other regions; None for who owns none."""
-        if self.own < self.segments:
-            owners = [members[self.own] for members in regions]
-            self.far = PairWire(group, owners.index(rank), len(regions), owners)
+        self._members = next(members for members in regions if rank in members)
+        self.index = self._members.index(rank)
+        """This rank's index in its region, and the index of its segment if it owns one."""
+        self.size, self.regions, self.segments = len(self._members), len(regions), min(map(len, regions))
+        self.between_regions: PairWire | None = None
+        """Transport to the owners of the same segment in other regions; None if this rank owns no segment."""
+        if self.index < self.segments:
+            owners = [members[self.index] for members in regions]
+            self.between_regions = PairWire(group, owners.index(rank), len(regions), owners)
 
     def to_owners(self, rows: torch.Tensor) -> torch.Tensor:
-        """Send row w, uint8 (segments, bytes), to who owns segment w. What we get for ours, uint8 (members, bytes)."""
-        received = rows.new_empty((0 if self.far is None else self.size, rows.shape[1]))
-        if self.far is not None:
-            received[self.own] = rows[self.own]
+        """Send row w of uint8 (segments, bytes) to its owner. Return the received rows, uint8 (members, bytes)."""
+        received = rows.new_empty((0 if self.between_regions is None else self.size, rows.shape[1]))
+        if self.between_regions is not None:
+            received[self.index] = rows[self.index]
         self._exchange(list(rows), list(received))
         return received
 
     def from_owners(self, row: torch.Tensor, numel: int) -> torch.Tensor:
-        """The rows that the owners of all segments give, uint8 (segments, numel); ours is for everybody."""
+        """Gather ``row`` from every segment owner in the region into uint8 (segments, numel)."""
         rows = row.new_empty((self.segments, numel))
-        if self.far is not None:
-            rows[self.own] = row
-        self._exchange([] if self.far is None else [row] * self.size, list(rows))
+        if self.between_regions is not None:
+            rows[self.index] = row
+        self._exchange([] if self.between_regions is None else [row] * self.size, list(rows))
         return rows
 
     def _exchange(self, outgoing: Sequence[torch.Tensor], incoming: Sequence[torch.Tensor]) -> None:
-        """Send a row to each of the first members, and receive one from each of the first."""
+        """Send ``outgoing[i]`` to member i and receive ``incoming[i]`` from it, skipping this rank."""
 
         def others(rows: Sequence[torch.Tensor]) -> list[tuple[torch.Tensor, int]]:
-            return [(row, self._near[place]) for place, row in enumerate(rows) if place != self.own]
+            return [(row, self._members[index]) for index, row in enumerate(rows) if index != self.index]
 
         works = [self._group.recv([row], other, 0) for row, other in others(incoming)]
         works += [self._group.send([row], other, 0) for row, other in others(outgoing)]
@@ -80,61 +80,61 @@ class Regions:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RegionalSum:
-    """A sum as it came from the owners of its segments; the same bytes on every rank."""
+    """A quantized sum over all regions, with identical bytes on every rank."""
 
-    stretches: list[list[Sum]]
-    """Of each, its segments. They have equal sizes; what is left of the last ones is zeros."""
+    buckets: list[list[Sum]]
+    """The segments of each bucket, zero-padded to equal size."""
     sent: int
-    """Bytes that this rank has given to the wire for it."""
+    """Bytes that this rank sent."""
 
     def read(self, out: torch.Tensor) -> None:
-        """Write the sum into ``out``, float32 or bfloat16, flat, of the size of what was summed."""
-        for segments, stretch in zip(self.stretches, out.split(STRETCH), strict=True):
-            size = -(-stretch.numel() // len(segments))
-            room = segments[0].chunks[0].new_empty(size, dtype=out.dtype)
+        """Dequantize the sum into ``out``: flat, float32 or bfloat16, of the input's size."""
+        for segments, bucket in zip(self.buckets, out.split(BUCKET), strict=True):
+            size = -(-bucket.numel() // len(segments))
+            padded = segments[0].chunks[0].new_empty(size, dtype=out.dtype)
             for index, segment in enumerate(segments):
-                part = stretch[index * size : (index + 1) * size]
-                segment.read(room)
-                part.copy_(room[: part.numel()])
+                part = bucket[index * size : (index + 1) * size]
+                segment.read(padded)
+                part.copy_(padded[: part.numel()])
 
 
-def all_reduce(values: torch.Tensor, carried: torch.Tensor | None, wire: Regions, format: Format) -> RegionalSum:
-    """The sum of what all ranks have in ``values``, or in ``values + carried``. Raises what the wire raises.
+def all_reduce(values: torch.Tensor, residual: torch.Tensor | None, wire: Regions, format: Format) -> RegionalSum:
+    """Return the sum of ``values``, plus ``residual`` if given, over all ranks. Transport errors propagate.
 
     Args:
-        values: float32 (numel,), contiguous, of the same size on every rank. Where something is carried, replaced by
-            what this round has lost.
-        carried: what earlier rounds have lost, like ``values``, zeros at first. Left as it is.
+        values: float32 (numel,), contiguous, of the same size on every rank. Overwritten with the next residual if
+            ``residual`` is given.
+        residual: the rounding error of earlier rounds, like ``values``; zeros at first. Not modified.
     """
-    parts = values.split(STRETCH)
-    before = [None] * len(parts) if carried is None else carried.split(STRETCH)
-    found = [_all_reduce(part, old, wire, format) for part, old in zip(parts, before, strict=True)]
-    return RegionalSum(stretches=[segments for segments, _ in found], sent=sum(sent for _, sent in found))
+    parts = values.split(BUCKET)
+    residuals = [None] * len(parts) if residual is None else residual.split(BUCKET)
+    results = [_all_reduce(part, old, wire, format) for part, old in zip(parts, residuals, strict=True)]
+    return RegionalSum(buckets=[segments for segments, _ in results], sent=sum(sent for _, sent in results))
 
 
 def _all_reduce(
-    values: torch.Tensor, carried: torch.Tensor | None, wire: Regions, format: Format
+    values: torch.Tensor, residual: torch.Tensor | None, wire: Regions, format: Format
 ) -> tuple[list[Sum], int]:
-    """The sums of a stretch's segments, and the bytes that this rank has sent."""
+    """All-reduce one bucket. Return the sum of each segment and the bytes sent."""
     layout = Layout(format=format, numel=values.numel(), segments=wire.segments)
     codes = values.new_empty(layout.shape, dtype=torch.uint8)
-    if carried is None:
+    if residual is None:
         ops.quantize_pack_out(values, codes, wire.segments, format.element)
     else:
-        # The sum of the two is quantized, in place of the second: so the values make room for what is lost.
-        ops.quantize_pack_ef_out(carried, values, codes, wire.segments, format.element)
+        # The kernel overwrites its second argument with the new residual, so the values go there.
+        ops.quantize_pack_ef_out(residual, values, codes, wire.segments, format.element)
     received = wire.to_owners(codes)
-    sent, own = codes[0].numel() * (wire.segments - (wire.far is not None)), codes.new_empty(0)
-    if wire.far is not None:
+    sent, packed = codes[0].numel() * (wire.segments - (wire.between_regions is not None)), codes.new_empty(0)
+    if wire.between_regions is not None:
         total = ops.reduce_segments(received, layout.segment, format.element)
-        of_all = collectives.all_reduce_with_feedback(total, torch.zeros_like(total), wire.far, format)
-        if carried is not None:
-            lost = values[wire.own * layout.segment : (wire.own + 1) * layout.segment]
-            lost += total[: lost.numel()]
-        own = torch.cat([chunk.flatten() for chunk in of_all.chunks])
-        sent += of_all.sent + own.numel() * (wire.size - 1)
+        global_sum = collectives.all_reduce_with_feedback(total, torch.zeros_like(total), wire.between_regions, format)
+        if residual is not None:
+            error = values[wire.index * layout.segment : (wire.index + 1) * layout.segment]
+            error += total[: error.numel()]
+        packed = torch.cat([chunk.flatten() for chunk in global_sum.chunks])
+        sent += global_sum.sent + packed.numel() * (wire.size - 1)
     shapes = [each.shape for each in collectives.layouts(layout.segment, wire.regions, format)]
-    rows = wire.from_owners(own, sum(map(math.prod, shapes)))
+    rows = wire.from_owners(packed, sum(map(math.prod, shapes)))
     return [_sum(row, shapes, format) for row in rows], sent
 
 

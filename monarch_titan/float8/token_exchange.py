@@ -1,4 +1,4 @@
-"""Rows to other ranks in FP8, each quantized alone, so that it can go to any of them."""
+"""FP8 all-to-all of tokens. Each row is quantized separately, so that it can be routed to any rank."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from monarch_titan.float8.counters import counter
 
 
 class _Exchange(torch.autograd.Function):
-    """Rows to other ranks in FP8, and their gradients back as they are."""
+    """All-to-all that sends rows in FP8 and their gradients unquantized."""
 
     @staticmethod
     def forward(
-        ctx: Any, rows: torch.Tensor, group: ProcessGroup, sizes: list[int], given: list[int], element: str
+        ctx: Any, rows: torch.Tensor, group: ProcessGroup, output_sizes: list[int], input_sizes: list[int], element: str
     ) -> torch.Tensor:
-        ctx.way_back = group, given, sizes
-        received = upstream.all_to_all_rows(ops.quantize_rows(rows, element), sizes, given, group)
+        ctx.routing = group, input_sizes, output_sizes
+        received = upstream.all_to_all_rows(ops.quantize_rows(rows, element), output_sizes, input_sizes, group)
         return ops.dequantize_rows(received, rows.dtype, element)
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, None, None, None, None]:
-        group, given, sizes = ctx.way_back
-        return upstream.all_to_all_rows(grads[0].contiguous(), given, sizes, group), None, None, None, None
+        group, input_sizes, output_sizes = ctx.routing
+        return upstream.all_to_all_rows(grads[0].contiguous(), input_sizes, output_sizes, group), None, None, None, None
 
 
 def exchange(
     rows: torch.Tensor, group: ProcessGroup, output_sizes: list[int], input_sizes: list[int], *, element: str = "e4m3"
 ) -> torch.Tensor:
-    """The rows that other ranks sent here, float32 or bfloat16 (sum of ``output_sizes``, columns), rank by rank.
+    """Exchange rows and return the received ones in rank order, (sum of ``output_sizes``, columns).
 
-    Differentiable in ``rows``, (sum of ``input_sizes``, columns), of which each rank gets its number. Raises ValueError
-    unless 128 divides the columns.
+    Differentiable in ``rows``: float32 or bfloat16 (sum of ``input_sizes``, columns). Rank r gets ``input_sizes[r]`` of
+    them. Raises ValueError unless the number of columns is a multiple of 128.
     """
     if torch.compiler.is_compiling():
         return _Exchange.apply(rows, group, output_sizes, input_sizes, element)
     count = counter("dispatch")
     with count.timed(rows.device):
         received = _Exchange.apply(rows, group, output_sizes, input_sizes, element)
-    if not upstream.in_backward():  # where checkpointed layers run again, mostly with what they received before
+    if not upstream.in_backward():  # recomputed layers mostly reuse the rows they received in the forward pass
         sent, columns = sum(input_sizes) - input_sizes[group.rank()], rows.shape[1]
         count.add(sent * (columns + columns // 32), sent * columns * rows.itemsize)
     return received

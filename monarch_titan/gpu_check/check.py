@@ -1,4 +1,4 @@
-"""What ``monarch-titan check`` does: it looks at this machine's accelerators and their links, and trains on them."""
+"""The ``monarch-titan check`` command: test this host's GPUs and their links, then train on them."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ from monarch_titan.control.events import Step, from_json
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import GIB, measure
 from monarch_titan.gpu_check import devices, float8_kernels, nccl
-from monarch_titan.gpu_check.probe_process import NoAnswer, Prober
+from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
 from monarch_titan.launch.local import Devices, own_devices
 from monarch_titan.monitor.summary import RunSummary
 
 SLOW_LINK = 0.5
-"""The same for the fastest of its links: not all pairs need to be joined alike."""
+"""Fraction of the fastest link's rate that each GPU's best link must reach. Other links may be slower by design."""
 
 PROBE_SECONDS = 180.0
 RUN_SECONDS = 420.0
 
 TRAIN = [sys.executable, "-m", "monarch_titan", "train"]
-"""What trains, in a process of its own."""
+"""Command for the training test."""
 
 RECIPES = ("llama3_8b_diloco", "llama3_debug")
-"""To train, the first that fits into the accelerators' memory."""
+"""Recipes for the training test, which uses the first that fits in GPU memory."""
 
 TEN_STEPS = (
     *("cluster=local", "data=local_text", "hf_assets_path=byte_tokenizer", "monarch.target_gpu=null"),
@@ -45,35 +45,37 @@ TEN_STEPS = (
 )
 
 LOG_LINES = 60
-"""Of each log that are kept where something is wrong."""
+"""Number of final lines of each log that the report includes if a test fails."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Finding:
-    """What one look has shown."""
+    """The result of one test."""
 
     subject: str
-    said: str
+    message: str
     wrong: bool = False
     figures: dict[str, Any] = field(default_factory=dict)
 
+    def to_json(self) -> dict[str, Any]:
+        """Return the finding's entry in the report."""
+        return {"subject": self.subject, "said": self.message, "wrong": self.wrong, "figures": self.figures}
+
 
 def check(expected: int | None, report: Path | None) -> int:
-    """Print the installed packages, then each finding, write all into a file and return the exit code: 1 for a fault.
+    """Print the installed packages and the findings, write the report, and return the exit code (1 on failure).
 
     Args:
-        expected: how many accelerators there are to be; as many as torch finds where it is None.
-        report: the file, by default one in the working directory.
+        expected: the expected number of GPUs; by default the number that torch finds.
+        report: path of the JSON report; by default a new file in the working directory.
 
-    Raises ConfigError where there is nothing to look at, or the file is there already or cannot be written.
+    Raises ConfigError if the host has no GPU, or if the report file exists or cannot be written.
     """
     for package in versions.packages():
         print(f"{package.name:<40}{package.version or 'missing':<16}tried: {package.range or 'any version'}")
     print(flush=True)
-    if (own := own_devices()) is None:
-        raise ConfigError(
-            f"this machine must have an accelerator that torch {torch.__version__} can use, and has none."
-        )
+    if (gpus := own_devices()) is None:
+        raise ConfigError(f"this host must have a GPU that torch {torch.__version__} can use, and has none.")
     path = report or Path(time.strftime("monarch-titan-check-%Y%m%d-%H%M%S.json"))
     try:
         file = path.open("x", encoding="utf-8")
@@ -81,19 +83,19 @@ def check(expected: int | None, report: Path | None) -> int:
         raise ConfigError(f"--output must be a new file, got {str(path)!r}: {error.strerror}.") from error
     findings: list[Finding] = []
     with file, tempfile.TemporaryDirectory(prefix="monarch-titan-check-") as name:
-        for finding in _findings(own, Path(name), expected or len(own.names)):
+        for finding in _findings(gpus, Path(name), expected or len(gpus.names)):
             findings.append(finding)
-            print(f"{finding.subject:<12}{'WRONG' if finding.wrong else 'ok':<7}{finding.said}", flush=True)
+            print(f"{finding.subject:<12}{'WRONG' if finding.wrong else 'ok':<7}{finding.message}", flush=True)
         wrong = [finding for finding in findings if finding.wrong]
-        logs = {str(log.relative_to(name)): _end(log) for log in sorted(Path(name).rglob("*.log"))} if wrong else {}
-        told = {**_machine(own), "findings": [asdict(finding) for finding in findings], "logs": logs}
-        json.dump(told, file, indent=1)
-    verdict = f"{len(wrong)} of {len(findings)} findings are wrong" if wrong else "all is well"
-    print(f"\n{verdict}; {path} has all figures{', and the ends of the logs' if wrong else ''}")
+        logs = {str(log.relative_to(name)): _tail(log) for log in sorted(Path(name).rglob("*.log"))} if wrong else {}
+        contents = {**_host_info(gpus), "findings": [finding.to_json() for finding in findings], "logs": logs}
+        json.dump(contents, file, indent=1)
+    verdict = f"{len(wrong)} of {len(findings)} checks failed" if wrong else "all checks passed"
+    print(f"\n{verdict}; {path} has all figures{' and the last lines of the logs' if wrong else ''}")
     return 1 if wrong else 0
 
 
-def _machine(own: Devices) -> dict[str, Any]:
+def _host_info(gpus: Devices) -> dict[str, Any]:
     return {
         "versions": {
             "monarch-titan": importlib.metadata.version(versions.NAME),
@@ -101,44 +103,44 @@ def _machine(own: Devices) -> dict[str, Any]:
         },
         "runtime": {"CUDA": torch.version.cuda, "ROCm": torch.version.hip},
         "system": platform.platform(),
-        "accelerators": list(own.names),
+        "accelerators": list(gpus.names),
     }
 
 
-def _end(log: Path) -> list[str]:
+def _tail(log: Path) -> list[str]:
     return log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
 
 
-def _findings(own: Devices, folder: Path, expected: int) -> Iterator[Finding]:
-    """All of them, each when it is made."""
-    with _Examination(own, folder) as examination:
-        yield from examination.one_by_one(expected)
-        if len(examination.sound) > 1:
-            yield from examination.links()
-        if examination.sound:
-            yield examination.operations()
-        if len(examination.sound) > 1:
-            yield examination.exchanges()
-    if examination.sound:
-        yield examination.training()
+def _findings(gpus: Devices, folder: Path, expected: int) -> Iterator[Finding]:
+    """Run all tests and yield each finding as soon as it is known."""
+    with _HostCheck(gpus, folder) as host_check:
+        yield from host_check.each_gpu(expected)
+        if len(host_check.healthy) > 1:
+            yield from host_check.links()
+        if host_check.healthy:
+            yield host_check.operations()
+        if len(host_check.healthy) > 1:
+            yield host_check.exchanges()
+    if host_check.healthy:
+        yield host_check.training()
 
 
-class _Examination:
-    """Looks at single accelerators, then at those that are sound; on leaving the ``with`` block they are free to train.
+class _HostCheck:
+    """Tests each GPU, then the healthy ones together. Leaving the ``with`` block frees the GPUs for training.
 
     Args:
-        own: this machine's accelerators.
-        folder: for logs and runs.
+        gpus: this host's GPUs.
+        folder: folder for logs and the training run.
     """
 
-    def __init__(self, own: Devices, folder: Path) -> None:
-        self._own, self._folder = own, folder
-        # A process for each, which sees no other: one that is broken may keep a process from using any.
-        self._probers = [self._prober(index) for index in range(len(own.names))]
-        self.sound: list[int] = []
+    def __init__(self, gpus: Devices, folder: Path) -> None:
+        self._gpus, self._folder = gpus, folder
+        # One process per GPU, which sees only that GPU: a broken GPU can keep a process from using any.
+        self._probers = [self._prober(index) for index in range(len(gpus.names))]
+        self.healthy: list[int] = []
         self._memory = 0
 
-    def __enter__(self) -> _Examination:
+    def __enter__(self) -> _HostCheck:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -149,126 +151,126 @@ class _Examination:
         return Prober(self._folder / f"{'_'.join(map(str, indices))}.log", self._environment(indices))
 
     def _environment(self, indices: Sequence[int]) -> dict[str, str]:
-        return self._own.environment(tuple(self._own.names[index] for index in indices), "check")
+        return self._gpus.environment(tuple(self._gpus.names[index] for index in indices), "check")
 
-    # One by one ------------------------------------------------------------------------------------------------------
-
-    def one_by_one(self, expected: int) -> Iterator[Finding]:
-        found, errors = devices.measure_all(len(self._probers), self._measured, devices.SLOW)
+    def each_gpu(self, expected: int) -> Iterator[Finding]:
+        measurements, errors = devices.measure_all(len(self._probers), self._measure, devices.SLOW)
         for index, error in errors.items():
-            yield Finding(subject=f"GPU {index}", wrong=True, said=f"cannot be used: {error}")
-        still_slow = devices.slow(found)
-        for index, one in found.items():
-            said = (
-                f"{one.name}, {one.memory / GIB:.0f} GiB: {one.teraflops:.3g} TFLOP/s, copies {one.gigabytes:,.0f} GB/s"
+            yield Finding(subject=f"GPU {index}", wrong=True, message=f"cannot be used: {error}")
+        still_slow = devices.slow(measurements)
+        for index, gpu in measurements.items():
+            message = (
+                f"{gpu.name}, {gpu.memory / GIB:.0f} GiB: {gpu.teraflops:.3g} TFLOP/s, copies {gpu.gigabytes:,.0f} GB/s"
             )
-            if one.wrong:
-                said = f"computes wrongly: {one.wrong:,} elements of {devices.PRODUCTS} products; {said}"
+            if gpu.wrong:
+                message = f"computes wrongly: {gpu.wrong:,} elements of {devices.PRODUCTS} products; {message}"
             if index in still_slow:
-                said = f"is slow, at {still_slow[index]:.0%} of the others' rate; {said}"
-            if not (wrong := bool(one.wrong) or index in still_slow):
-                self.sound.append(index)
-            yield Finding(subject=f"GPU {index}", wrong=wrong, said=said, figures=asdict(one))
-        for index in range(len(self._own.names), expected):
-            said = f"is missing: there are to be {expected}, and torch finds {len(self._own.names)}"
-            yield Finding(subject=f"GPU {index}", wrong=True, said=said)
-        self._memory = min((found[index].memory for index in self.sound), default=0)
+                message = f"is slow, at {still_slow[index]:.0%} of the others' rate; {message}"
+            if not (wrong := bool(gpu.wrong) or index in still_slow):
+                self.healthy.append(index)
+            yield Finding(subject=f"GPU {index}", wrong=wrong, message=message, figures=asdict(gpu))
+        for index in range(len(self._gpus.names), expected):
+            message = f"is missing: expected {expected} GPUs, torch finds {len(self._gpus.names)}"
+            yield Finding(subject=f"GPU {index}", wrong=True, message=message)
+        self._memory = min((measurements[index].memory for index in self.healthy), default=0)
 
-    def _measured(self, index: int) -> devices.Measured:
+    def _measure(self, index: int) -> devices.Measurement:
         return self._probers[index].call(PROBE_SECONDS, devices.measure, 0)
-
-    # Together --------------------------------------------------------------------------------------------------------
 
     def links(self) -> Iterator[Finding]:
         rates: dict[tuple[int, int], float] = {}
-        with self._prober(*self.sound) as prober:
-            for source, one in enumerate(self.sound):
-                for target, other in enumerate(self.sound):
+        with self._prober(*self.healthy) as prober:
+            for source, gpu in enumerate(self.healthy):
+                for target, other in enumerate(self.healthy):
                     if source == target:
                         continue
                     try:
-                        rates[one, other] = prober.call(PROBE_SECONDS, devices.send, source, target)
-                    except NoAnswer as why:
-                        yield Finding(subject=f"GPU {one} to {other}", wrong=True, said=str(why))
-        best = {index: max((rate for pair, rate in rates.items() if index in pair), default=0) for index in self.sound}
+                        rates[gpu, other] = prober.call(PROBE_SECONDS, devices.send, source, target)
+                    except ProbeFailed as error:
+                        yield Finding(subject=f"GPU {gpu} to {other}", wrong=True, message=str(error))
+        best = {
+            index: max((rate for pair, rate in rates.items() if index in pair), default=0) for index in self.healthy
+        }
         for index, rate in best.items():
             if rate < SLOW_LINK * max(best.values()):
-                said = f"has no link faster than {rate:.3g} GB/s, where others have {max(best.values()):.3g}"
-                yield Finding(subject=f"GPU {index}", wrong=True, said=said)
+                message = f"has no link faster than {rate:.3g} GB/s, while others reach {max(best.values()):.3g}"
+                yield Finding(subject=f"GPU {index}", wrong=True, message=message)
         if rates:
-            said = f"{min(rates.values()):.3g} to {max(rates.values()):.3g} GB/s from one to another"
-            yield Finding(subject="links", said=said, figures={f"{a} to {b}": rate for (a, b), rate in rates.items()})
+            message = f"{min(rates.values()):.3g} to {max(rates.values()):.3g} GB/s between GPUs"
+            yield Finding(
+                subject="links", message=message, figures={f"{a} to {b}": rate for (a, b), rate in rates.items()}
+            )
 
     def operations(self) -> Finding:
-        prober = self._probers[self.sound[0]]
+        prober = self._probers[self.healthy[0]]
         try:
             if wrong := prober.call(PROBE_SECONDS, float8_kernels.wrong, 0):
-                return Finding(subject="FP8", wrong=True, said=f"other bytes than the reference's: {'; '.join(wrong)}")
+                return Finding(
+                    subject="FP8", wrong=True, message=f"results differ from the reference: {'; '.join(wrong)}"
+                )
             rates = prober.call(PROBE_SECONDS, float8_kernels.rates, 0)
-        except NoAnswer as why:
-            return Finding(subject="FP8", wrong=True, said=str(why))
-        least = min(rates, key=rates.__getitem__)
-        said = f"all operations write the reference's bytes, at {rates[least]:.0%} of a copy's rate ({least}) or more"
-        return Finding(subject="FP8", said=said, figures=rates)
+        except ProbeFailed as error:
+            return Finding(subject="FP8", wrong=True, message=str(error))
+        slowest = min(rates, key=rates.__getitem__)
+        message = f"all operations match the reference, at {rates[slowest]:.0%} of a copy's rate ({slowest}) or more"
+        return Finding(subject="FP8", message=message, figures=rates)
 
     def exchanges(self) -> Finding:
         store, library = nccl.new_store(), "RCCL" if torch.version.hip else "NCCL"
         address = f"{store.host}:{store.port}"
-        survivor, other = (self._probers[index] for index in self.sound[:2])
-        survivor.ask(nccl.survive, 0, address)
-        died = "alive"
+        survivor, other = (self._probers[index] for index in self.healthy[:2])
+        survivor.submit(nccl.run_survivor, 0, address)
+        peer_status = "alive"
         try:
-            other.call(PROBE_SECONDS, nccl.die, 0, address)
-        except NoAnswer as death:
-            died = str(death)
-        other.ask(nccl.succeed, 0, address)
+            other.call(PROBE_SECONDS, nccl.run_victim, 0, address)
+        except ProbeFailed as error:
+            peer_status = str(error)
+        other.submit(nccl.run_successor, 0, address)
         try:
-            seen: nccl.Survived = survivor.answer(PROBE_SECONDS)
-        except NoAnswer as why:
-            said = f"{library} between two processes: {why}; the other one: {died}. Replicas that have "
-            said += "fault_tolerance.process_group=gloo do without it."
-            return Finding(subject="exchange", wrong=True, said=said)
-        said = f"{library} sums {seen.gigabytes:.3g} GB/s, lets go of a dead process in {seen.let_go:.1f} s and joins "
-        said += f"its successor in {seen.reconnected:.1f} s"
-        return Finding(subject="exchange", said=said, figures=asdict(seen))
-
-    # A run ----------------------------------------------------------------------------------------------------------
+            recovery: nccl.Recovery = survivor.result(PROBE_SECONDS)
+        except ProbeFailed as error:
+            message = f"{library} between two processes: {error}; the peer: {peer_status}. "
+            message += "To avoid it between replicas, set fault_tolerance.process_group=gloo."
+            return Finding(subject="exchange", wrong=True, message=message)
+        message = f"{library} sums {recovery.gigabytes:.3g} GB/s, drops a failed process in "
+        message += f"{recovery.let_go:.1f} s and joins its replacement in {recovery.reconnected:.1f} s"
+        return Finding(subject="exchange", message=message, figures=asdict(recovery))
 
     def training(self) -> Finding:
-        """Ten steps of what fits: the memory that it takes, and a rank that is killed, where there are two replicas."""
-        replicas = min(2, len(self.sound))
+        """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
+        replicas = min(2, len(self.healthy))
         options = [*TEN_STEPS, f"monarch.num_replicas={replicas}"]
-        options.append(f"monarch.procs_per_host={len(self.sound) // replicas}")
+        options.append(f"monarch.procs_per_host={len(self.healthy) // replicas}")
         expected = {recipe: measure(load(recipe, *options)).worst.memory.total for recipe in RECIPES}
         recipe = next((name for name in RECIPES if expected[name] < 0.9 * self._memory), RECIPES[-1])
         if replicas > 1:
             options.append("monarch.faults.schedule=['SIGKILL replica 1 at step 7']")
         try:
             events = self._run(recipe, *options)
-        except NoAnswer as why:
-            return Finding(subject="training", wrong=True, said=f"{recipe}: {why}")
+        except ProbeFailed as error:
+            return Finding(subject="training", wrong=True, message=f"{recipe}: {error}")
         steps = [event for event in map(from_json, events.read_text().splitlines()) if isinstance(event, Step)]
         figures: dict[str, Any] = {"memory": max(step.memory for step in steps), "expected": expected[recipe] / GIB}
         figures["tokens"] = max(step.tokens / step.seconds for step in steps)
-        said = "{}: {memory:.2f} GiB a rank, {expected:.2f} by validate; {tokens:,.0f} tokens/s a replica"
-        said = said.format(recipe, **figures)
+        message = "{}: {memory:.2f} GiB per rank, {expected:.2f} by validate; {tokens:,.0f} tokens/s per replica"
+        message = message.format(recipe, **figures)
         if replicas > 1:
             figures["recovery"] = RunSummary.read(events).replicas[1].failures[0].recovery_seconds
-            said += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
-        return Finding(subject="training", said=said, figures=figures)
+            message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
+        return Finding(subject="training", message=message, figures=figures)
 
     def _run(self, recipe: str, *options: str) -> Path:
-        """The events of a run on all accelerators that are sound. Raises NoAnswer with the reason where it failed."""
+        """Train on all healthy GPUs and return the event file. Raises ProbeFailed if the run fails."""
         folder = self._folder / "run"
         command = [*TRAIN, recipe, f"dump_folder={folder}", *options]
-        environment = {**os.environ, **self._environment(self.sound)}
+        environment = {**os.environ, **self._environment(self.healthy)}
         with (self._folder / "run.log").open("w") as log:
             output: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             try:
                 subprocess.run(command, env=environment, timeout=RUN_SECONDS, check=True, **output)
             except subprocess.TimeoutExpired:
-                raise NoAnswer(f"the run had not ended after {RUN_SECONDS:g} s") from None
+                raise ProbeFailed(f"the run did not finish within {RUN_SECONDS:g} s") from None
             except subprocess.CalledProcessError:
                 log.flush()
-                raise NoAnswer(_end(Path(log.name))[-1]) from None
+                raise ProbeFailed(_tail(Path(log.name))[-1]) from None
         return folder / "events.jsonl"

@@ -1,9 +1,7 @@
-"""Whether an accelerator computes and copies rightly, and how fast. It is touched: call this in a process for it.
+"""Correctness and speed tests of GPUs. They initialize the GPU, so run them in a separate process.
 
-What a host's accelerators are and what is wrong with them, looked at before a replica trains there.
-
-The host program runs this module in a process of its own, which sees all of them and is gone before trainers start. It
-prints one line of JSON.
+Run as a module, this checks all GPUs of the host and prints one line of JSON. The host agent does so before it starts
+trainers.
 """
 
 from __future__ import annotations
@@ -23,16 +21,16 @@ from monarch_titan import upstream
 from monarch_titan.errors import one_line
 
 PRODUCT = 4096
-"""Rows and columns of the matrices that are multiplied, where the device is fast enough to show it."""
+"""Matrix size for the multiplication test; slow devices use ``SMALL_PRODUCT``."""
 SMALL_PRODUCT = 512
 SMALL_SECONDS = 1e-3
-"""A small product that takes longer than this is of a device that a large one would occupy for minutes."""
+"""If a small product takes longer than this, the large ones would take minutes and are skipped."""
 
 PRODUCTS = 50
-"""That are compared with the right one."""
+"""Number of products that are compared with the expected result."""
 
 SLOW = 0.8
-"""Share of the others' rate below which an accelerator is called slow, if it stays so."""
+"""Fraction of the median rate below which ``monarch-titan check`` reports a GPU as slow."""
 
 UNUSABLE = 0.5
 """Fraction of the median rate below which the host check rejects a GPU."""
@@ -41,31 +39,31 @@ RETRIES = 3
 """Extra measurements of a slow GPU, which may only have been busy or cold."""
 
 COPIED = 2**30
-"""Bytes, or a sixteenth of the device's memory."""
+"""Maximum size of the copy test, in bytes."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Measured:
-    """One accelerator."""
+class Measurement:
+    """The measurements of one GPU. The field names are keys of the JSON report."""
 
     name: str
     memory: int
-    """Bytes."""
+    """Total memory in bytes."""
     wrong: int
-    """Elements of all products that were not as on the host."""
+    """Number of elements, over all products, that differ from the CPU's result."""
     teraflops: float
-    """With bfloat16."""
+    """Matrix multiplication rate in bfloat16."""
     gigabytes: float
-    """Read and written in a second by a copy inside its memory."""
+    """Memory bandwidth of a copy in GB/s, counting reads and writes."""
 
-    def or_better(self, again: Measured) -> Measured:
-        """With the rates of another look where these are higher, and the errors of the worse one."""
+    def merge(self, again: Measurement) -> Measurement:
+        """Combine two measurements, keeping the higher rates and the higher error count."""
         rates = {name: max(getattr(self, name), getattr(again, name)) for name in ("teraflops", "gigabytes")}
         return replace(self, wrong=max(self.wrong, again.wrong), **rates)
 
 
-def measure(index: int) -> Measured:
-    """Use the accelerator with this number for a few seconds."""
+def measure(index: int) -> Measurement:
+    """Measure the GPU with this index. Takes a few seconds."""
     device = select(index)
     properties = torch.get_device_module(device.type).get_device_properties(index)
     size = SMALL_PRODUCT
@@ -76,7 +74,7 @@ def measure(index: int) -> Measured:
     numbers = torch.zeros(copied_bytes(device), dtype=torch.uint8, device=device)
     target = torch.empty_like(numbers)
     rate = 2 * numbers.nbytes / seconds_of(lambda: target.copy_(numbers), device)
-    return Measured(
+    return Measurement(
         name=properties.name,
         memory=properties.total_memory,
         wrong=wrong,
@@ -86,58 +84,58 @@ def measure(index: int) -> Measured:
 
 
 def measure_all(
-    count: int, measure_one: Callable[[int], Measured], limit: float
-) -> tuple[dict[int, Measured], dict[int, RuntimeError]]:
+    count: int, measure_one: Callable[[int], Measurement], limit: float
+) -> tuple[dict[int, Measurement], dict[int, RuntimeError]]:
     """Measure ``count`` GPUs, and repeat the measurement of each GPU that is slow by ``limit`` (see :func:`slow`).
 
     Returns the measurements and the errors, both by GPU index. If only a repetition fails, the GPU stays slow.
     """
-    found: dict[int, Measured] = {}
+    measurements: dict[int, Measurement] = {}
     errors: dict[int, RuntimeError] = {}
     for index in range(count):
         try:
-            found[index] = measure_one(index)
+            measurements[index] = measure_one(index)
         except RuntimeError as error:
             errors[index] = error
     for _ in range(RETRIES):
-        for index in slow(found, limit):
+        for index in slow(measurements, limit):
             with contextlib.suppress(RuntimeError):
-                found[index] = found[index].or_better(measure_one(index))
-    return found, errors
+                measurements[index] = measurements[index].merge(measure_one(index))
+    return measurements, errors
 
 
-def slow(found: Mapping[int, Measured], limit: float = SLOW) -> dict[int, float]:
-    """Accelerators that compute or copy slower than most of their name -> their share of the others' rate."""
+def slow(measurements: Mapping[int, Measurement], limit: float = SLOW) -> dict[int, float]:
+    """Return index -> relative rate for GPUs that compute or copy below ``limit`` times their model's median."""
     shares = {}
-    for index, one in found.items():
-        alike = [other for other in found.values() if other.name == one.name]
-        computing = one.teraflops / statistics.median_high(other.teraflops for other in alike)
-        copying = one.gigabytes / statistics.median_high(other.gigabytes for other in alike)
+    for index, gpu in measurements.items():
+        same_model = [other for other in measurements.values() if other.name == gpu.name]
+        computing = gpu.teraflops / statistics.median_high(other.teraflops for other in same_model)
+        copying = gpu.gigabytes / statistics.median_high(other.gigabytes for other in same_model)
         if (share := min(computing, copying)) < limit:
             shares[index] = share
     return shares
 
 
 def send(source: int, target: int) -> float:
-    """Gigabytes a second from one accelerator to another. Raises ValueError where something else arrives."""
-    device, other = select(source), torch.device(_kind(), target)
+    """Measure the link between two GPUs in GB/s. Raises ValueError if the data arrives corrupted."""
+    device, other = select(source), torch.device(_device_type(), target)
     numel = min(copied_bytes(device), copied_bytes(other)) // 8
     numbers, arrived = torch.arange(numel, device=device), torch.zeros(numel, dtype=torch.int64, device=other)
     seconds = seconds_of(lambda: arrived.copy_(numbers), device, other)
     if wrong := int((arrived != torch.arange(numel, device=other)).sum()):
-        raise ValueError(f"{wrong:,} of {numel:,} numbers arrived wrong")
+        raise ValueError(f"{wrong:,} of {numel:,} values arrived corrupted")
     return numbers.nbytes / seconds / 1e9
 
 
 def copied_bytes(device: torch.device) -> int:
-    """How much is copied to measure a device's memory."""
+    """Return the size of the copy test: at most a sixteenth of the GPU's memory."""
     properties = torch.get_device_module(device.type).get_device_properties(device)
     return min(COPIED, properties.total_memory // 16)
 
 
 def seconds_of(call: Callable[[], object], *devices: torch.device) -> float:
-    """The least that a call takes on a device, in five batches that are long enough for a clock."""
-    _batch(call, 1, devices)  # what is loaded or allocated at first
+    """Return the seconds per call in the fastest of five batches, each long enough to time."""
+    _batch(call, 1, devices)  # warm-up
     count = 1
     while (seconds := _batch(call, count, devices)) < 0.02:
         count *= 2
@@ -154,7 +152,7 @@ def _batch(call: Callable[[], object], count: int, devices: tuple[torch.device, 
 
 
 def _multiply(device: torch.device, size: int) -> tuple[int, float]:
-    """Elements that were wrong, and the seconds of a product."""
+    """Return the number of wrong elements and the seconds per product."""
     left, right, expected = (matrix.to(device) for matrix in _signs(size))
     product = torch.empty_like(expected)
     wrong = torch.zeros((), dtype=torch.int64, device=device)
@@ -166,10 +164,10 @@ def _multiply(device: torch.device, size: int) -> tuple[int, float]:
 
 @functools.cache
 def _signs(size: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Two matrices of 1 and -1, and their product, all bfloat16.
+    """Return two matrices of 1 and -1 and their product, all bfloat16.
 
-    A sum of 4,096 signs is even and, but for one in 10^15, at most 512, which bfloat16 holds exactly: one result is
-    right, in whatever order a device adds.
+    A sum of 4,096 signs is even and, except with probability 10^-15, at most 512 in magnitude. bfloat16 holds it
+    exactly, so the result does not depend on the order of summation.
     """
     random = torch.Generator().manual_seed(0)
     left, right = (torch.randint(2, (size, size), generator=random) * 2.0 - 1 for _ in range(2))
@@ -177,29 +175,29 @@ def _signs(size: int) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
 
 
 def select(index: int) -> torch.device:
-    """The accelerator with this number, which is the process's current one from now on."""
+    """Make the GPU with this index current and return it."""
     torch.accelerator.set_device_index(index)
-    return torch.device(_kind(), index)
+    return torch.device(_device_type(), index)
 
 
-def _kind() -> str:
-    found = torch.accelerator.current_accelerator()
-    assert found is not None, "asked on a machine without accelerators"
-    return found.type
+def _device_type() -> str:
+    device = torch.accelerator.current_accelerator()
+    assert device is not None, "this host has no GPU"
+    return device.type
 
 
-def examined() -> dict[str, Any]:
-    """Names of the accelerators, and a line for each that is not as it should be. It takes some seconds."""
+def check_host() -> dict[str, Any]:
+    """Return the names of this host's GPUs and one message per fault. Takes a few seconds."""
     kind = upstream.accelerator()
     module = None if kind is None else torch.get_device_module(kind)
     names = [] if module is None else [module.get_device_name(index) for index in range(module.device_count())]
-    found, errors = measure_all(len(names), measure, UNUSABLE)
+    measurements, errors = measure_all(len(names), measure, UNUSABLE)
     wrong = [f"GPU {index} cannot be used: {one_line(error)}" for index, error in errors.items()]
-    wrong += [f"GPU {index} computes wrongly" for index, one in found.items() if one.wrong]
-    still_slow = slow(found, UNUSABLE).items()
+    wrong += [f"GPU {index} computes wrongly" for index, gpu in measurements.items() if gpu.wrong]
+    still_slow = slow(measurements, UNUSABLE).items()
     wrong += [f"GPU {index} is slow, at {share:.0%} of the others' rate" for index, share in still_slow]
     return {"devices": names, "wrong": wrong}
 
 
 if __name__ == "__main__":
-    print(json.dumps(examined()), flush=True)
+    print(json.dumps(check_host()), flush=True)

@@ -1,4 +1,4 @@
-"""Whether the FP8 operations write the reference's bytes on a device, and how fast beside a copy."""
+"""Tests of the FP8 kernels on a GPU: agreement with the reference, and speed relative to a copy."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from monarch_titan.gpu_check import devices
 
 COLUMNS = 4096
 RANKS = 4
-"""Whose messages are summed."""
+"""Number of ranks in the reductions."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Call:
-    """One operation with its arguments, and memory for what it writes."""
+    """One operation with its arguments and output buffer."""
 
     operation: str
     arguments: tuple[Any, ...]
@@ -28,7 +28,7 @@ class Call:
 
     @property
     def name(self) -> str:
-        """``unpack, bf16``; the sums have no dtype."""
+        """Label such as ``unpack, bf16``; reductions show the number of ranks instead of a dtype."""
         if self.operation.startswith("reduce"):
             return f"{self.operation}, {RANKS} ranks"
         dtypes = [tensor.dtype for tensor in (*self._tensors, self.out)]
@@ -36,7 +36,7 @@ class Call:
 
     @property
     def moved(self) -> int:
-        """Bytes that it must read and write."""
+        """Bytes that the operation must read and write."""
         written = self.arguments[1].nbytes if self.operation == "quantize_pack_ef" else 0  # the residual
         return sum(tensor.nbytes for tensor in self._tensors) + written + self.out.nbytes
 
@@ -45,22 +45,22 @@ class Call:
         return [argument for argument in self.arguments if isinstance(argument, torch.Tensor)]
 
     def run(self) -> None:
-        """Write ``out`` on its device."""
+        """Run the operation into ``out``."""
         getattr(ops.implementation(self.out.device), self.operation)(*self.arguments, out=self.out)
 
-    def is_right(self) -> bool:
-        """Whether it writes what the reference does on the host."""
-        host = [arg.cpu().clone() if isinstance(arg, torch.Tensor) else arg for arg in self.arguments]
-        expected = getattr(reference, self.operation)(*host)
+    def matches_reference(self) -> bool:
+        """Run the operation and compare its bytes with the reference's on the CPU."""
+        cpu_arguments = [arg.cpu().clone() if isinstance(arg, torch.Tensor) else arg for arg in self.arguments]
+        expected = getattr(reference, self.operation)(*cpu_arguments)
         self.run()
         pairs = [(self.out, expected.view(self.out.shape))]
         if self.operation == "quantize_pack_ef":
-            pairs.append((self.arguments[1], host[1]))
-        return all(torch.equal(ours.cpu().view(torch.uint8), theirs.view(torch.uint8)) for ours, theirs in pairs)
+            pairs.append((self.arguments[1], cpu_arguments[1]))
+        return all(torch.equal(got.cpu().view(torch.uint8), wanted.view(torch.uint8)) for got, wanted in pairs)
 
 
 def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
-    """Every operation that takes numbers like ``x``, whose length is a multiple of ``COLUMNS``."""
+    """Yield a call of each quantizing and dequantizing operation. ``len(x)`` must be a multiple of ``COLUMNS``."""
     kernels = ops.implementation(x.device)
     wire = kernels.quantize_pack(x, 1, format)
     residual = x.float() / 64
@@ -74,7 +74,7 @@ def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
 
 
 def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
-    """The operations that sum the messages of several ranks."""
+    """Yield a call of each reduction."""
     wires = ops.implementation(x.device).quantize_pack(x, 1, format).repeat(RANKS, 1)
     total = torch.empty_like(x, dtype=torch.float32)
     yield Call(operation="reduce_segments", arguments=(wires, x.numel(), format), out=total)
@@ -82,22 +82,22 @@ def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
 
 
 def wrong(index: int) -> list[str]:
-    """Operations that write something else than the reference on the accelerator with this number."""
+    """List the operations whose results on this GPU differ from the reference."""
     device, random, numel = devices.select(index), torch.Generator().manual_seed(0), 16 * COLUMNS
     x = torch.randn(numel, generator=random) * torch.exp2(torch.randint(-20, 20, (numel,), generator=random))
-    found = []
+    mismatches = []
     for element, dtype in itertools.product(ELEMENTS, (torch.float32, torch.bfloat16)):
-        given, format = x.to(device, dtype), Format(element=element)
-        several = itertools.chain(calls(given, format), sums(given, format))
-        found += [f"{call.name} ({element})" for call in several if not call.is_right()]
-    return found
+        values, format = x.to(device, dtype), Format(element=element)
+        all_calls = itertools.chain(calls(values, format), sums(values, format))
+        mismatches += [f"{call.name} ({element})" for call in all_calls if not call.matches_reference()]
+    return mismatches
 
 
 def rates(index: int) -> dict[str, float]:
-    """Operation -> its rate, of that of a copy on the same accelerator, in bytes read and written a second."""
+    """Return each operation's memory throughput as a fraction of a copy's on the same GPU."""
     device = devices.select(index)
     x = torch.randn(devices.copied_bytes(device) // 16 // COLUMNS * COLUMNS, device=device)
     copied = torch.empty_like(x)
     copy = 2 * x.nbytes / devices.seconds_of(lambda: copied.copy_(x), device)
-    several = itertools.chain(calls(x, Format()), calls(x.bfloat16(), Format()), sums(x, Format()))
-    return {call.name: call.moved / devices.seconds_of(call.run, device) / copy for call in several}
+    all_calls = itertools.chain(calls(x, Format()), calls(x.bfloat16(), Format()), sums(x, Format()))
+    return {call.name: call.moved / devices.seconds_of(call.run, device) / copy for call in all_calls}

@@ -1,4 +1,4 @@
-"""What replicas exchange with one another, by two processes: NCCL or RCCL, and what follows when one of them dies."""
+"""Two-process test of NCCL or RCCL: all-reduce bandwidth, and recovery after one process is killed."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.process_groups import AbortableGloo, AbortableNCCL, QuorumPeers, member_name, process_group
 
 SURVIVOR, VICTIM, SUCCESSOR = member_name(0, 0), member_name(1, 0), member_name(1, 1)
-WORD_SECONDS = 1.0
-"""After which the survivor is told of the death, as a controller would."""
+NOTIFY_SECONDS = 1.0
+"""Delay before the survivor is notified of the failure, as it would be by the controller."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Survived:
-    """What the one that lives has seen."""
+class Recovery:
+    """The survivor's measurements. The field names are keys of the JSON report."""
 
     gigabytes: float
-    """Of the numbers that both sum up, in a second."""
+    """All-reduce rate in GB/s."""
     let_go: float
-    """Seconds from the word that the other is gone until it was free for the next quorum."""
+    """Seconds from the failure notification until the group was aborted."""
     reconnected: float
-    """Seconds until it was connected with the other's successor."""
+    """Seconds to connect to the replacement process."""
 
 
 def new_store() -> torch.distributed.TCPStore:
-    """Where the processes find one another, reached from this machine only."""
+    """Create a rendezvous store that listens on loopback only."""
     listener = socket.create_server((upstream.LOOPBACK, 0))
     port = listener.getsockname()[1]
     options: dict[str, Any] = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
     return torch.distributed.TCPStore(upstream.LOOPBACK, port, **options)
 
 
-def survive(index: int, store: str) -> Survived:
-    """Sum numbers with another process that dies then, and with its successor.
+def run_survivor(index: int, store: str) -> Recovery:
+    """All-reduce with a peer until it is killed, then with its replacement.
 
-    Raises ValueError where a sum is wrong.
+    Raises ValueError if a sum is wrong.
     """
     device, members = devices.select(index), QuorumPeers()
     group = _join(members, [SURVIVOR, VICTIM], store, rank=0, quorum=1)
@@ -53,14 +53,14 @@ def survive(index: int, store: str) -> Survived:
     seconds = min(_sum(group, numbers) for _ in range(5))
     begin = time.monotonic()
     try:
-        work = _begin(group, numbers)  # the other is dead or about to be
-        time.sleep(WORD_SECONDS)
+        work = group.allreduce([numbers], AllreduceOptions())  # the peer has been killed, or is about to be
+        time.sleep(NOTIFY_SECONDS)
         begin = time.monotonic()
         members.gone(VICTIM)
         work.wait()
         torch.accelerator.synchronize(device)
     except RuntimeError:
-        pass  # as it should be: there is nobody to sum with
+        pass  # expected: the peer has failed
     group.abort()
     let_go = time.monotonic() - begin
     begin = time.monotonic()
@@ -68,15 +68,15 @@ def survive(index: int, store: str) -> Survived:
     _configure(group, store, rank=0, quorum=2)
     reconnected = time.monotonic() - begin
     _sum(group, _numbers(device))
-    return Survived(
+    return Recovery(
         gigabytes=numbers.nbytes / seconds / 1e9,
         let_go=let_go,
         reconnected=reconnected,
     )
 
 
-def die(index: int, store: str) -> None:
-    """Be the other process."""
+def run_victim(index: int, store: str) -> None:
+    """Run the peer: all-reduce five times, then kill this process."""
     device = devices.select(index)
     group = _join(QuorumPeers(), [SURVIVOR, VICTIM], store, rank=1, quorum=1)
     for _ in range(5):
@@ -84,8 +84,8 @@ def die(index: int, store: str) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def succeed(index: int, store: str) -> None:
-    """Be its successor."""
+def run_successor(index: int, store: str) -> None:
+    """Run the peer's replacement: join the next quorum and all-reduce once."""
     device = devices.select(index)
     _sum(_join(QuorumPeers(), [SURVIVOR, SUCCESSOR], store, rank=1, quorum=2), _numbers(device))
 
@@ -109,16 +109,12 @@ def _numbers(device: torch.device) -> torch.Tensor:
     return torch.ones(devices.copied_bytes(device) // 16, device=device)
 
 
-def _begin(group: AbortableGloo | AbortableNCCL, numbers: torch.Tensor) -> torch.distributed.Work:
-    return group.allreduce([numbers], AllreduceOptions())
-
-
 def _sum(group: AbortableGloo | AbortableNCCL, numbers: torch.Tensor) -> float:
-    """Seconds that a sum of ones takes. Raises ValueError where it is not 2 everywhere."""
+    """Time an all-reduce of ones, in seconds. Raises ValueError if the result is wrong."""
     numbers.fill_(1.0)
     torch.accelerator.synchronize(numbers.device)
     begin = time.monotonic()
-    _begin(group, numbers).wait()
+    group.allreduce([numbers], AllreduceOptions()).wait()
     torch.accelerator.synchronize(numbers.device)
     seconds = time.monotonic() - begin
     if wrong := int((numbers != 2).sum()):

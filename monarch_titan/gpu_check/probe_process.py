@@ -1,4 +1,4 @@
-"""A process that is asked about accelerators: one that dies there, or hangs, takes nobody along."""
+"""A subprocess for GPU probes, so that a crash or hang does not affect the caller."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from monarch_titan.gpu_check import devices
 T = TypeVar("T")
 
 
-class NoAnswer(RuntimeError):
-    """What was asked raised something, ended its process or took too long; the message says which."""
+class ProbeFailed(RuntimeError):
+    """A probe raised an exception, crashed or timed out; the message says which."""
 
 
 class Prober:
-    """Calls functions in a process of its own, and after one that has died or hung in a new one.
+    """Calls functions in a subprocess, which is restarted after a crash or timeout.
 
     Args:
-        log: receives what the process prints.
-        environment: variables that it has besides ours.
+        log: file for the subprocess's output.
+        environment: additional environment variables.
     """
 
     def __init__(self, log: Path, environment: Mapping[str, str]) -> None:
@@ -41,58 +41,58 @@ class Prober:
         self.stop()
 
     def call(self, seconds: float, function: Callable[..., T], *arguments: object) -> T:
-        """What the function returns. Raises NoAnswer when there is none after so many seconds."""
-        self.ask(function, *arguments)
-        return self.answer(seconds)
+        """Call a function and return its result. Raises ProbeFailed on failure or after ``seconds``."""
+        self.submit(function, *arguments)
+        return self.result(seconds)
 
-    def ask(self, function: Callable[..., object], *arguments: object) -> None:
-        """Have a function called, and do not wait for it."""
+    def submit(self, function: Callable[..., object], *arguments: object) -> None:
+        """Start a call without waiting for its result."""
         if self._process is None:
-            # Forked from a process that has imported torch and touched no accelerator.
+            # The fork server has imported torch but has not initialized a GPU.
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload([devices.__name__])
-            self._own, theirs = context.Pipe()
-            self._process = context.Process(target=_serve, args=(theirs, self._log, self._environment), daemon=True)
+            self._connection, child_end = context.Pipe()
+            self._process = context.Process(target=_serve, args=(child_end, self._log, self._environment), daemon=True)
             self._process.start()
-            theirs.close()
-        self._own.send((function, arguments))
+            child_end.close()
+        self._connection.send((function, arguments))
 
-    def answer(self, seconds: float) -> Any:
-        """What the function that was asked for last returns; see :meth:`call`."""
+    def result(self, seconds: float) -> Any:
+        """Wait for the result of the last submitted call; see :meth:`call`."""
         assert self._process is not None
-        why = f"no answer within {seconds:g} s"
-        if self._own.poll(seconds):
+        reason = f"no answer within {seconds:g} s"
+        if self._connection.poll(seconds):
             with contextlib.suppress(EOFError, ConnectionResetError):
-                result, error = self._own.recv()
+                result, error = self._connection.recv()
                 if error is None:
                     return result
-                raise NoAnswer(error)
+                raise ProbeFailed(error)
             self._process.join(5)
-            why = upstream.describe_exit(self._process.exitcode or 0)
+            reason = upstream.describe_exit(self._process.exitcode or 0)
         self.stop()
-        raise NoAnswer(why)
+        raise ProbeFailed(reason)
 
     def stop(self) -> None:
-        """End the process; the next question starts another."""
+        """Kill the subprocess; the next call starts a new one."""
         if self._process is not None:
             self._process.kill()
             self._process.join()
-            self._own.close()
+            self._connection.close()
             self._process = None
 
 
-def _serve(asked: Connection, log: Path, environment: Mapping[str, str]) -> None:
-    """Answer until nobody asks any more."""
-    os.environ.update(environment)  # before an accelerator is touched
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of a terminal: who asks is told, too
+def _serve(connection: Connection, log: Path, environment: Mapping[str, str]) -> None:
+    """Run calls until the parent closes the connection."""
+    os.environ.update(environment)  # before any GPU is initialized
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C also reaches the parent, which handles it
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
     with contextlib.suppress(EOFError):
         while True:
-            function, arguments = asked.recv()
+            function, arguments = connection.recv()
             try:
-                answer = function(*arguments), None
-            except Exception as error:  # noqa: BLE001 (told to whoever asked)
-                answer = None, one_line(error)
-            asked.send(answer)
+                result = function(*arguments), None
+            except Exception as error:  # noqa: BLE001 (reported to the parent)
+                result = None, one_line(error)
+            connection.send(result)

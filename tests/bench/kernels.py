@@ -1,14 +1,11 @@
-"""What FP8 operations cost, against torch's own: ``make bench-kernels``, or ``python -m tests.bench.kernels cuda``.
+"""Speed of the FP8 operations against torch: ``make bench-kernels``, or ``python -m tests.bench.kernels cuda``.
 
-Each operation is timed in turns with others, so that what disturbs the machine disturbs all of them, and ratios are
-taken within a turn: the same in eager torch, as short as one would write it; that through torch.compile; a bare cast
-between the dtypes, without scales; a copy of an fp32 tensor; and on a CPU with AVX-512, our own with AVX2. The copy's
-rate, bytes read and written in a second, is what memory gives; an operation's is that of the bytes that it must read
-and write (the heads in ``kernels`` say how many). Results are written into memory that is there already, but for those
-of torch.
+Each operation alternates with its alternatives, and ratios are taken within a round, so that noise affects both sides.
+The alternatives are eager torch, torch.compile, a cast without scales, an fp32 copy and, on a CPU with AVX-512, the
+AVX2 variant. Rates count the bytes read and written. The kernels write to preallocated outputs.
 
-What stops an operation is told by how much faster it is where all of its data is in the cache: as much as a copy where
-it waits for memory, and not at all where instructions take all of its time.
+The speedup with cached data shows the bottleneck: a memory-bound operation gains as much as a copy, and a compute-bound
+one gains nothing.
 
 On a GPU, events on the stream take the place of a clock. It has not been run on one.
 """
@@ -40,7 +37,7 @@ Call = Callable[[], object]
 class Case:
     """An operation, and what it is compared with."""
 
-    ours: float8_kernels.Call
+    kernel: float8_kernels.Call
     eager: Call
     cast: Call
 
@@ -74,7 +71,7 @@ def one_tensor(x: torch.Tensor) -> list[Case]:
     cast = dict.fromkeys(("unpack", "dequantize_rows"), lambda: wide.copy_(codes))
     return [
         Case(
-            ours=call,
+            kernel=call,
             eager=eager.get(call.operation, lambda: quantize(x)),
             cast=cast.get(call.operation, lambda: narrow.copy_(x.view(codes.shape))),
         )
@@ -91,7 +88,7 @@ def all_ranks(x: torch.Tensor) -> list[Case]:
         "reduce_requant": lambda: quantize(dequantize(codes, scales).sum(dim=0)),
     }
     several = float8_kernels.sums(x, FORMAT)
-    return [Case(ours=call, eager=eager[call.operation], cast=lambda: wide.copy_(codes)) for call in several]
+    return [Case(kernel=call, eager=eager[call.operation], cast=lambda: wide.copy_(codes)) for call in several]
 
 
 def timer(device: str) -> Callable[[Call], float]:
@@ -116,13 +113,20 @@ def timer(device: str) -> Callable[[Call], float]:
 def measure(case: Case, cached: Case, copy: Call, copied: int, seconds: Callable[[Call], float]) -> list[object]:
     """A row of the table. The first turn, which compiles and touches memory for the first time, is left out."""
     torch.compiler.reset()
-    calls = (case.ours.run, case.eager, torch.compile(case.eager, dynamic=False), case.cast, copy, with_avx2(case.ours))
+    calls = (
+        case.kernel.run,
+        case.eager,
+        torch.compile(case.eager, dynamic=False),
+        case.cast,
+        copy,
+        with_avx2(case.kernel),
+    )
     turns = [[seconds(call) for call in calls] for _ in range(1 + TURNS)][1:]
-    gain = from_cache(case.ours.run, cached.ours.run, case.ours.moved / cached.ours.moved, seconds)
-    rate = statistics.median(case.ours.moved / ours for ours, *_ in turns) / 1e9
-    share = spread([100 * case.ours.moved / ours / (copied / copy) for ours, _, _, _, copy, _ in turns], digits=0)
+    gain = from_cache(case.kernel.run, cached.kernel.run, case.kernel.moved / cached.kernel.moved, seconds)
+    rate = statistics.median(case.kernel.moved / kernel for kernel, *_ in turns) / 1e9
+    share = spread([100 * case.kernel.moved / kernel / (copied / copy) for kernel, _, _, _, copy, _ in turns], digits=0)
     eager, compiled, cast, avx2 = (spread([turn[column] / turn[0] for turn in turns]) for column in (1, 2, 3, 5))
-    return [case.ours.name, round(rate, 1), share, eager, compiled, cast, avx2, gain]
+    return [case.kernel.name, round(rate, 1), share, eager, compiled, cast, avx2, gain]
 
 
 def with_avx2(call: float8_kernels.Call) -> Call:
@@ -134,7 +138,7 @@ def with_avx2(call: float8_kernels.Call) -> Call:
 
 
 def from_cache(large: Call, small: Call, more: float, seconds: Callable[[Call], float]) -> str:
-    """How many times as fast the same is with so many times fewer bytes."""
+    """Measure the speedup per byte of ``small``, which moves ``more`` times fewer bytes than ``large``."""
     gains = []
     for _ in range(TURNS):
         whole = seconds(large)

@@ -81,14 +81,14 @@ def test_check_tells_what_is_wrong_with_a_machine(tmp_path: Path, device: dict[s
     )
     done = subprocess.run(command, env={**os.environ, **ill}, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 1, done.stderr
-    lines = done.stdout.splitlines()
+    lines = done.stdout.partition("\n\n")[2].splitlines()  # after the list of packages
     assert lines[0].startswith("GPU 0       ok     sim")
     assert "computes wrongly: 50 elements of 50 products" in lines[1]
     assert "WRONG  is slow, at " in lines[2]
     assert lines[3].startswith("GPU 3       ok     sim")
-    assert lines[4] == "GPU 4       WRONG  is missing: there are to be 5, and torch finds 4"
+    assert lines[4] == "GPU 4       WRONG  is missing: expected 5 GPUs, torch finds 4"
     assert [line.split()[:2] for line in lines[5:9]] == [[n, "ok"] for n in ("links", "FP8", "exchange", "training")]
-    assert lines[-1].startswith("3 of 9 findings are wrong; ")
+    assert lines[-1].startswith("3 of 9 checks failed; ")
     told = json.loads(report.read_text())
     figures = told["findings"][-1]["figures"]
     assert 0.8 < figures["memory"] / figures["expected"] < 1.2, "what validate says"

@@ -1,4 +1,4 @@
-"""What tests compile from the kernels' sources, and how they run it."""
+"""Test builds of the kernels, and their Python wrappers."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ KERNELS = HERE.parents[1] / "kernels"
 BUILD = runpy.run_path(str(KERNELS / "build.py"))
 
 FLAVOURS = {"ocp": (), "fnuz": ("-DMT_FNUZ",)}
-"""Of the conversion instructions: gfx950's and gfx942's."""
+"""Compiler flags for the FP8 conversion instructions of gfx950 (OCP) and gfx942 (FNUZ)."""
 
 SOFT = "soft"
-"""Of GPUs without any."""
+"""The flavour of GPUs without FP8 instructions."""
 
 SANITIZERS = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-g1", "-O0")
 
-# Optimized less than the CPU library, so that calls stay apart which the fibers tell by their addresses.
+# Little optimization: it compiles faster, and the fibers identify calls by address, so calls must not be merged.
 FIBER_FLAGS = ("-Og", "-DMT_FIBERS", "-DMT_VARIANT=fibers", f"-I{HERE}", f"-I{KERNELS / 'include'}", "-shared")
 
 
@@ -35,7 +35,7 @@ def fibers_library(folder: Path, flavour: str) -> Path:
 
 
 def build_fibers(folder: Path, flags: Sequence[str] = (), flavours: Sequence[str] = (*FLAVOURS, SOFT)) -> None:
-    """Compile the kernels as threads of a GPU, in all flavours. Raises BuildError."""
+    """Compile the GPU code for fibers, one library per flavour. Raises BuildError."""
 
     def build(flavour: str) -> None:
         options = (*BUILD["CPU_FLAGS"], *FIBER_FLAGS, *FLAVOURS.get(flavour, ("-DMT_SOFT",)), *flags)
@@ -47,23 +47,23 @@ def build_fibers(folder: Path, flags: Sequence[str] = (), flavours: Sequence[str
 
 
 def sanitizer_runtime() -> Path | None:
-    """AddressSanitizer's library, which a process must load first whose program was built without it."""
-    found = subprocess.run(
+    """Find the AddressSanitizer runtime, which an uninstrumented program must preload."""
+    result = subprocess.run(
         [BUILD["compiler"](), "-print-file-name=libasan.so"], capture_output=True, text=True, check=True
     )
-    runtime = Path(found.stdout.strip())
+    runtime = Path(result.stdout.strip())
     return runtime if runtime.is_absolute() else None
 
 
 class Divergence(Exception):
-    """Threads that must meet do not; the message says where they are."""
+    """Threads diverged at a team operation or barrier; the message says where."""
 
 
 class Fibers(Library):
     """The operations as a GPU of that flavour runs them: ``launch`` raises Divergence."""
 
     groups = 2
-    """Workgroups, so few that each has several blocks to do."""
+    """Number of workgroups, small enough that each loops over several blocks."""
 
     def __init__(self, folder: Path, flavour: str) -> None:
         self.library = ctypes.CDLL(str(fibers_library(folder, flavour)))
@@ -77,7 +77,7 @@ class Fibers(Library):
             raise Divergence(fault.decode())
 
     def encode(self, values: torch.Tensor) -> torch.Tensor:
-        """What the conversion instruction makes of fp32 values."""
+        """Apply the emulated conversion instruction to fp32 values."""
         convert = self.library.encode_e4m3
         convert.argtypes, convert.restype = (ctypes.c_float,), ctypes.c_uint8
         return torch.tensor([convert(value) for value in values.tolist()], dtype=torch.uint8)

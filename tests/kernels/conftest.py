@@ -1,4 +1,4 @@
-"""Kernel tests run what the sources say: what is older than they are is built again, once a session."""
+"""Fixtures that build the kernels once per session."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from monarch_titan.float8.kernels import Library
 from tests.kernels import builds, stand_in
 
 BUILT = os.environ.get("MONARCH_TITAN_TEST_LIBRARIES")
-"""A folder with what is to be tested: test_sanitizers.py builds one and runs other tests with it."""
+"""Folder of prebuilt libraries, with which test_sanitizers.py reruns other tests."""
 
 if BUILT:
     Library.path = Path(BUILT) / Library.path.name
@@ -21,7 +21,7 @@ if BUILT:
 
 @pytest.fixture(scope="session", autouse=True)
 def cpu_library() -> None:
-    """A few seconds. Without a compiler the tests of the library are skipped."""
+    """Rebuild the CPU library if it is older than its sources. Without a compiler, its tests are skipped."""
     newest = max(path.stat().st_mtime for path in builds.BUILD["sources"]())
     built = Library.path.exists() and Library.path.stat().st_mtime >= newest
     if not BUILT and not built and builds.has_compiler():
@@ -30,7 +30,7 @@ def cpu_library() -> None:
 
 @pytest.fixture(scope="session")
 def fibers_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """With the kernels as threads of a GPU, in both flavours."""
+    """A folder with the fiber builds of all flavours."""
     if BUILT:
         return Path(BUILT)
     if not builds.has_compiler():
@@ -50,5 +50,5 @@ def driver_library(tmp_path_factory: pytest.TempPathFactory) -> ctypes.CDLL:
 
 @pytest.fixture(scope="session", autouse=True)
 def one_thread() -> None:
-    """Small tensors on a machine that does other things too: torch's threads would mostly wait for one another."""
+    """Use one thread: with small tensors on a busy host, torch's threads would mostly wait for each other."""
     torch.set_num_threads(1)

@@ -1,5 +1,5 @@
-// What the GPUs' conversion instructions between fp32 and FP8 do, found by looking at all codes: in the OCP flavour
-// (gfx950), or with MT_FNUZ in AMD's own (gfx942).
+// Emulates the GPU's conversions between fp32 and e4m3 by searching the codes: OCP (gfx950), or with MT_FNUZ the FNUZ
+// variant (gfx942).
 #pragma once
 #include <math.h>
 #include <stdint.h>
@@ -25,7 +25,7 @@ inline float decode(uint8_t code) {
     return code & 0x80 ? -value : value;
 }
 
-// To nearest, ties to even. What is out of range becomes NaN, which no test overlooks: a kernel must not ask for it.
+// Rounds to nearest, ties to even. Kernels must stay in range, so other values become NaN and fail the test.
 inline uint8_t encode(float value) {
     constexpr int last = kFnuz ? 0x7f : 0x7e;
     constexpr uint8_t nan = kFnuz ? 0x80 : 0x7f;
@@ -36,7 +36,7 @@ inline uint8_t encode(float value) {
         (decode(uint8_t(middle)) <= size ? low : high) = middle;
     }
     const double below = decode(uint8_t(low));
-    // What the next code would be if the range went on.
+    // The distance to the next code, extrapolated at the end of the range.
     const double step = low < last ? decode(uint8_t(low + 1)) - below : below - decode(uint8_t(low - 1));
     const double over = size - below;
     if (over > step / 2 || (over == step / 2 && low % 2)) low++;

@@ -1,5 +1,4 @@
-// Stands in for a GPU's driver: HIP's and CUDA's entry points, which check what they are given as strictly as they can,
-// record it, and run what is launched on the CPU.
+// A fake GPU driver. Its HIP and CUDA entry points check and record their arguments, and run kernels on the CPU.
 //
 // A module is a real ELF image, in whose symbol table functions are looked up. A launch takes its argument out of the
 // packed bytes, whose number must be that of the kernel's own struct, and runs the operation, compiled from the same
@@ -35,7 +34,7 @@ bool add(const char* name, size_t size, void (*run)(const void*, uint32_t)) {
 
 }  // namespace
 
-// As target.h's for a GPU, with the lanes of a team as one.
+// Like the GPU entry point in target.h, but with one lane per team.
 #undef MT_KERNEL
 #define MT_KERNEL(NAME, ...)                                                                                  \
     static const bool NAME##_added = add(#NAME, sizeof(__VA_ARGS__), [](const void* argument, uint32_t groups) { \
@@ -49,7 +48,7 @@ bool add(const char* name, size_t size, void (*run)(const void*, uint32_t)) {
 
 namespace {
 
-// Codes that HIP and CUDA share, and their words for them.
+// Error codes and messages that HIP and CUDA share.
 enum Code { kSuccess = 0, kInvalidValue = 1, kInvalidDevice = 101, kInvalidImage = 200, kInvalidContext = 201,
             kInvalidHandle = 400, kNotFound = 500 };
 const std::map<int, const char*> kTexts = {
@@ -81,7 +80,7 @@ void write(const std::string& line) {
     record += line + "\n";
 }
 
-// Records a call; what it is told to fail with, if anything.
+// Records a call and returns its injected error code, if any.
 int enter(const char* call, const std::string& what = "") {
     write(what.empty() ? call : std::string(call) + " " + what);
     const auto found = failures.find(call);
@@ -120,7 +119,7 @@ int find(void** function, void* module, const char* name, const std::string& sym
 int launch(const char* call, void* function, const unsigned (&shape)[7], void* stream, void** params, void** extra,
            int device, uintptr_t end) {
     const auto* to = static_cast<const Function*>(function);
-    // Marked: 1, the bytes; 2, their number; the end.
+    // Marker 1 precedes the argument and marker 2 its size; then comes the terminator.
     const bool packed = !params && extra && uintptr_t(extra[0]) == 1 && uintptr_t(extra[2]) == 2 &&
                         uintptr_t(extra[4]) == end;
     std::string line = to->name + " groups=" + std::to_string(shape[0]) + " threads=" + std::to_string(shape[3]) +

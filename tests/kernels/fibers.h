@@ -1,9 +1,8 @@
-// Runs a kernel on a CPU the way a GPU does, and reports where its threads part.
+// Runs a GPU kernel on a CPU and reports thread divergence.
 //
-// Each of a workgroup's 256 threads is a fiber with a stack of its own. A team operation or a barrier is a rendezvous:
-// a fiber that comes there waits, the others run on, and once nobody can, either all who belong together wait at the
-// same call, which lets them go on, or the launch ends with a message that says who is where. On a GPU that would be a
-// wrong number or a machine that hangs.
+// Each of a workgroup's 256 threads is a fiber with its own stack, which blocks at a team operation or barrier. Once
+// all fibers are blocked, the participants must be at the same call, or the launch ends with a message that says where
+// they are. On a GPU, such divergence would cause a wrong result or a hang.
 #pragma once
 #include <stdint.h>
 #include <stdio.h>
@@ -48,7 +47,7 @@ struct Workgroup {
     const void* operation;
     uint32_t current, group, groups;
     char fault[512];
-    // What AddressSanitizer wants to know of a switch: where the scheduler's stack is.
+    // The scheduler's stack, which AddressSanitizer needs for a context switch.
     const void* stack;
     size_t stack_size;
 };
@@ -72,7 +71,7 @@ inline void run_fiber(uint32_t index) {
 #endif
 }
 
-// Back to the scheduler, which returns here once the fiber is ready again: never, if it has left.
+// Yields to the scheduler until the fiber is ready again. Never returns for kLeft.
 inline void leave(State state) {
     Fiber& self = workgroup.fibers[workgroup.current];
     self.state = state;
@@ -108,7 +107,7 @@ __attribute__((noinline)) inline uint32_t team_max(uint32_t value, const char* f
     return wait_at(kInTeam, value, Call{__builtin_return_address(0), file, line});
 }
 
-// What HIP calls so. No kernel needs one yet.
+// HIP's workgroup barrier. No kernel needs one yet.
 __attribute__((noinline)) inline void __syncthreads(const char* file = __builtin_FILE(), int line = __builtin_LINE()) {
     wait_at(kAtBarrier, 0, Call{__builtin_return_address(0), file, line});
 }
@@ -135,8 +134,8 @@ inline void report(uint32_t one, uint32_t other) {
     describe(to, size_t(end - to), other);
 }
 
-// Lets threads begin .. end go on if all wait at the call at which the first that waits in `state` does. False if none
-// waits so, or with a report if they are not together.
+// Releases `count` threads from `first` if all wait in `state` at the same call. Returns false if none is in that
+// state, or after reporting a divergence.
 inline bool release(State state, uint32_t first, uint32_t count) {
     uint32_t waits = first;
     while (waits < first + count && workgroup.fibers[waits].state != state) waits++;
@@ -175,13 +174,13 @@ inline void run_group() {
         go_on = false;
         for (uint32_t first = 0; first < kThreads && !*workgroup.fault; first += kTeam)
             go_on |= release(kInTeam, first, kTeam);
-        // Barriers are for the whole workgroup, once every team has done what it does before.
+        // Barriers span the workgroup, so they are released only when no team can continue.
         if (!go_on && !*workgroup.fault) go_on = release(kAtBarrier, 0, kThreads);
         if (*workgroup.fault) return;
     }
 }
 
-// Runs a kernel and returns null, or a message that says how its threads part.
+// Runs a kernel and returns null, or a message that describes the divergence.
 inline const char* launch(void (*thread)(const void*), const void* operation, uint32_t groups) {
     workgroup.thread = thread;
     workgroup.operation = operation;
@@ -192,7 +191,7 @@ inline const char* launch(void (*thread)(const void*), const void* operation, ui
         run_group();
     }
     if (!*workgroup.fault) return nullptr;
-    for (Fiber& fiber : workgroup.fibers) fiber.stack.reset();  // what was left on them is nobody's
+    for (Fiber& fiber : workgroup.fibers) fiber.stack.reset();  // discard abandoned frames
     return workgroup.fault;
 }
 

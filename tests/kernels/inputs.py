@@ -1,4 +1,4 @@
-"""What the kernels are given in tests."""
+"""Inputs and comparisons for the kernel tests."""
 
 from __future__ import annotations
 
@@ -49,16 +49,16 @@ def spread(numel: int, seed: int, dtype: torch.dtype = torch.float32) -> torch.T
 
 
 def every_bf16() -> torch.Tensor:
-    """All 65,536, fp32, in their order: NaN and Inf included."""
+    """Return all 65,536 bf16 values as fp32 in bit order, including NaN and Inf."""
     return torch.arange(-(2**15), 2**15).to(torch.int16).view(torch.bfloat16).float()
 
 
-def same(ours: torch.Tensor, theirs: torch.Tensor) -> None:
-    """Equal to the bit, but that a NaN is any NaN."""
-    assert (ours.shape, ours.dtype) == (theirs.shape, theirs.dtype)
-    bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32}[ours.itemsize]
-    if torch.equal(ours.view(bits), theirs.view(bits)):
+def same(actual: torch.Tensor, wanted: torch.Tensor) -> None:
+    """Assert bitwise equality, treating all NaNs as equal."""
+    assert (actual.shape, actual.dtype) == (wanted.shape, wanted.dtype)
+    bits = {1: torch.uint8, 2: torch.int16, 4: torch.int32}[actual.itemsize]
+    if torch.equal(actual.view(bits), wanted.view(bits)):
         return  # the usual case, and much cheaper than the comparison below
-    torch.testing.assert_close(ours, theirs, rtol=0, atol=0, equal_nan=True)
-    numbers = ~ours.isnan() if ours.is_floating_point() else slice(None)
-    assert torch.equal(ours[numbers].view(torch.uint8), theirs[numbers].view(torch.uint8))  # the sign of zero too
+    torch.testing.assert_close(actual, wanted, rtol=0, atol=0, equal_nan=True)
+    numbers = ~actual.isnan() if actual.is_floating_point() else slice(None)
+    assert torch.equal(actual[numbers].view(torch.uint8), wanted[numbers].view(torch.uint8))  # the sign of zero too

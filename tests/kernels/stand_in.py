@@ -1,4 +1,4 @@
-"""A GPU that a test machine lacks: the launcher on a stand-in for its driver, which runs launches on the CPU.
+"""The real launcher on a fake GPU driver, which runs kernels on the CPU.
 
 Its modules may be ELF images with the kernels' names and nothing else, or the real code objects.
 """
@@ -19,7 +19,7 @@ from tests.kernels.builds import BUILD, HERE, KERNELS
 OPERATIONS = sorted(path.stem for path in KERNELS.glob("*.hip"))
 
 STREAM = 0x7F00_1234_5678_9ABC
-"""Of 64 bits: a handle that is cut to 32 would be another."""
+"""A stream handle that needs all 64 bits, to detect truncation."""
 
 
 def names(operation: str) -> list[str]:
@@ -28,7 +28,7 @@ def names(operation: str) -> list[str]:
 
 
 def build_driver(folder: Path) -> ctypes.CDLL:
-    """The stand-in, under the name of HIP's library."""
+    """Build the fake driver under the name of HIP's library."""
     flags = ("-std=c++17", "-O0", "-fPIC", "-shared", "-ffp-contract=off", "-Wall", "-Wextra", "-Wno-unknown-pragmas")
     target = folder / driver.HIP_LIBRARY
     BUILD["run"](BUILD["compiler"](), *flags, BUILD["INCLUDE"], HERE / "driver.cpp", "-o", target)
@@ -50,7 +50,7 @@ def build_images(folder: Path) -> None:
 
 
 class StandIn:
-    """A launcher on the second device of the stand-in driver, and what the driver saw."""
+    """A launcher on the fake driver's second device, with a record of the driver calls."""
 
     def __init__(self, library: ctypes.CDLL, architecture: str, folder: Path, units: int = 304) -> None:
         self.library, self.path = library, library._name

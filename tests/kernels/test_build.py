@@ -1,4 +1,4 @@
-"""Which compiler makes what, and what is said where there is none."""
+"""Compiler selection, and the errors for missing or failing compilers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.kernels.stand_in import OPERATIONS
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with the only programs that there are: none yet."""
+    """An empty folder that is the only entry of PATH."""
     folder = tmp_path / "bin"
     folder.mkdir()
     monkeypatch.setenv("PATH", str(folder))
@@ -32,11 +32,11 @@ def test_a_missing_compiler_is_named(programs, monkeypatch):
         missing, match=r"^for CPUs, no C\+\+ compiler was found: install g\+\+ or clang\+\+, or set CXX\.$"
     ):
         BUILD["build_cpu"](programs)
-    nvcc = r"^for sm_89, neither the PyPI package nvidia-cuda-nvcc nor an nvcc from 12 on was found\.$"
+    nvcc = r"^for sm_89, neither the PyPI package nvidia-cuda-nvcc nor nvcc 12 or newer was found\.$"
     with monkeypatch.context() as patch, pytest.raises(missing, match=nvcc):
         patch.setattr(importlib.util, "find_spec", lambda _: None)
         BUILD["build_gpu"]("sm_89", programs)
-    with pytest.raises(BUILD["BuildError"], match=r"^sm_90 runs what is built for sm_80 or sm_89"):
+    with pytest.raises(BUILD["BuildError"], match=r"^sm_90 is not a build target; use sm_80 or sm_89"):
         BUILD["build_gpu"]("sm_90", programs)
     with pytest.raises(missing, match=r"^for gfx942, neither the PyPI package ziglang nor ROCm's hipcc was found\.$"):
         BUILD["build_gpu"]("gfx942", programs, hipcc=True)
@@ -44,12 +44,12 @@ def test_a_missing_compiler_is_named(programs, monkeypatch):
 
 def test_an_old_nvcc_is_none(programs):
     add_program(programs, "nvcc", "echo 'Cuda compilation tools, release 11.8, V11.8.89'")
-    with pytest.raises(BUILD["NoCompiler"], match="from 12 on"):
+    with pytest.raises(BUILD["NoCompiler"], match="12 or newer"):
         BUILD["build_gpu"]("sm_89", programs)
 
 
 def test_hipcc_takes_rocms_headers(programs, tmp_path):
-    """As far as can be seen without ROCm: what it is asked to do."""
+    """Without ROCm, only the command line can be checked."""
     add_program(programs, "hipcc", f'echo "$@" >> {tmp_path}/calls; for target; do :; done; : > "$target"')
     built = BUILD["build_gpu"]("gfx942", tmp_path / "lib", hipcc=True)
     assert sorted(built) == [tmp_path / "lib" / "gfx942" / f"{operation}.hsaco" for operation in OPERATIONS]

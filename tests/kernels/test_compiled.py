@@ -1,4 +1,4 @@
-"""Where a GPU's code objects come from: the package, the cache, or a compiler on first use."""
+"""Lookup of GPU code objects in the package and the cache. test_isa.py tests compilation on first use."""
 
 from __future__ import annotations
 
@@ -50,15 +50,15 @@ def test_code_of_other_sources_is_not_taken(cache, monkeypatch, without_compiler
         compiled.code("gfx942")
 
 
-@pytest.mark.parametrize("look", [compiled.check, compiled.code])
-def test_a_gpu_without_compilers_names_the_extra(cache, without_compilers, look):
-    told = (
+@pytest.mark.parametrize("lookup", [compiled.check, compiled.code])
+def test_a_gpu_without_compilers_names_the_extra(cache, without_compilers, lookup):
+    message = (
         "FP8 operations have to be compiled for sm_90, and there is no compiler: for sm_89, neither the PyPI package "
-        "nvidia-cuda-nvcc nor an nvcc from 12 on was found. Install monarch_titan with its extra [kernels]: "
+        "nvidia-cuda-nvcc nor nvcc 12 or newer was found. Install monarch_titan with its extra [kernels]: "
         "pip install '.[kernels]' in a clone."
     )
-    with pytest.raises(NoCodeObjects, match=f"^{re.escape(told)}$"):
-        look("sm_90")
+    with pytest.raises(NoCodeObjects, match=f"^{re.escape(message)}$"):
+        lookup("sm_90")
     assert not cache.exists()
 
 

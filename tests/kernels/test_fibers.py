@@ -1,4 +1,4 @@
-"""What stands for a GPU in tests: fibers that find threads which part, and the conversion instructions."""
+"""The GPU emulation itself: divergence detection and the conversion instructions."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def fibers(fibers_folder, flavour: str) -> Fibers:
 
 
 def test_all_codes_are_converted_both_ways(fibers, flavour):
-    """As torch does, which knows both flavours."""
+    """Compares with torch, which supports both flavours."""
     values = ALL_CODES.view(DTYPES[flavour]).float()
     same(fibers.decode(ALL_CODES), values)
     finite = values.isfinite()
@@ -54,7 +54,7 @@ def test_what_is_out_of_range_is_no_number(fibers, flavour):
 
 
 def test_both_flavours_mean_the_same_by_all_codes(fibers_folder):
-    """That the wire may hold: OCP's value is twice FNUZ's, and half of it is written as the same byte."""
+    """For every valid code, the OCP value is twice the FNUZ value, in both directions."""
     ocp, fnuz = (Fibers(fibers_folder, flavour) for flavour in FLAVOURS)
     values = ocp.decode(ALL_CODES)
     held = values.isfinite() & (ALL_CODES != reference.NEGATIVE_ZERO)
@@ -87,7 +87,7 @@ KINDS = {
     "kTwoBarriers": "lane 0 of team 0 waits in a barrier at fibers.cpp:{1}, "
     "lane 0 of team 3 waits in a barrier at fibers.cpp:{0}",
 }
-"""What is said of each kernel of fibers.cpp, with the lines of its calls."""
+"""Expected message for each kernel of fibers.cpp, with placeholders for line numbers."""
 
 
 def run_diverging(fibers: Fibers, kind: int) -> list[int]:
@@ -102,7 +102,7 @@ def test_threads_that_stay_together_get_their_results(fibers):
 
 
 def calls_of(kind: str) -> list[int]:
-    """The lines on which the kernel of a kind calls what its threads must call together."""
+    """Return the line numbers of a kernel's team operations and barriers."""
     source = (HERE / "fibers.cpp").read_text().splitlines()
     start = next(index for index, line in enumerate(source) if f"case {kind}:" in line)
     body = source[start : start + source[start:].index("                break;")]

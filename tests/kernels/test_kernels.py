@@ -1,7 +1,6 @@
 """The kernels give the bytes of the reference.
 
-Compiled for this CPU: every variant that this machine runs. And compiled as they are for a GPU, with fibers for its
-threads: in the flavours of both AMD architectures, so that their wires are the same, too."""
+Covers every CPU variant that this host supports, and the GPU code on fibers with both OCP and FNUZ conversions."""
 
 from __future__ import annotations
 
@@ -51,7 +50,7 @@ def cpu_variants() -> dict[str, Library]:
 
 @functools.cache
 def expected(make: Callable[..., torch.Tensor], *args: object) -> list[torch.Tensor]:
-    """What the reference makes of an input: computed once for all variants. The last two are segments and format."""
+    """Return an input and its reference results, cached for all variants. ``args`` ends with segments and format."""
     *args, segments, format = args
     x = make(*args)
     wire = reference.quantize_pack(x, segments, format)
@@ -59,7 +58,7 @@ def expected(make: Callable[..., torch.Tensor], *args: object) -> list[torch.Ten
 
 
 def compare(library: Library, segments: int, format: Format, make: Callable[..., torch.Tensor], *args: object) -> None:
-    """There and back, in both output types."""
+    """Compare a round trip with the reference, in both output dtypes."""
     x, wire, *back = expected(make, *args, segments, format)
     same(library.quantize_pack(x, segments, format), wire)
     for dtype, values in zip(DTYPES, back, strict=True):
@@ -93,13 +92,13 @@ def test_every_bf16_for_fixed_scales(library, format, dtype, largest):
 
 
 def test_every_bf16_as_it_comes(library, format):
-    """In their order: neighbours share a block, which is poisoned where NaN and Inf begin."""
+    """Neighbouring values share a block, so the blocks with NaN and Inf decode as NaN."""
     compare(library, 1, format, every_bf16)
     compare(library, 3, format, every_bf16)
 
 
 def test_every_code_is_read(library, format):
-    """All codes that a wire may hold, under scales of every size; those it may not hold mean nothing."""
+    """Covers all valid codes with scales of every magnitude."""
     codes = torch.arange(256).to(torch.uint8)
     held = reference.decode(codes, format).isfinite() & (codes != reference.NEGATIVE_ZERO)
     codes = codes.where(held, 0).view(2, BLOCK)
@@ -120,10 +119,10 @@ def test_ties_are_rounded_to_even(library, format):
 def test_special_blocks(library, format, dtype):
     compare(library, 1, format, special_blocks, dtype)
     x, residual = special_blocks(dtype), spread(special_blocks(dtype).numel(), seed=1)
-    ours, theirs = residual.clone(), residual.clone()
-    wire = reference.quantize_pack_ef(x, theirs, 1, format)
-    same(library.quantize_pack_ef(x, ours, 1, format), wire)
-    same(ours, theirs)
+    actual, wanted = residual.clone(), residual.clone()
+    wire = reference.quantize_pack_ef(x, wanted, 1, format)
+    same(library.quantize_pack_ef(x, actual, 1, format), wire)
+    same(actual, wanted)
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
@@ -132,9 +131,9 @@ def test_any_length_and_number_of_segments(library, format, dtype, segments):
     for numel in LENGTHS:
         compare(library, segments, format, spread, numel, numel + segments, dtype)
         wire, residual = expected_with_residual(numel, segments, dtype, format)
-        ours = spread(numel, seed=2)
-        same(library.quantize_pack_ef(spread(numel, numel + segments, dtype), ours, segments, format), wire)
-        same(ours, residual)
+        actual = spread(numel, seed=2)
+        same(library.quantize_pack_ef(spread(numel, numel + segments, dtype), actual, segments, format), wire)
+        same(actual, residual)
 
 
 @functools.cache
@@ -160,7 +159,7 @@ def test_reductions(library, format, ranks):
 
 
 def test_many_numbers_of_ranks(library, format):
-    """A segment for each rank, the tensor that is in them, and the sum of as many."""
+    """Packs, unpacks and sums one segment per rank."""
     for ranks in (*range(1, 10), 31, 33, 63, 64):
         wire, back, total = expected_of_ranks(ranks, format)
         same(library.quantize_pack(spread(1000, seed=ranks), ranks, format), wire)
@@ -223,7 +222,7 @@ assert "torch" not in sys.modules and "libgomp" not in pathlib.Path("/proc/self/
 
 @pytest.mark.parametrize("variant", CPU_VARIANTS)
 def test_threads_without_torch(cpu_variants, format, variant, tmp_path):
-    """Where there is no OpenMP to lend its own."""
+    """Without OpenMP, the library starts its own threads."""
     x = spread(1 << 19, seed=8)
     wire = cpu_variants[variant].quantize_pack(x, 1, format)
     (tmp_path / "x").write_bytes(x.numpy().tobytes())

@@ -1,4 +1,4 @@
-"""The torch ops: any input that fits gives the reference's bytes, any other an error that names the argument."""
+"""The torch ops: valid input gives the reference's bytes, and invalid input an error that names the argument."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ def test_any_shape_and_strides(name, segments):
     same(wire, reference.quantize_pack(x.contiguous(), segments, E4M3))
     same(ops.unpack(wire, x.numel()), reference.unpack(wire, x.numel(), torch.float32, E4M3))
     noise = torch.randn(x.shape, generator=torch.Generator().manual_seed(0))
-    ours, theirs = noise.clone(), noise.clone()
-    same(ops.quantize_pack_ef(x, ours, segments), reference.quantize_pack_ef(x.contiguous(), theirs, segments, E4M3))
-    same(ours, theirs)
+    actual, wanted = noise.clone(), noise.clone()
+    same(ops.quantize_pack_ef(x, actual, segments), reference.quantize_pack_ef(x.contiguous(), wanted, segments, E4M3))
+    same(actual, wanted)
 
 
 def test_residual_may_be_strided():
-    ours, theirs = torch.zeros(600)[::2], torch.zeros(300)
-    ops.quantize_pack_ef(X, ours)
-    reference.quantize_pack_ef(X, theirs, 1, E4M3)
-    same(ours.contiguous(), theirs)
+    actual, wanted = torch.zeros(600)[::2], torch.zeros(300)
+    ops.quantize_pack_ef(X, actual)
+    reference.quantize_pack_ef(X, wanted, 1, E4M3)
+    same(actual.contiguous(), wanted)
 
 
-def test_wires_and_rows_may_lie_anywhere():
+def test_wires_and_rows_may_be_unaligned():
     for shift in (1, 2, 3):
         moved = torch.empty(WIRE.numel() + shift, dtype=torch.uint8)[shift:].view(WIRE.shape).copy_(WIRE)
         same(ops.unpack(moved, 300), ops.unpack(WIRE, 300))
@@ -63,24 +63,24 @@ def test_wires_and_rows_may_lie_anywhere():
 
 
 @pytest.mark.parametrize("strided", [False, True])
-def test_results_may_be_written_into_what_the_caller_has(strided):
-    def room(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+def test_out_forms(strided):
+    def buffer(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         return torch.ones(*shape, 2, dtype=dtype)[..., 0] if strided else torch.ones(shape, dtype=dtype)
 
-    wire = room(tuple(WIRE.shape), torch.uint8)
+    wire = buffer(tuple(WIRE.shape), torch.uint8)
     ops.quantize_pack_out(X, wire, 2)
     same(wire.contiguous(), WIRE)
-    ours, theirs = torch.ones(300), torch.ones(300)
-    ops.quantize_pack_ef_out(X, ours, wire, 2)
-    same(wire.contiguous(), reference.quantize_pack_ef(X, theirs, 2, E4M3))
-    same(ours, theirs)
-    segment = room(tuple(WIRE.shape[1:]), torch.uint8)
+    actual, wanted = torch.ones(300), torch.ones(300)
+    ops.quantize_pack_ef_out(X, actual, wire, 2)
+    same(wire.contiguous(), reference.quantize_pack_ef(X, wanted, 2, E4M3))
+    same(actual, wanted)
+    segment = buffer(tuple(WIRE.shape[1:]), torch.uint8)
     ops.reduce_requant_out(WIRE, segment)
     same(segment.contiguous(), reference.reduce_requant(WIRE, E4M3))
-    total = room((10, 15), torch.float32)
+    total = buffer((10, 15), torch.float32)
     ops.reduce_segments_out(WIRE, total)
     same(total.flatten(), reference.reduce_segments(WIRE, 150, E4M3))
-    back = room((30, 10), torch.bfloat16)
+    back = buffer((30, 10), torch.bfloat16)
     ops.unpack_out(WIRE, back)
     same(back.flatten(), reference.unpack(WIRE, 300, torch.bfloat16, E4M3))
 
@@ -102,7 +102,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_torch_finds_nothing_wrong(name):
+def test_opcheck(name):
     """Schema, aliasing, fake tensors and compilation, static and dynamic: torch's own checks."""
     torch.library.opcheck(getattr(ops, name), CALLS[name])
 
@@ -138,7 +138,7 @@ def test_compiles():
         (lambda: ops.reduce_segments(WIRE.int(), 150), "wire must be uint8, got int32."),
         (lambda: ops.reduce_segments(WIRE, -1), "numel must not be negative, got -1."),
         (lambda: ops.reduce_requant(WIRE[:, 1:]), "wire must have the shape (ranks, stride), where"),
-        (lambda: ops.unpack(WIRE, 3000), "wire must have the shape (segments, 1584) for 1500 elements a segment"),
+        (lambda: ops.unpack(WIRE, 3000), "wire must have the shape (segments, 1584) for 1500 elements per segment"),
         (lambda: ops.unpack(WIRE[:0], 0), "wire must have the shape (segments, 0)"),
         (lambda: ops.unpack(WIRE[0], 150), "wire must have the shape (segments, "),
         (lambda: ops.unpack(WIRE, 300, torch.float16), "dtype must be float32 or bfloat16, got float16."),
@@ -151,19 +151,19 @@ def test_compiles():
         (lambda: ops.dequantize_rows(ROWS[:, 1:]), "rows must have the shape (rows, a multiple of 132), got (2, 263)."),
     ],
 )
-def test_what_does_not_fit_is_named(call, message):
+def test_a_bad_argument_is_named(call, message):
     with pytest.raises(ValueError) as error:
         call()
     assert str(error.value).startswith(message)
 
 
 def test_all_arguments_are_on_one_device_that_has_kernels():
-    """Through an op, torch would take tensors without data for a question about shapes."""
+    """Calls the check directly, because torch dispatches meta tensors to an op's fake implementation."""
     nowhere = X.to("meta")
     assert checks.check_devices({"x": X, "residual": X}) == torch.device("cpu")
     with pytest.raises(ValueError, match=r"^residual must be on the device of x, cpu, got meta\.$"):
         checks.check_devices({"x": X, "residual": nowhere})
-    with pytest.raises(ValueError, match=r"^x must be on a CPU, or a GPU of CUDA or ROCm, got meta\.$"):
+    with pytest.raises(ValueError, match=r"^x must be on a CPU, or a CUDA or ROCm GPU, got meta\.$"):
         checks.check_devices({"x": nowhere, "residual": nowhere})
 
 

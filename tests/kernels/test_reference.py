@@ -13,11 +13,11 @@ from tests.kernels.inputs import FORMATS, LENGTHS, SPECIAL, every_bf16, same, sp
 
 E4M3, INT8 = Format(element="e4m3"), Format(element="int8")
 BITS = {"e4m3": (3, 7)}
-"""Of the mantissa, and the exponent's bias."""
+"""Mantissa bits and exponent bias."""
 
 
 def value_of(code: int) -> float:
-    """What OCP's specification says a byte means."""
+    """Decode a byte according to the OCP specification."""
     mantissa_bits, bias = BITS["e4m3"]
     sign, exponent, mantissa = code >> 7, code >> mantissa_bits & (0x7F >> mantissa_bits), code % (1 << mantissa_bits)
     if code & 0x7F == 0x7F:
@@ -35,13 +35,13 @@ def test_integers_mean_themselves():
 
 
 def finite_codes(format: Format) -> torch.Tensor:
-    """All that a wire may hold, in order of value within each sign."""
+    """Return all valid codes, ordered by magnitude within each sign."""
     codes = torch.arange(256).to(torch.uint8)
     return codes[reference.decode(codes, format).isfinite() & (codes != reference.NEGATIVE_ZERO)]
 
 
 def nearest(values: torch.Tensor, format: Format) -> torch.Tensor:
-    """Codes found by looking at all of them: the nearest value, of two the even code."""
+    """Encode by exhaustive search: to nearest, ties to even."""
     positive = finite_codes(format)
     positive = positive[positive < 0x80]
     grid = reference.decode(positive, format).double()
@@ -149,8 +149,8 @@ def test_rows_are_blocks_too():
 
 
 def test_error_of_one_pass_and_of_an_all_reduce():
-    def error(ours: torch.Tensor, exact: torch.Tensor) -> torch.Tensor:
-        return (ours - exact).norm() / exact.norm()
+    def error(actual: torch.Tensor, exact: torch.Tensor) -> torch.Tensor:
+        return (actual - exact).norm() / exact.norm()
 
     x = torch.randn(1 << 20, generator=torch.Generator().manual_seed(0))
     assert error(reference.unpack(reference.quantize_pack(x, 4, E4M3), x.numel(), torch.float32, E4M3), x) < 0.030

@@ -1,7 +1,7 @@
-"""The kernels touch no byte that is not theirs and do nothing that C++ leaves undefined.
+"""The kernels make no out-of-bounds accesses and have no undefined behaviour.
 
-Both the CPU library and the kernels with fibers for a GPU's threads, built with AddressSanitizer, which also guards
-what torch allocates, and UndefinedBehaviorSanitizer. The first of either's complaints ends the process that makes it.
+The CPU library and the fiber builds run under AddressSanitizer, which also guards torch's allocations, and
+UndefinedBehaviorSanitizer. The first report ends the process; mistakes.py checks that it does.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """For a process with the sanitizers, and libraries that have them."""
+    """Build the sanitized libraries and return the environment for a process that uses them."""
     if not builds.has_compiler():
         pytest.skip("there is no C++ compiler to build the kernels with")
     runtime = builds.sanitizer_runtime()
@@ -33,7 +33,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         "MONARCH_TITAN_TEST_LIBRARIES": str(folder),
         "LD_PRELOAD": str(runtime),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-        # Python and torch leave memory to the end of the process.
+        # Python and torch leak at exit. Allocation traces and a large quarantine would slow down torch's import.
         "ASAN_OPTIONS": "detect_leaks=0:malloc_context_size=0:quarantine_size_mb=16",
         "UBSAN_OPTIONS": "print_stacktrace=1",
     }
@@ -44,8 +44,16 @@ def run(environment: dict[str, str], *arguments: str) -> subprocess.CompletedPro
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
-REDUNDANT = ("fnuz", "both_flavours", "every_bf16", "all_values", "numbers_of_ranks", "number_of_threads")
-"""Parts of the names of tests that only try other values with the same access patterns."""
+REDUNDANT = (
+    "fnuz",
+    "both_flavours",
+    "every_bf16",
+    "all_values",
+    "numbers_of_ranks",
+    "number_of_threads",
+    "(fibers and int8 and any_length)",
+)
+"""``-k`` patterns of tests that only try other values with the same access patterns."""
 
 
 def test_kernel_tests_run_clean(environment):

@@ -1,4 +1,4 @@
-"""Sums with one byte an element: how exact they are, what is made up for, and that all ranks have the same bits."""
+"""The FP8 all-reduce: accuracy, error feedback, and identical bits on all ranks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NUMEL = 40_000
 
 @pytest.fixture(autouse=True)
 def several_chunks(monkeypatch):
-    """Of which more are needed than may be under way at a time; the last is cut."""
+    """Force more chunks than can be in flight, the last of them partial."""
     monkeypatch.setattr(collectives, "CHUNK", 4096)
 
 
@@ -59,7 +59,7 @@ def loss(model: torch.nn.Module, text: torch.Tensor, seed: int) -> torch.Tensor:
 
 
 def gradient(numel: int, seed: int) -> torch.Tensor:
-    """Of a model that is being trained, as often as it takes."""
+    """Return gradients of a model in training, repeated to the required size."""
     model, text = language_model()
     parts = torch.autograd.grad(loss(model, text, 1000 + seed), list(model.parameters()))
     flat = torch.cat([part.flatten() for part in parts])
@@ -74,14 +74,14 @@ def error(found: torch.Tensor, exact: torch.Tensor) -> float:
 
 
 def reduce(values: list[torch.Tensor], format: Format = E4M3) -> list[torch.Tensor]:
-    """What each rank ends with."""
+    """Return each rank's result."""
     hub, results = Hub(len(values)), [part.clone() for part in values]
     together([lambda rank=rank: all_reduce(results[rank], hub.wire(rank), format) for rank in range(len(values))])
     return results
 
 
 def feed_back(values: list[torch.Tensor], carried: list[torch.Tensor], format: Format = E4M3) -> list[torch.Tensor]:
-    """What each rank ends with; what is lost becomes what is carried."""
+    """Return each rank's result and update the residuals."""
     hub, lost = Hub(len(values)), [part.clone() for part in values]
     results = [torch.empty_like(part) for part in values]
 
@@ -145,7 +145,7 @@ def test_error_feedback_makes_up_for_both_roundings(kind, format):
         fed += results[0].double()
     exact = rounds * torch.stack(values).double().sum(0)
     assert error(fed, exact) < 0.001 < error(rounds * reduce(values, format)[0], exact)
-    # What is still to come, in all, is what is missing.
+    # The residuals add up to the remaining error.
     assert error(fed + torch.stack(carried).double().sum(0), exact) < 1e-6
 
 
@@ -194,7 +194,7 @@ Make = Callable[[dist.ProcessGroupGloo, int, int], collectives.Wire]
 
 
 def over_gloo(make: Make, values: list[torch.Tensor]) -> tuple[list[torch.Tensor], list[int]]:
-    """What each rank ends with, and the bytes that it says it has sent."""
+    """Return each rank's result and the bytes it reports as sent."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     results = [part.clone() for part in values]
 

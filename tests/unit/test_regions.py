@@ -1,4 +1,4 @@
-"""Sums over regions: as exact as others, the same bits everywhere, and little that crosses the line between them."""
+"""The regional all-reduce: accuracy, identical bits on all ranks, and traffic between regions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Counted:
 def reduce(
     values: Sequence[torch.Tensor], regions: Sequence[Sequence[int]], carried: Sequence[torch.Tensor] | None = None
 ) -> tuple[list[torch.Tensor], list[Counter[int]]]:
-    """What each rank ends with, and the bytes that it sent to each other one; what is lost becomes what is carried."""
+    """Return each rank's result and the bytes it sent to each peer; update the residuals."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
     def one(rank: int) -> tuple[torch.Tensor, Counter[int]]:
@@ -62,9 +62,9 @@ def gaussian(rank: int, numel: int = NUMEL) -> torch.Tensor:
 
 @pytest.fixture(autouse=True)
 def several_chunks(monkeypatch):
-    """Between regions, and several stretches; the last ones are cut."""
+    """Force several chunks and buckets, the last of them partial."""
     monkeypatch.setattr(collectives, "CHUNK", 4096)
-    monkeypatch.setattr(regions, "STRETCH", 3 * 4096)
+    monkeypatch.setattr(regions, "BUCKET", 3 * 4096)
 
 
 @pytest.mark.parametrize(

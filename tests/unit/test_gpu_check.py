@@ -1,4 +1,4 @@
-"""What `monarch-titan check` makes of its measurements, and the process that it asks for them."""
+"""The GPU check: evaluation of measurements, and the probe process."""
 
 import os
 import signal
@@ -12,10 +12,10 @@ from monarch_titan import cli
 from monarch_titan.float8 import reference
 from monarch_titan.float8.format import Format
 from monarch_titan.gpu_check import float8_kernels
-from monarch_titan.gpu_check.devices import SLOW, Measured, measure_all, slow
-from monarch_titan.gpu_check.probe_process import NoAnswer, Prober
+from monarch_titan.gpu_check.devices import SLOW, Measurement, measure_all, slow
+from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
 
-GPU = Measured(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=3000.0)
+GPU = Measurement(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=3000.0)
 
 
 @pytest.mark.parametrize(
@@ -30,17 +30,17 @@ GPU = Measured(name="H100", memory=2**36, wrong=0, teraflops=600.0, gigabytes=30
     ],
     ids=["alone", "alike", "computes", "copies", "one is faster", "another kind"],
 )
-def test_slow_is_who_is_slower_than_most_of_its_kind(others, expected):
+def test_slow_is_relative_to_the_median_of_the_same_model(others, expected):
     assert slow({0: GPU, **others}) == expected
 
 
-def test_another_look_counts_where_it_is_better():
+def test_merge_keeps_the_higher_rates():
     again = replace(GPU, teraflops=500.0, gigabytes=3100.0, wrong=50)
-    assert replace(GPU, wrong=50).or_better(again) == replace(GPU, gigabytes=3100.0, wrong=50)
+    assert replace(GPU, wrong=50).merge(again) == replace(GPU, gigabytes=3100.0, wrong=50)
 
 
 def test_only_slow_gpus_are_measured_again():
-    half, error = replace(GPU, teraflops=300.0), NoAnswer("hung")
+    half, error = replace(GPU, teraflops=300.0), ProbeFailed("hung")
     results = [[GPU], [GPU], [half, GPU], [half, error, half, half], [error]]
 
     def measure(index):
@@ -52,20 +52,20 @@ def test_only_slow_gpus_are_measured_again():
     assert not any(results)
 
 
-def test_machine_without_accelerators_is_told_in_one_line(capsys):
+def test_a_host_without_gpus_is_a_one_line_error(capsys):
     assert cli.main(["check"]) == 2
-    assert capsys.readouterr().err.startswith("monarch-titan: error: this machine must have an accelerator that torch ")
+    assert capsys.readouterr().err.startswith("monarch-titan: error: this host must have a GPU that torch ")
 
 
-def test_prober_goes_on_after_what_it_asks_fails_dies_or_hangs(tmp_path):
+def test_prober_continues_after_an_exception_a_crash_and_a_hang(tmp_path):
     with Prober(tmp_path / "log", {"MEANING": "42"}) as prober:
         assert prober.call(60, os.getenv, "MEANING") == "42"
-        with pytest.raises(NoAnswer, match="ValueError: invalid literal"):
+        with pytest.raises(ProbeFailed, match="ValueError: invalid literal"):
             prober.call(60, int, "x")
         pid = prober.call(60, os.getpid)
-        with pytest.raises(NoAnswer, match="killed by SIGKILL"):
+        with pytest.raises(ProbeFailed, match="killed by SIGKILL"):
             prober.call(60, os.kill, pid, signal.SIGKILL)
-        with pytest.raises(NoAnswer, match=r"no answer within 0.1 s"):
+        with pytest.raises(ProbeFailed, match=r"no answer within 0.1 s"):
             prober.call(0.1, time.sleep, 60)
         assert prober.call(60, os.getpid) != pid
 
@@ -74,7 +74,7 @@ def test_an_operation_that_writes_something_else_is_found(monkeypatch):
     x = torch.linspace(-3, 5, 2 * float8_kernels.COLUMNS)
     calls = [*float8_kernels.calls(x, Format()), *float8_kernels.sums(x, Format())]
     assert len({call.operation for call in calls}) == 7
-    assert all(call.is_right() for call in calls)
+    assert all(call.matches_reference() for call in calls)
     unpack = reference.unpack
     monkeypatch.setattr(reference, "unpack", lambda *arguments: unpack(*arguments).add_(1e-6))
-    assert [call.name for call in calls if not call.is_right()] == ["unpack, f32"]
+    assert [call.name for call in calls if not call.matches_reference()] == ["unpack, f32"]

@@ -1,7 +1,6 @@
-"""The launcher, from torch ops down to a driver: a stand-in for one runs the launches that it is given on the CPU.
+"""The GPU launcher, from the torch ops down to a fake driver that runs kernels on the CPU.
 
-The package's code objects need GPUs that a test machine lacks, so the modules here are ELF images with the kernels'
-names and nothing else; real ones are looked into where the compiler for them is there.
+The modules here are ELF images that contain only the kernels' names. test_isa.py loads real code objects.
 """
 
 from __future__ import annotations
@@ -44,21 +43,21 @@ def gpu(request: pytest.FixtureRequest, driver_library: ctypes.CDLL, code_object
 
 
 def results(kernels: Any, dtype: torch.dtype, format: Format, device: str = "cpu") -> list[torch.Tensor]:
-    """What all operations, of a Kernels or of the reference, make of tensors of all kinds."""
-    found = []
+    """Run all operations of an implementation on a variety of tensors."""
+    outputs = []
     for made in (special_blocks(dtype), spread(4097, seed=1, dtype=dtype), spread(1, seed=2, dtype=dtype)):
         x, residual = made.to(device), spread(made.numel(), seed=3).to(device)
         wire = kernels.quantize_pack(x, 3, format)
         part = Layout(format=format, numel=x.numel(), segments=3).segment
-        found += [
+        outputs += [
             wire,
             kernels.unpack(wire, x.numel(), dtype, format),
             kernels.quantize_pack_ef(x, residual, 3, format),
         ]
-        found += [residual, kernels.reduce_segments(wire, part, format), kernels.reduce_requant(wire, format)]
+        outputs += [residual, kernels.reduce_segments(wire, part, format), kernels.reduce_requant(wire, format)]
     rows = spread(7 * 384, seed=5, dtype=dtype).view(7, 384).to(device)
     raw = kernels.quantize_rows(rows, format)
-    return [*found, raw, kernels.dequantize_rows(raw, dtype, format)]
+    return [*outputs, raw, kernels.dequantize_rows(raw, dtype, format)]
 
 
 every_format = pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
@@ -68,8 +67,8 @@ every_dtype = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], 
 @every_format
 @every_dtype
 def test_every_operation_gives_the_references_bytes(gpu, format, dtype):
-    for ours, theirs in zip(results(gpu.launcher, dtype, format), results(reference, dtype, format), strict=True):
-        same(ours, theirs)
+    for actual, wanted in zip(results(gpu.launcher, dtype, format), results(reference, dtype, format), strict=True):
+        same(actual, wanted)
 
 
 @pytest.mark.gpu
@@ -78,12 +77,14 @@ def test_every_operation_gives_the_references_bytes(gpu, format, dtype):
 @every_dtype
 def test_a_gpu_gives_the_references_bytes(format, dtype):
     kernels = Launcher.on(torch.device("cuda:0"))
-    for ours, theirs in zip(results(kernels, dtype, format, "cuda:0"), results(reference, dtype, format), strict=True):
-        same(ours.cpu(), theirs)
+    for actual, wanted in zip(
+        results(kernels, dtype, format, "cuda:0"), results(reference, dtype, format), strict=True
+    ):
+        same(actual.cpu(), wanted)
 
 
 def test_torch_ops_on_a_gpu(driver_library, code_objects, monkeypatch, caplog):
-    """Tensors that say they are on a ROCm device are all that a test must do without."""
+    """Covers the whole ROCm path, except that the tensors are on the CPU."""
     gpu = StandIn(driver_library, "gfx942", code_objects)
     properties = SimpleNamespace(gcnArchName="gfx942:sramecc+:xnack-", multi_processor_count=304)
     monkeypatch.setattr(torch.version, "hip", "7.2")
@@ -103,7 +104,7 @@ def test_torch_ops_on_a_gpu(driver_library, code_objects, monkeypatch, caplog):
 
 
 def test_gpus_read_bytes_at_multiples_of_four(gpu, monkeypatch):
-    """Wires may lie anywhere all the same, and so may what results are written into."""
+    """The ops copy unaligned inputs and outputs."""
     monkeypatch.setattr(ops, "implementation", lambda device: gpu.launcher)
     wire = reference.quantize_pack(WIDE, 2, E4M3)
     for shift in (1, 2, 4):
@@ -121,7 +122,7 @@ def test_gpus_read_bytes_at_multiples_of_four(gpu, monkeypatch):
 
 
 def test_the_argument_travels_by_value(gpu):
-    """Byte for byte as the kernel's struct, whose fields and padding are written out here once more."""
+    """The argument matches the kernel's struct, including padding."""
     x = spread(1000, seed=1)
     wire = gpu.launcher.quantize_pack(x, 2, E4M3)
     [launch] = gpu.launches()
@@ -156,8 +157,8 @@ def test_a_module_is_loaded_once_and_a_function_found_once(gpu):
     ]
     f32, bf16 = "quantize_pack_f32_e4m3", "quantize_pack_bf16_e4m3"
     launch = "ModuleLaunchKernel" if gpu.launcher.driver.launch_call.startswith("hip") else "LaunchKernel"
-    found = [f"ModuleGetFunction {f32}", f"{launch} {f32}", f"{launch} {f32}"]
-    assert calls == ["ModuleLoadData", *found, f"ModuleGetFunction {bf16}", f"{launch} {bf16}", f"{launch} {f32}"]
+    outputs = [f"ModuleGetFunction {f32}", f"{launch} {f32}", f"{launch} {f32}"]
+    assert calls == ["ModuleLoadData", *outputs, f"ModuleGetFunction {bf16}", f"{launch} {bf16}", f"{launch} {f32}"]
 
 
 def test_the_threads_own_device_is_left_as_it_was(gpu):
