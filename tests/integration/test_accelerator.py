@@ -23,7 +23,8 @@ from monarch_titan.control.events import (
 )
 from tests.accelerator.__main__ import build
 from tests.integration import warm
-from tests.integration.harness import ROOT, TrainingRun
+from tests.integration.harness import TrainingRun
+from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
 
