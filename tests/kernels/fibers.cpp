@@ -1,5 +1,10 @@
 // All operations as a GPU runs them, each thread a fiber (fibers.h), and kernels that only tests run.
+#if defined(MT_SOFT)  // only the conversions differ, and these two operations cover them
+#include "../../kernels/quantize_pack.hip"
+#include "../../kernels/unpack.hip"
+#else
 #include "../../kernels/cpu/variant.cpp"
+#endif
 
 // The conversions that stand for the GPU's, one at a time.
 extern "C" MT_EXPORT float decode_e4m3(uint8_t code) { return conversions::decode(code); }

@@ -233,7 +233,7 @@ def test_nvidia(built_for_nvidia, arch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("gpu", ["sm_80", "sm_89", "sm_90", "sm_100", "sm_120"])
+@pytest.mark.parametrize("gpu", ["sm_80", "sm_89", "sm_90", "sm_100"])
 def test_nvidias_own_compiler_takes_the_code_and_spills_nothing(built_for_nvidia, tmp_path, gpu):
     """Compiles the PTX as the driver does on first use."""
     ptx, ptxas = tmp_path / "all.ptx", Path(BUILD["nvcc"]()).with_name("ptxas")

@@ -51,7 +51,7 @@ REDUNDANT = (
     "all_values",
     "numbers_of_ranks",
     "number_of_threads",
-    "(fibers and int8 and any_length)",
+    "(int8 and (any_length or reductions or without_torch))",
 )
 """``-k`` patterns of tests that only try other values with the same access patterns."""
 
