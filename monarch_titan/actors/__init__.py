@@ -1,1 +1,1 @@
-"""Monarch actors: thin, they translate calls and faults. Nothing here loads torch before a trainer trains."""
+"""Monarch actors that start, watch and stop the processes of replicas. Importing them does not load torch."""

@@ -1,16 +1,16 @@
-"""Trainer processes in a fraction of a second: one process imports TorchTitan and forks Monarch's procs on request.
+"""Fork server: one process imports TorchTitan and forks Monarch's procs from it in a fraction of a second.
 
-Importing TorchTitan costs a process about 5 s of CPU time and 600 MB. A forked proc has the modules at once and
-shares most of their memory. Three kinds of processes take part, one file each:
+Importing TorchTitan costs a process about 5 s of CPU time and 600 MB. A forked proc has the modules at once and shares
+most of their memory. Three kinds of processes take part, with one file each:
 
-- the controller holds a :class:`ForkServer`, which starts the server and makes Monarch's bootstrap command;
+- the owner (the controller or a host agent) holds a :class:`ForkServer`, which starts the server and builds Monarch's
+  bootstrap command;
 - the server (``forkserver_main.py``) imports the modules and forks;
-- a client (``forkserver_client.py``) for each proc is what Monarch starts, watches and kills in the proc's place.
+- one client (``forkserver_client.py``) per proc is the proxy that Monarch starts, watches and kills.
 
-Whatever the signal, none outlives the one before it: controller, server, procs. The server reads the controller's end
-from a socket pair, the kernel kills procs whose server dies. A client ends as its proc does, and takes its proc along
-when it is killed itself. Procs find an accelerator as if they had started by themselves: the server never touches one,
-whose driver would not survive the fork, and says so where importing does.
+The server never outlives its owner, whose exit closes their socket pair, and the kernel kills the procs when the server
+dies. A client exits as its proc does, and killing a client kills its proc. GPU drivers do not survive a fork, so the
+server never initializes a GPU and refuses to start if an import does.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ SERVER = [sys.executable, "-m", "monarch_titan.actors.forkserver_main"]
 CLIENT = Path(__file__).with_name("forkserver_client.py")
 SOCKET = "fork"
 SOCKET_VARIABLE = "MONARCH_TITAN_FORK_SERVER"
-"""Where a client finds the socket that is not told: each host has a fork server of its own, and all get one command."""
+"""Environment variable with the server's socket: each host has its own server, but all hosts get the same command."""
 MODULE_VARIABLE = "MONARCH_TITAN_FORKED_MODULE"
-"""What a client wants run as ``python -m`` does it, in place of Monarch."""
+"""Environment variable with a module that the fork runs like ``python -m``, instead of Monarch's main."""
 READY = b"ready"
 READY_SECONDS = 600.0
-"""Longest wait for the modules, which may come from a slow disk; a server that fails says so at once."""
+"""Timeout for the imports, which may come from a slow disk. A failed import is reported at once."""
 STOP_SECONDS = 5.0
 
 
@@ -50,45 +50,44 @@ class ForkServerError(RuntimeError):
 
 
 class ForkServer:
-    """Makes Monarch start procs by forking a process that has the modules loaded.
+    """Starts Monarch's procs by forking a process that has already imported the modules.
 
     Args:
-        modules: what the server imports. Importing them must start no thread and must not import monarch.
-        log: the file that receives what the server prints; by default it prints where the controller does.
+        modules: modules to import. They must not start a thread or import monarch.
+        log: file for the server's output; by default it inherits the owner's streams.
     """
 
     def __init__(self, modules: Sequence[str], log: Path | None = None) -> None:
         self.modules = tuple(modules)
         self.log = log
-        self._server: _Running | None = None
+        self._server: _ServerProcess | None = None
         self._ready = self._was_ready = False
         self._waiting = asyncio.Lock()
 
     def start(self) -> None:
         """Start the server and return at once; it is ready some seconds later."""
         self.stop()
-        self._server = _Running(self.modules, self.log)
+        self._server = _ServerProcess(self.modules, self.log)
 
     @property
     def has_served(self) -> bool:
-        """Whether it was ever ready."""
+        """Whether the server has ever been ready."""
         return self._was_ready
 
     @property
     def pid(self) -> int | None:
-        """The server's process id, None while it does not run."""
+        """The server's process id, or None if it is not running."""
         return self._server.pid if self._server and self._server.exit_code is None else None
 
     async def ready(self, timeout: float = READY_SECONDS) -> None:
-        """Return when procs can be forked; a server that died since it was last ready is started again.
+        """Wait until procs can be forked. Restarts a server that has died since it was last ready.
 
         Raises:
-            ForkServerError: the server could not import its modules, cannot fork after it has, or took longer than
-                ``timeout`` seconds.
+            ForkServerError: an import failed, made forking unsafe or took longer than ``timeout`` seconds.
         """
         async with self._waiting:
             if self._was_ready and self.pid is None:
-                logger.warning("the fork server died; starting it again")
+                logger.warning("the fork server died; restarting it")
                 self.start()
             if self._server is None:
                 raise ForkServerError("the fork server was not started")
@@ -97,15 +96,15 @@ class ForkServer:
                     await self._server.ready(timeout)
                 except ForkServerError:
                     if self._was_ready:
-                        self.stop()  # whoever asks next starts another
+                        self.stop()  # the next call starts a new server
                     raise
                 self._ready = self._was_ready = True
-            self._server.ended()  # what nobody asks for would fill the socket
+            self._server.exit_codes()  # unread exit codes would fill the socket
 
     def bootstrap(self, env: Mapping[str, str]) -> Any:
-        """The ``BootstrapCommand`` for ``spawn_procs(bootstrap_command=...)``, with ``env`` for the procs.
+        """Build the command for ``spawn_procs(bootstrap_command=...)``, with ``env`` for the procs.
 
-        Ask for it after :meth:`ready`. What a module reads from the environment at import is settled by then.
+        Call it after :meth:`ready`. ``env`` does not affect variables that the modules read at import.
         """
         from monarch.actor import default_bootstrap_cmd
 
@@ -115,16 +114,16 @@ class ForkServer:
 
     @property
     def client_command(self) -> list[str]:
-        """The command line of a client: a proc to whoever starts it. Neither site packages nor PYTHON* reach it."""
+        """Command line of a client, which ignores site packages and PYTHON* variables."""
         if self._server is None:
             raise ForkServerError("the fork server was not started")
         return [sys.executable, "-I", "-S", str(CLIENT), self._server.socket]
 
     async def exit_code(self, pid: int, timeout: float = 5.0) -> int | None:
-        """How a forked proc ended, as ``subprocess`` puts it (-9: SIGKILL); None when it is not known in time."""
+        """Return a forked proc's exit code as in ``subprocess`` (-9: SIGKILL), or None after ``timeout`` seconds."""
         deadline = asyncio.get_running_loop().time() + timeout
         while self._server is not None:
-            if (code := self._server.ended().get(pid)) is not None:
+            if (code := self._server.exit_codes().get(pid)) is not None:
                 return code
             if asyncio.get_running_loop().time() > deadline:
                 break
@@ -132,49 +131,49 @@ class ForkServer:
         return None
 
     def stop(self) -> None:
-        """Kill the server and every proc it forked, and return when they are gone."""
+        """Kill the server and all its procs, and wait until they have exited."""
         self._ready = False
         if self._server is not None:
             self._server.stop()
             self._server = None
 
 
-class _Running:
-    """One server process, its socket and the socket pair that tells it when the controller ends."""
+class _ServerProcess:
+    """One server process, its socket and the socket pair by which it notices its owner's exit."""
 
     def __init__(self, modules: Sequence[str], log: Path | None) -> None:
         self.folder = tempfile.mkdtemp(prefix="fork-", dir=upstream.socket_folder())
         self.socket = os.path.join(self.folder, SOCKET)
         self.log = log
-        self.lifeline, theirs = socket.socketpair()
+        self.lifeline, server_end = socket.socketpair()
         self.lifeline.setblocking(False)
-        with theirs, open(log or os.devnull, "ab") as output:
+        with server_end, open(log or os.devnull, "ab") as output:
             self.process = subprocess.Popen(
                 [*SERVER, self.socket, *modules],
-                stdin=theirs.fileno(),
+                stdin=server_end.fileno(),
                 stdout=output if log else None,
                 stderr=output if log else None,
                 start_new_session=True,  # Ctrl-C reaches the procs through Monarch and their clients
             )
         self.pid = self.process.pid
-        self._ended: dict[int, int] = {}
+        self._exit_codes: dict[int, int] = {}
         self._unread = b""
 
-    def ended(self) -> dict[int, int]:
-        """Process id -> exit code of the procs that have ended."""
+    def exit_codes(self) -> dict[int, int]:
+        """Read new reports from the server; return process id -> exit code for all procs that have exited."""
         with contextlib.suppress(BlockingIOError):
             while received := self.lifeline.recv(65536):
                 self._unread += received
         *lines, self._unread = self._unread.split(b"\n")
-        self._ended |= {int(pid): int(code) for pid, code in map(bytes.split, lines)}
-        return self._ended
+        self._exit_codes |= {int(pid): int(code) for pid, code in map(bytes.split, lines)}
+        return self._exit_codes
 
     @property
     def exit_code(self) -> int | None:
         return self.process.poll()
 
     async def ready(self, timeout: float) -> None:
-        """Return when the server has said so; raises ForkServerError otherwise."""
+        """Wait until the server reports that it is ready. Raises ForkServerError."""
         try:
             async with asyncio.timeout(timeout):
                 answer = await asyncio.get_running_loop().sock_recv(self.lifeline, 4096)

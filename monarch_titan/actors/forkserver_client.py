@@ -1,9 +1,8 @@
-"""Stands in for a forked proc where Monarch started and watches a process of its own.
+"""Proxy for a forked proc: the child process that Monarch starts and watches.
 
-Monarch runs this file by its path with ``python -I -S``, once for each proc. It asks the fork server for the real
-proc, passes on what Monarch gave it (environment, working directory, standard streams, signals) and ends as the
-proc ends: with its exit code, or by the signal that killed it. It stays small, 10 MB and 10 ms, because it imports
-nothing but a few modules of the standard library; so it shares no code with the rest of the package.
+Monarch runs this file by its path with ``python -I -S``, once per proc. The client requests the real proc from the fork
+server, forwards its environment, working directory, standard streams and signals, and exits with the proc's exit code
+or signal. To stay at 10 MB and 10 ms, it imports only a few standard modules and nothing from this package.
 """
 
 import os
@@ -16,7 +15,7 @@ FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signa
 
 
 def run_proc(server: str) -> int:
-    """The exit code of a proc forked by the server at this socket; minus the signal where one killed it."""
+    """Run a proc through the server at this socket; return its exit code, which is negative for a signal."""
     connection = socket.socket(socket.AF_UNIX)
     try:
         connection.connect(server)
@@ -44,10 +43,10 @@ def send_request(connection: socket.socket) -> None:
     connection.sendall(request)
 
 
-def end(code: int) -> None:
-    """Leave the way the proc did."""
+def exit_like_proc(code: int) -> None:
+    """Exit with the proc's exit code, or by the signal that killed it."""
     if code < 0:
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file is the proc's to leave, not ours
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # only the proc should dump core
         if -code != signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
         os.kill(os.getpid(), -code)
@@ -55,4 +54,4 @@ def end(code: int) -> None:
 
 
 if __name__ == "__main__":
-    end(run_proc(sys.argv[1] if len(sys.argv) > 1 else os.environ["MONARCH_TITAN_FORK_SERVER"]))
+    exit_like_proc(run_proc(sys.argv[1] if len(sys.argv) > 1 else os.environ["MONARCH_TITAN_FORK_SERVER"]))

@@ -1,7 +1,7 @@
 """The fork server's process: imports modules once, then forks a Monarch proc for each client that connects.
 
-Started by :class:`monarch_titan.actors.forkserver.ForkServer` as ``python -m ... SOCKET MODULE...`` with one end of a
-socket pair as standard input: it answers there when it is ready and sees there the controller's end.
+:class:`monarch_titan.actors.forkserver.ForkServer` starts it as ``python -m ... SOCKET MODULE...``. Standard input is
+one end of a socket pair, over which the server reports readiness and exit codes and notices its owner's exit.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ REQUEST_SECONDS = 5.0
 
 @dataclass(kw_only=True, slots=True, frozen=True)
 class Request:
-    """What a client passes on to its proc."""
+    """Working directory, environment and streams that a client passes to its proc."""
 
     folder: bytes
     environment: dict[bytes, bytes]
@@ -52,7 +52,7 @@ class Request:
 
     @classmethod
     def receive(cls, connection: socket.socket) -> Request:
-        """Read what the client's ``send_request`` writes; raises OSError when the client dies or stalls."""
+        """Read the message of the client's ``send_request``. Raises OSError if the client dies or stalls."""
         header, streams, _, _ = socket.recv_fds(connection, 4, 3)
         try:
             folder, *variables = read_exactly(connection, int.from_bytes(header, "big")).split(b"\0")
@@ -63,7 +63,7 @@ class Request:
 
 
 def read_exactly(connection: socket.socket, size: int) -> bytes:
-    """The next ``size`` bytes, at least one; raises ConnectionError when they do not come."""
+    """Read ``size`` bytes, at least one. Raises ConnectionError if the connection closes first."""
     body = b""
     while not body or len(body) < size:
         chunk = connection.recv(size - len(body))
@@ -83,14 +83,14 @@ class Proc:
     """A forked proc and the client that stands in for it."""
 
     pid: int
-    end: FileIO
-    """Pid file descriptor, readable once the proc has ended."""
+    pidfd: FileIO
+    """Becomes readable when the proc exits."""
     client: socket.socket
     reaped: bool = False
 
 
 class Server:
-    """Forks procs and ties their lives to those of their clients, in one thread and one poll loop."""
+    """Forks procs and ties their lifetimes to their clients, in a single-threaded poll loop."""
 
     def __init__(self, lifeline: socket.socket, listener: socket.socket) -> None:
         self.lifeline = lifeline
@@ -99,11 +99,11 @@ class Server:
         self.procs: list[Proc] = []
         # Not epoll: its kernel object would be shared with the forked procs.
         self.events = selectors.PollSelector()
-        self.events.register(lifeline, selectors.EVENT_READ, self._controller_ended)
+        self.events.register(lifeline, selectors.EVENT_READ, self._owner_exited)
         self.events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
 
     def serve(self) -> None:
-        """Fork procs until the controller ends, then kill those that are left."""
+        """Fork procs until the owner exits, then kill the remaining procs."""
         while not self.orphaned:
             for key, _ in self.events.select():
                 key.data()
@@ -112,7 +112,7 @@ class Server:
         for proc in self.procs:
             os.waitpid(proc.pid, 0)
 
-    def _controller_ended(self) -> None:
+    def _owner_exited(self) -> None:
         self.orphaned = True
 
     def _accept(self, listener: socket.socket) -> None:
@@ -121,12 +121,12 @@ class Server:
         try:
             proc = self._fork(client)
         except OSError as error:
-            logger.warning("a proc was not forked: %s", error)
+            logger.warning("could not fork a proc: %s", error)
             client.close()
             return
         self.procs.append(proc)
-        self.events.register(proc.end, selectors.EVENT_READ, partial(self._proc_ended, proc))
-        self.events.register(client, selectors.EVENT_READ, partial(self._client_spoke, proc))
+        self.events.register(proc.pidfd, selectors.EVENT_READ, partial(self._proc_exited, proc))
+        self.events.register(client, selectors.EVENT_READ, partial(self._forward_signals, proc))
 
     def _fork(self, client: socket.socket) -> Proc:
         request = Request.receive(client)
@@ -137,23 +137,23 @@ class Server:
                 become_proc(request, self)
         finally:
             close_all(request.streams)
-        return Proc(pid=pid, end=FileIO(os.pidfd_open(pid)), client=client)
+        return Proc(pid=pid, pidfd=FileIO(os.pidfd_open(pid)), client=client)
 
-    def _proc_ended(self, proc: Proc) -> None:
-        """Pass the proc's end on to its client."""
+    def _proc_exited(self, proc: Proc) -> None:
+        """Reap a proc and send its exit code to its client and to the owner."""
         _, status = os.waitpid(proc.pid, 0)
         proc.reaped = True
         self.procs.remove(proc)
-        self.events.unregister(proc.end)
-        proc.end.close()
+        self.events.unregister(proc.pidfd)
+        proc.pidfd.close()
         code = os.waitstatus_to_exitcode(status)
         with contextlib.suppress(OSError):  # the client ended first
             proc.client.send(code.to_bytes(2, "big", signed=True))
-        with contextlib.suppress(OSError):  # a controller that never reads is not waited for
+        with contextlib.suppress(OSError):  # never block on an owner that does not read
             self.lifeline.send(f"{proc.pid} {code}\n".encode(), socket.MSG_DONTWAIT)
 
-    def _client_spoke(self, proc: Proc) -> None:
-        """Pass signals on to the proc; a client that was killed takes the proc along."""
+    def _forward_signals(self, proc: Proc) -> None:
+        """Forward a client's signals to its proc, and kill the proc if the client has died."""
         try:
             signals = proc.client.recv(64)
         except ConnectionResetError:
@@ -166,20 +166,20 @@ class Server:
                 os.kill(proc.pid, number)
 
     def close_in_fork(self) -> None:
-        """Close the server's descriptors: an open copy in a proc would hide the end of another from its client."""
+        """Close the server's descriptors in a proc, where open copies would hide an exit from other clients."""
         for key in list(self.events.get_map().values()):
             cast(socket.socket | FileIO, key.fileobj).close()
 
 
 def become_proc(request: Request, server: Server) -> NoReturn:
-    """Turn a fork of the server into the proc its client asked for.
+    """Turn a fork of the server into the requested proc.
 
-    It ends by ``os._exit``: the interpreter's orderly end would also run what the server registered for its own.
+    The proc ends with ``os._exit``, because a normal exit would also run the server's exit handlers.
     """
     code = 1
     try:
         end_with_parent()
-        if os.getppid() == server.pid:  # else it died before the kernel knew that it matters
+        if os.getppid() == server.pid:  # otherwise the server died before the call above
             server.close_in_fork()
             code = run_proc(request)
             logging.shutdown()
@@ -190,25 +190,25 @@ def become_proc(request: Request, server: Server) -> NoReturn:
 
 
 def run_proc(request: Request) -> int:
-    """The exit code of Monarch's main, or of the module that is asked for, run with what the client passed on."""
+    """Run Monarch's main, or the requested module, in the client's environment; return the exit code."""
     from monarch_titan.upstream import monarch_bootstrap_main
 
     try:
-        take_over(request)
+        apply_request(request)
         reseed()
         if module := os.environ.pop(MODULE_VARIABLE, ""):
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         else:
             monarch_bootstrap_main()
-    except SystemExit as end:
-        return end.code if isinstance(end.code, int) else int(end.code is not None)
+    except SystemExit as stop:
+        return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except BaseException as error:  # as the interpreter does at the end of a main
         sys.excepthook(type(error), error, error.__traceback__)
         return 1
     return 0
 
 
-def take_over(request: Request) -> None:
+def apply_request(request: Request) -> None:
     """Give this process the client's streams, environment, working directory and import path."""
     for target, stream in enumerate(request.streams):
         os.dup2(stream, target)
@@ -224,7 +224,7 @@ def take_over(request: Request) -> None:
 
 
 def reseed() -> None:
-    """Use as many threads as the environment says, and make procs differ in their random numbers."""
+    """Set torch's thread count from the environment, and give this proc its own random seeds."""
     if numpy := sys.modules.get("numpy"):
         numpy.random.seed()
     if torch := sys.modules.get("torch"):
@@ -247,21 +247,21 @@ def preload(modules: Sequence[str]) -> None:
         names = ", ".join((task / "comm").read_text().strip() for task in tasks)
         raise ForkServerError(f"importing {', '.join(modules)} started threads, which do not survive a fork: {names}")
     if "torch" in sys.modules and not upstream.can_be_forked():
-        raise ForkServerError(f"importing {', '.join(modules)} touches the accelerator, which no fork could use then")
+        raise ForkServerError(f"importing {', '.join(modules)} initializes the GPU, which a fork then cannot use")
     gc.collect()
     gc.freeze()  # the collector would write to, and so unshare, the memory that procs inherit
 
 
 @contextlib.contextmanager
-def interrupted_by_end_of(lifeline: socket.socket) -> Generator[None, None, None]:
-    """Exit as soon as the other end of the socket pair is closed, although nobody reads from this one."""
-    signal.signal(signal.SIGIO, lambda *_: sys.exit("the controller is gone"))
+def exit_when_closed(lifeline: socket.socket) -> Generator[None, None, None]:
+    """Exit as soon as the other end of the socket pair closes, even while the block is busy."""
+    signal.signal(signal.SIGIO, lambda *_: sys.exit("the fork server's owner has exited"))
     flags = fcntl.fcntl(lifeline, fcntl.F_GETFL)
     fcntl.fcntl(lifeline, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(lifeline, fcntl.F_SETFL, flags | os.O_ASYNC)
     try:
-        if select.select([lifeline], [], [], 0)[0]:  # closed before the kernel was told to say so
-            sys.exit("the controller is gone")
+        if select.select([lifeline], [], [], 0)[0]:  # closed before SIGIO was enabled
+            sys.exit("the fork server's owner has exited")
         yield
     finally:
         fcntl.fcntl(lifeline, fcntl.F_SETFL, flags)
@@ -269,17 +269,17 @@ def interrupted_by_end_of(lifeline: socket.socket) -> Generator[None, None, None
 
 
 def main(path: str, *modules: str) -> int:
-    """Serve on a new socket at ``path`` until the controller ends, then remove the socket and its folder."""
+    """Serve on a new socket at ``path`` until the owner exits, then remove the socket and its folder."""
     lifeline = socket.socket(fileno=os.dup(0))
-    with open(os.devnull, "rb") as nothing:
-        os.dup2(nothing.fileno(), 0)
-    getproctitle()  # finds where the name is by the environment, which procs exchange for another
+    with open(os.devnull, "rb") as devnull:
+        os.dup2(devnull.fileno(), 0)
+    getproctitle()  # locates the title by way of the original environment, which procs replace
     os.environ.update(PRELOAD_ENVIRONMENT)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(path)
     listener.listen(128)  # clients that come early wait
     try:
-        with interrupted_by_end_of(lifeline):
+        with exit_when_closed(lifeline):
             preload(modules)
         sys.stdout.flush()  # or each proc would print it again
         lifeline.send(READY)
@@ -295,5 +295,5 @@ def main(path: str, *modules: str) -> int:
 
 
 if __name__ == "__main__":
-    # Not sys.exit: taking the modules down again costs time and makes some of them complain.
+    # Not sys.exit: finalizing the modules is slow, and some of them print warnings.
     os._exit(main(*sys.argv[1:]))

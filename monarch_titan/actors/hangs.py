@@ -1,4 +1,4 @@
-"""Notices that a rank has hung: frozen, or in a step that does not end."""
+"""Detection of hung ranks: frozen processes and steps that never end."""
 
 from __future__ import annotations
 
@@ -11,85 +11,89 @@ from monarch_titan.actors.process_exit import awaited
 
 T = TypeVar("T")
 
-# How often each rank is asked for a sign of life.
-SIGN_SECONDS = 1.0
+# Interval at which each rank is polled for a heartbeat.
+HEARTBEAT_SECONDS = 1.0
 
 
 async def hung_rank(trainers: Any, ranks: list[int], stall_timeout_seconds: float) -> tuple[int | None, str]:
-    """Wait until a rank has hung.
+    """Wait until a rank hangs.
 
     Args:
         trainers: the mesh of TrainerActors.
-        stall_timeout_seconds: limit for the first sign of life, which a rank gives when its libraries are loaded.
+        stall_timeout_seconds: timeout for a rank's first heartbeat, which follows its imports.
 
     Returns:
-        Which rank, None if all answer and only a step does not end, and the cause to tell the user.
+        The rank and the cause for the user. The rank is None if all ranks answer but a step does not end.
     """
     stuck: asyncio.Queue[tuple[str, float]] = asyncio.Queue()
-    excused = set(ranks)
-    silences = [
-        asyncio.create_task(_silence(trainers.slice(gpus=rank), rank, stall_timeout_seconds, excused, stuck))
+    in_long_phase = set(ranks)
+    monitors = [
+        asyncio.create_task(_monitor_rank(trainers.slice(gpus=rank), rank, stall_timeout_seconds, in_long_phase, stuck))
         for rank in ranks
     ]
-    found = asyncio.create_task(stuck.get())
+    stuck_step = asyncio.create_task(stuck.get())
     try:
-        await asyncio.wait([found, *silences], return_when=asyncio.FIRST_COMPLETED)
-        if found.done():
-            # It may be stuck in a collective with a rank that froze within that step, and was asked a little later.
-            patience = found.result()[1] + 2 * SIGN_SECONDS
-            await asyncio.wait(silences, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
-        for rank, silence in zip(ranks, silences, strict=True):
-            if silence.done():
-                return rank, silence.result()
-        return None, found.result()[0]
+        await asyncio.wait([stuck_step, *monitors], return_when=asyncio.FIRST_COMPLETED)
+        if stuck_step.done():
+            # The step may be stuck in a collective with a frozen rank whose timeout expires a little later.
+            grace = stuck_step.result()[1] + 2 * HEARTBEAT_SECONDS
+            await asyncio.wait(monitors, timeout=grace, return_when=asyncio.FIRST_COMPLETED)
+        for rank, monitor in zip(ranks, monitors, strict=True):
+            if monitor.done():
+                return rank, monitor.result()
+        return None, stuck_step.result()[0]
     finally:
-        for task in (found, *silences):
+        for task in (stuck_step, *monitors):
             task.cancel()
 
 
-async def _silence(
-    trainer: Any, rank: int, stall_timeout_seconds: float, excused: set[int], stuck: asyncio.Queue[tuple[str, float]]
+async def _monitor_rank(
+    trainer: Any,
+    rank: int,
+    stall_timeout_seconds: float,
+    in_long_phase: set[int],
+    stuck: asyncio.Queue[tuple[str, float]],
 ) -> str:
-    """Wait until a rank gives no sign of life; tells ``stuck`` of one whose step does not end.
+    """Return the cause when a rank's heartbeats stop, and report a step that does not end to ``stuck``.
 
-    Neither is said of a rank that stood still with its whole machine, and no step is stuck while another rank of the
-    replica is ``excused``: it loads data, say, and the others wait for it in a collective.
+    A suspended host causes neither. No step counts as stuck while a rank is ``in_long_phase``, such as loading data,
+    because the other ranks wait for it in a collective.
     """
     try:
-        # It says by itself when it can be asked: what hangs right after that has given a sign, too.
-        sign = await _answer(trainer.first_sign.call_one(), stall_timeout_seconds)
+        # This call returns right after the imports, so a rank that hangs just then has still sent a heartbeat.
+        heartbeat = await _with_timeout(trainer.first_sign.call_one(), stall_timeout_seconds)
     except TimeoutError:
         return f"it hung: its libraries were not loaded within {stall_timeout_seconds:.0f} s"
     except Exception:
         return await asyncio.Future()
     late = False
     while True:
-        if sign.may_take_long and not sign.late:
-            excused.add(rank)
+        if heartbeat.may_take_long and not heartbeat.late:
+            in_long_phase.add(rank)
         else:
-            excused.discard(rank)
-        was_late, late = late, sign.late and not excused
-        longest = sign.longest or 0.0
+            in_long_phase.discard(rank)
+        was_late, late = late, heartbeat.late and not in_long_phase
+        longest = heartbeat.longest or 0.0
         if late and not was_late:
-            await asyncio.sleep(longest)  # as long as the step may take that a machine or a late batch has held up
+            await asyncio.sleep(longest)  # let a step finish that a suspended host or a late batch has delayed
         elif late:
             usual = f"; the longest recent one took {longest:.1f} s" if longest else ""
-            await stuck.put((f"it hung: {sign.seconds:.0f} s in a step{usual}", longest))
-        await asyncio.sleep(SIGN_SECONDS)
+            await stuck.put((f"it hung: {heartbeat.seconds:.0f} s in a step{usual}", longest))
+        await asyncio.sleep(HEARTBEAT_SECONDS)
         try:
-            sign = await _answer(trainer.sign.call_one(), sign.silence)
+            heartbeat = await _with_timeout(trainer.sign.call_one(), heartbeat.silence)
         except TimeoutError:
-            return f"it hung: no sign of life for {sign.silence:.0f} s"
+            return f"it hung: no heartbeat for {heartbeat.silence:.0f} s"
         except Exception:
             return await asyncio.Future()
 
 
-async def _answer(call: Awaitable[T], limit: float) -> T:
-    """What a call returns. Raises TimeoutError after ``limit`` seconds, those left out in which this host slept."""
+async def _with_timeout(call: Awaitable[T], limit: float) -> T:
+    """Await a call. Raises TimeoutError after ``limit`` seconds, not counting time while this host was suspended."""
     answer = asyncio.ensure_future(awaited(call))
     try:
-        for _ in range(math.ceil(limit / SIGN_SECONDS)):
-            await asyncio.wait([answer], timeout=SIGN_SECONDS)
+        for _ in range(math.ceil(limit / HEARTBEAT_SECONDS)):
+            await asyncio.wait([answer], timeout=HEARTBEAT_SECONDS)
             if answer.done():
                 return answer.result()
         raise TimeoutError

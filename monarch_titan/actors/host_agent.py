@@ -1,8 +1,7 @@
-"""What a scheduler runs on each host of a replica: it starts processes for the controller, and ends with the run.
+"""The host agent, which a scheduler runs on each host of a replica to start processes for the controller.
 
-The host calls the controller, so that nobody has to know where a job will run, and keeps the line. Whichever of the two
-is lost, the other one knows: without a controller all processes here end, and the host waits for another one, which
-finds it as it was. The fork server stays meanwhile.
+The agent connects to the controller, so a job's hosts need not be known in advance. Both ends send heartbeats. If the
+controller is lost, the agent kills the replica's processes, keeps its fork server and waits for a new controller.
 """
 
 from __future__ import annotations
@@ -27,181 +26,181 @@ from monarch_titan import upstream
 from monarch_titan.actors.forkserver import MODULE_VARIABLE, SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.actors.process_exit import watched
 from monarch_titan.float8 import compiled
-from monarch_titan.launch.agent_connection import AgentConnection, ControllerEndpoint, LineLost
+from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.contracts import ADDRESS, HOST_NAME, reserved_port
 
-PLACE = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK", "MONARCH_TITAN_HOST")
-"""Variables in which schedulers say which host of a job this is."""
+INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK", "MONARCH_TITAN_HOST")
+"""Environment variables in which schedulers give the index of a host within its job."""
 
-PATIENCE_SECONDS = 120.0
-"""How long a host waits for a controller."""
+CONTROLLER_WAIT_SECONDS = 120.0
+"""Time without a controller after which the agent exits."""
 
-CALL_SECONDS = 3.0
+CONNECT_SECONDS = 3.0
 
-EXAMINATION = "monarch_titan.gpu_check.devices"
-EXAMINATION_SECONDS = 120.0
-"""After which an accelerator does not answer any more."""
+GPU_CHECK = "monarch_titan.gpu_check.devices"
+GPU_CHECK_SECONDS = 120.0
+"""Timeout of the GPU check, after which a GPU counts as hung."""
 
 
 async def serve(folder: Path, job: str | None) -> int:
-    """Be a host for the run in this folder, of this job or of any that lacks one; the exit code once it is over."""
+    """Serve the run in ``folder`` and return the exit code. Without ``job``, join any job that lacks a host."""
     if not folder.is_dir():
-        print(f"this host does not see {folder}, the run's folder", flush=True)
+        print(f"this host cannot find the run's folder {folder}", flush=True)
         return 1
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
-    host, alone_since, told = HostAgent(folder, job, stop), time.monotonic(), ""
+    agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
     try:
         while not stop.is_set():
-            if (line := await _call(folder)) is not None:
-                if (why := await host.work(line)) is None:
+            if (connected := await _connect(folder)) is not None:
+                if (reason := await agent.work(*connected)) is None:
                     return 0
-                if why != told:
-                    print(time.strftime("%X"), why, flush=True)
-                told = why
-                alone_since = time.monotonic()
-            elif time.monotonic() - alone_since > PATIENCE_SECONDS:
-                print(f"no controller answered for {PATIENCE_SECONDS:g} s, see {folder}/hosts.json", flush=True)
+                if reason != last_reason:
+                    print(time.strftime("%X"), reason, flush=True)
+                last_reason = reason
+                last_connected = time.monotonic()
+            elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
+                print(f"no controller answered for {CONTROLLER_WAIT_SECONDS:g} s, see {folder}/hosts.json", flush=True)
                 return 1
             await asyncio.sleep(0.5)
         return 0
     finally:
-        host.close()
+        agent.close()
 
 
-async def _call(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
-    """A line to the controller; None where there is none now."""
-    if (invited := ControllerEndpoint.read(folder)) is None:
+async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
+    """Connect to the controller; return None if there is none at the moment."""
+    if (endpoint := ControllerEndpoint.read(folder)) is None:
         return None
     try:
-        calling = asyncio.open_connection(invited.address, invited.port)
-        return AgentConnection(*await asyncio.wait_for(calling, CALL_SECONDS)), invited
+        connecting = asyncio.open_connection(endpoint.address, endpoint.port)
+        return AgentConnection(*await asyncio.wait_for(connecting, CONNECT_SECONDS)), endpoint
     except OSError:
         return None
 
 
 class HostAgent:
-    """This machine, as far as the run may use it.
+    """Runs the fork server and Monarch's worker on this host.
 
     Args:
-        stop: set when the scheduler wants it back.
+        stop: set when the scheduler stops the job.
     """
 
     def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
         self._folder, self._job, self._stop = folder, job, stop
         log = folder / "hosts" / f"{job or socket.gethostname()}.forkserver.log"
-        self._forks: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
-        self._found: dict[str, Any] | None = None
-        """What its accelerators are, and what is wrong with them."""
+        self._fork_server: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
+        self._gpu_report: dict[str, Any] | None = None
+        """Cached result of the GPU check."""
 
-    async def work(self, called: tuple[AgentConnection, ControllerEndpoint]) -> str | None:
-        """Start processes for as long as the controller wants; None when it needs them no more, or why it ended."""
-        line, invited = called
+    async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
+        """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
         try:
-            place = next((int(os.environ[name]) for name in PLACE if name in os.environ), None)
+            index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
             name = os.environ.get(HOST_NAME) or socket.gethostname()
-            line.say(word=invited.word, job=self._job, place=place, host=name)
-            wanted = await line.hear()
-            if "release" in wanted:
+            connection.send(word=endpoint.token, job=self._job, place=index, host=name)
+            request = await connection.receive()
+            if "release" in request:
                 return None
-            if (lacks := _lacks(**wanted["needs"])) is not None:
-                line.say(unfit=lacks)
-                return lacks
-            environment, start = await self._prepared(line.own_address, **wanted["start"])
+            if (missing := _unmet_requirement(**request["needs"])) is not None:
+                connection.send(unfit=missing)
+                return missing
+            environment, start = await self._prepare(connection.local_address, **request["start"])
             devices: list[str] = []
-            if needed := wanted["accelerators"]:
-                found = self._found = self._found or await _examined(environment, start)
-                devices = found["devices"]
+            if needed := request["accelerators"]:
+                report = self._gpu_report = self._gpu_report or await _check_gpus(environment, start)
+                devices = report["devices"]
                 if devices and len(devices) < needed:
-                    found["wrong"] = [
-                        f"it has {len(devices)} of the {needed} accelerators that a replica needs on a host"
-                    ]
-                if found["wrong"]:
-                    line.say(ill=(ill := "; ".join(found["wrong"])))
-                    return ill
-            with _worker(line.own_address, environment) as (port, worker):
-                line.say(address=line.own_address, port=port, start=start, devices=devices)
-                return await self._until_released(line, worker)
-        except LineLost as lost:
+                    report["wrong"] = [f"it has {len(devices)} of the {needed} GPUs that a replica needs on a host"]
+                if report["wrong"]:
+                    connection.send(ill=(fault := "; ".join(report["wrong"])))
+                    return fault
+            with _worker(connection.local_address, environment) as (port, worker):
+                connection.send(address=connection.local_address, port=port, start=start, devices=devices)
+                return await self._follow_orders(connection, worker)
+        except ConnectionLost as lost:
             return f"the controller: {lost}"
         finally:
-            line.close()
+            connection.close()
 
-    async def _prepared(
+    async def _prepare(
         self, address: str, forks: bool | None, alone: bool, tls: dict[str, str]
     ) -> tuple[dict[str, str], list[str]]:
-        """The environment of all processes here, and the command that starts one."""
+        """Start the fork server if wanted; return the environment and the command for new processes."""
         upstream.set_monarch_environment(forks=forks is not False)
         environment = {**os.environ, ADDRESS: address, **tls}
         environment.setdefault(compiled.CACHE, str(self._folder))
         if not alone:
             environment.setdefault("OMP_NUM_THREADS", "1")
-        if (interface := _interface(address)) is not None:  # a host's own name may lead to its loopback
+        if (interface := _interface(address)) is not None:  # the hostname may resolve to loopback
             environment.setdefault("GLOO_SOCKET_IFNAME", interface)
-        if forks is False or self._forks is None:
+        if forks is False or self._fork_server is None:
             return environment, [sys.executable]
         try:
-            if self._forks.pid is None:
-                self._forks.start()
-            await self._forks.ready()
-            *command, environment[SOCKET_VARIABLE] = self._forks.client_command
+            if self._fork_server.pid is None:
+                self._fork_server.start()
+            await self._fork_server.ready()
+            *command, environment[SOCKET_VARIABLE] = self._fork_server.client_command
             return environment, command
         except ForkServerError as error:
-            print(f"{error}. Each process starts from nothing, which takes longer.", flush=True)
+            print(f"{error}. Starting processes without it, which is slower.", flush=True)
             self.close()
             return environment, [sys.executable]
 
-    async def _until_released(self, line: AgentConnection, worker: subprocess.Popen[bytes]) -> str | None:
-        """Do what the controller says; None when that is to leave, or what else has ended."""
+    async def _follow_orders(self, connection: AgentConnection, worker: subprocess.Popen[bytes]) -> str | None:
+        """Follow the controller's orders. Return None on release, else why this host has to leave."""
         with contextlib.ExitStack() as stack:
-            ends = {"the worker ended": stack.enter_context(watched(worker.pid)), "the job was stopped": self._stop}
-            if self._forks is not None and self._forks.pid is not None:
-                ends["the fork server died"] = stack.enter_context(watched(self._forks.pid))
-            waits = {asyncio.create_task(event.wait()): why for why, event in ends.items()}
-            telling: list[asyncio.Task[None]] = []
+            ends = {
+                "its Monarch worker exited": stack.enter_context(watched(worker.pid)),
+                "the job was stopped": self._stop,
+            }
+            if self._fork_server is not None and self._fork_server.pid is not None:
+                ends["the fork server died"] = stack.enter_context(watched(self._fork_server.pid))
+            waits = {asyncio.create_task(event.wait()): reason for reason, event in ends.items()}
+            reporters: list[asyncio.Task[None]] = []
             try:
                 while True:
-                    heard = asyncio.create_task(line.hear())
-                    done, _ = await asyncio.wait([heard, *waits], return_when=asyncio.FIRST_COMPLETED)
-                    if heard not in done:
-                        heard.cancel()
-                        why = next(why for wait, why in waits.items() if wait in done)
-                        line.say(leaves=why)
-                        return why
-                    order = heard.result()
+                    receiving = asyncio.create_task(connection.receive())
+                    done, _ = await asyncio.wait([receiving, *waits], return_when=asyncio.FIRST_COMPLETED)
+                    if receiving not in done:
+                        receiving.cancel()
+                        reason = next(reason for wait, reason in waits.items() if wait in done)
+                        connection.send(leaves=reason)
+                        return reason
+                    order = receiving.result()
                     if "release" in order:
                         return None
                     if "watch" in order:
-                        telling = [
-                            *(task for task in telling if not task.done()),
-                            asyncio.create_task(self._tell_end(line, order["watch"])),
+                        reporters = [
+                            *(task for task in reporters if not task.done()),
+                            asyncio.create_task(self._report_exit(connection, order["watch"])),
                         ]
                     if "signal" in order:
                         with contextlib.suppress(ProcessLookupError):
                             os.kill(*order["signal"])
             finally:
-                for task in (*waits, *telling):
+                for task in (*waits, *reporters):
                     task.cancel()
 
-    async def _tell_end(self, line: AgentConnection, pid: int) -> None:
-        """Tell the controller when a process has ended, and how."""
+    async def _report_exit(self, connection: AgentConnection, pid: int) -> None:
+        """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()
-        line.say(pid=pid, code=None if self._forks is None else await self._forks.exit_code(pid))
+        connection.send(pid=pid, code=None if self._fork_server is None else await self._fork_server.exit_code(pid))
 
     def close(self) -> None:
-        """End all that is left."""
-        if self._forks is not None:
-            self._forks.stop()
-        self._forks = None
+        """Stop the fork server and its processes."""
+        if self._fork_server is not None:
+            self._fork_server.stop()
+        self._fork_server = None
 
 
 @contextlib.contextmanager
 def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
-    """A worker of Monarch at a port of this address; what it has started ends with it."""
+    """Run Monarch's worker on a free port of this address. The processes that it starts end with it."""
     port, reserved = reserved_port(address)
-    place = f"{upstream.monarch_scheme(environment)}://{address}:{port}"
-    command = [sys.executable, "-m", "monarch_titan.actors.monarch_worker", place]
+    url = f"{upstream.monarch_scheme(environment)}://{address}:{port}"
+    command = [sys.executable, "-m", "monarch_titan.actors.monarch_worker", url]
     with reserved, subprocess.Popen(command, env=environment, start_new_session=True) as process:
         try:
             yield port, process
@@ -209,37 +208,37 @@ def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, s
             process.kill()
 
 
-async def _examined(environment: dict[str, str], start: list[str]) -> dict[str, Any]:
-    """What ``hardware/examination.py`` says of this host."""
-    command = start if SOCKET_VARIABLE in environment else [*start, "-m", EXAMINATION]
-    asked = {**environment, MODULE_VARIABLE: EXAMINATION}
-    process = await asyncio.create_subprocess_exec(*command, env=asked, stdout=subprocess.PIPE)
+async def _check_gpus(environment: dict[str, str], start: list[str]) -> dict[str, Any]:
+    """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
+    command = start if SOCKET_VARIABLE in environment else [*start, "-m", GPU_CHECK]
+    variables = {**environment, MODULE_VARIABLE: GPU_CHECK}
+    process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=subprocess.PIPE)
     try:
-        said, _ = await asyncio.wait_for(process.communicate(), EXAMINATION_SECONDS)
-        wrong = upstream.describe_exit(process.returncode or 0)
+        output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
+        cause = upstream.describe_exit(process.returncode or 0)
         if not process.returncode:
-            return dict(json.loads(said.splitlines()[-1]))
+            return dict(json.loads(output.splitlines()[-1]))
     except TimeoutError:
         process.kill()
-        wrong = f"no answer within {EXAMINATION_SECONDS:g} s"
-    return {"devices": [], "wrong": [f"its accelerators cannot be looked at: {wrong}"]}
+        cause = f"no answer within {GPU_CHECK_SECONDS:g} s"
+    return {"devices": [], "wrong": [f"its GPU check failed: {cause}"]}
 
 
-def _lacks(files: list[str], versions: dict[str, str]) -> str | None:
-    """What this host has not, or has otherwise than the controller."""
+def _unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
+    """Describe the first missing file or mismatched package version; return None if there is none."""
     for file in files:
         if not Path(file).exists():
-            return f"it does not see {file}"
+            return f"it cannot find {file}"
     for package, version in versions.items():
-        if (own := importlib.metadata.version(package)) != version:
-            return f"it has {package} {own}, and the controller {version}"
+        if (installed := importlib.metadata.version(package)) != version:
+            return f"it has {package} {installed}, but the controller has {version}"
     return None
 
 
 def _interface(address: str) -> str | None:
-    """The name of the network interface that has an address."""
-    named = psutil.net_if_addrs().items()
-    return next((name for name, found in named if any(each.address == address for each in found)), None)
+    """Return the name of the network interface with this address."""
+    interfaces = psutil.net_if_addrs().items()
+    return next((name for name, entries in interfaces if any(each.address == address for each in entries)), None)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Monarch's part of a host: starts and ends processes there for the controller."""
+"""Monarch's worker on a host, which starts and stops processes for the controller."""
 
 import sys
 
@@ -6,7 +6,7 @@ from monarch_titan.actors.process_exit import end_with_parent
 
 
 def main(address: str) -> None:
-    """Serve at an address such as ``tcp://10.0.0.7:41439`` for as long as the host program lives."""
+    """Serve at an address such as ``tcp://10.0.0.7:41439`` until the host agent exits."""
     end_with_parent()
     from monarch.actor import run_worker_loop_forever
 

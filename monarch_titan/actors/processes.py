@@ -74,7 +74,7 @@ class ProcessStarter:
             except ForkServerError as error:
                 if self._needs_it or self._fork_server.has_served:
                     raise
-                logger.warning("%s. Each process starts from nothing, which takes longer.", error)
+                logger.warning("%s. Starting processes without it, which is slower.", error)
                 self._fork_server = None
         return default_bootstrap_cmd().with_env(environment)
 
@@ -199,7 +199,7 @@ class ReplicaProcesses:
             return
 
         async def tell(rank: int, pid: int) -> None:
-            await self._lent.end_of(rank // self._each, pid)
+            await self._lent.wait_for_exit(rank // self._each, pid)
             await self.tell(RankDied(rank))
 
         pids = await awaited(self._actor.remote_pids.call_one())
@@ -289,7 +289,7 @@ async def _while_alive(actor: Any, endpoint: Any, lent: MeshAllocation | None = 
     here = place == place_of_processes()
     with watched(pid) if here else contextlib.nullcontext(asyncio.Event()) as ended:
         call = asyncio.create_task(awaited(endpoint.call_one()))
-        end = asyncio.create_task(ended.wait() if lent is None or here else lent.end_of(0, pid))
+        end = asyncio.create_task(ended.wait() if lent is None or here else lent.wait_for_exit(0, pid))
         try:
             await asyncio.wait([call, end], return_when=asyncio.FIRST_COMPLETED)
             if not call.done():

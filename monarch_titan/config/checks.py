@@ -19,7 +19,7 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.launch.local import own_devices
+from monarch_titan.launch.local import local_devices
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.training import callbacks
 from monarch_titan.training.fragments import own_optimizer
@@ -92,7 +92,7 @@ def _check_devices(config: MonarchTrainer.Config) -> None:
     """Check that there is a GPU for each rank, or that the configuration can run without GPUs."""
     if upstream.accelerator() is None:
         titan.check_without_accelerator(config)
-    if (visible := own_devices()) is None:
+    if (visible := local_devices()) is None:
         return
     monarch, devices = config.monarch, len(visible.names)
     procs, spares = monarch.procs_per_host, f" and monarch.spares {monarch.spares}" if monarch.spares else ""

@@ -24,7 +24,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import GIB, measure
 from monarch_titan.gpu_check import devices, float8_kernels, nccl
 from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
-from monarch_titan.launch.local import Devices, own_devices
+from monarch_titan.launch.local import Devices, local_devices
 from monarch_titan.monitor.summary import RunSummary
 
 SLOW_LINK = 0.5
@@ -74,7 +74,7 @@ def check(expected: int | None, report: Path | None) -> int:
     for package in versions.packages():
         print(f"{package.name:<40}{package.version or 'missing':<16}tried: {package.range or 'any version'}")
     print(flush=True)
-    if (gpus := own_devices()) is None:
+    if (gpus := local_devices()) is None:
         raise ConfigError(f"this host must have a GPU that torch {torch.__version__} can use, and has none.")
     path = report or Path(time.strftime("monarch-titan-check-%Y%m%d-%H%M%S.json"))
     try:

@@ -1,1 +1,1 @@
-"""One file a scheduler: where the hosts of a replica come from."""
+"""Allocation of hosts for replicas, with one module per scheduler."""

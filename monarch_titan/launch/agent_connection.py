@@ -1,17 +1,18 @@
-"""A job of a scheduler and its hosts, as far as they have called.
+"""Heartbeat connection between a host agent and the controller, and the controller's records of hosts and jobs.
 
-The connection between a host and the controller, by which each of them knows that the other lives.
+An agent finds the controller in ``hosts.json`` in the run's folder. Each message is a JSON object on one line, and an
+empty object is a heartbeat. The keys are released, because a job can outlive its controller:
 
-``hosts.json`` in a run's folder: where its controller is, for the hosts that its jobs run on.
-
-Only its owner can read it: it holds the word by which the controller knows them.
+1. Agent: ``word`` (the token), ``job``, ``place`` (the host's index in the job), ``host``.
+2. Controller: ``start``, ``needs``, ``accelerators``; or ``release``.
+3. Agent: ``address``, ``port``, ``start``, ``devices``; or ``unfit``; or ``ill`` (a GPU is faulty).
+4. Controller, at any time: ``watch``, ``signal`` or ``release``. Agent: ``pid`` with ``code``, or ``leaves``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 import math
 import time
@@ -23,44 +24,152 @@ from typing import Any
 
 from monarch_titan.control.files import write_whole
 
-ANSWER_SECONDS = 3.0
-"""How long a host may take to say how a process has ended."""
+EXIT_CODE_SECONDS = 3.0
+"""Timeout for an agent to report the exit code of a process."""
+
+HEARTBEAT_SECONDS = 0.5
+"""Interval at which both ends send heartbeats."""
+
+TIMEOUT_SECONDS = 5.0
+"""Heartbeat timeout. Time during which this host was suspended does not count."""
+
+PROBE_AFTER_SECONDS = 1.0
+"""Time without a heartbeat after which the other end is probed, to tell a busy host from an unreachable one."""
+
+HOSTS_FILE = "hosts.json"
+
+
+class ConnectionLost(Exception):
+    """The connection was closed, broke or timed out; the message says which."""
+
+
+class AgentConnection:
+    """One end of the connection. Sends heartbeats until it is closed."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+        self._heartbeats = asyncio.create_task(self._send_heartbeats())
+        self.last_received = time.monotonic()
+        """Monotonic time of the last message or heartbeat."""
+
+    @property
+    def local_address(self) -> str:
+        """Address of the local interface that the connection uses."""
+        return self._writer.get_extra_info("sockname")[0]
+
+    def send(self, **message: Any) -> None:
+        """Send a message. Errors are ignored here, because ``receive`` reports a lost connection."""
+        with contextlib.suppress(OSError):
+            self._writer.write(json.dumps(message).encode() + b"\n")
+
+    async def receive(self, unreachable: Callable[[], Awaitable[bool]] | None = None) -> dict[str, Any]:
+        """Return the next message. Raises ConnectionLost, or ValueError for a malformed message.
+
+        Args:
+            unreachable: probes the other end when its heartbeat is overdue.
+        """
+        while not (message := json.loads(await self._read_line(unreachable))):
+            pass
+        return dict(message)
+
+    async def _read_line(self, unreachable: Callable[[], Awaitable[bool]] | None) -> bytes:
+        reading = asyncio.ensure_future(self._reader.readline())
+        try:
+            for beat in range(1, 1 + math.ceil(TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
+                await asyncio.wait([reading], timeout=HEARTBEAT_SECONDS)
+                overdue = beat * HEARTBEAT_SECONDS >= PROBE_AFTER_SECONDS and not reading.done()
+                if overdue and unreachable is not None and await unreachable() and not reading.done():
+                    raise ConnectionLost("it cannot be reached")
+                if reading.done():
+                    if data := reading.result():
+                        self.last_received = time.monotonic()
+                        return data
+                    raise ConnectionLost("connection lost")
+            raise ConnectionLost(f"no heartbeat for {TIMEOUT_SECONDS:g} s")
+        except OSError as error:
+            raise ConnectionLost(f"connection lost: {error.strerror}") from error
+        finally:
+            reading.cancel()
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            self.send()
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    def close(self) -> None:
+        """Close the connection, which the other end notices at once."""
+        self._heartbeats.cancel()
+        self._writer.close()
+
+
+@dataclass(kw_only=True, slots=True)
+class ControllerEndpoint:
+    """Contents of ``hosts.json``, for host agents and for a restarted controller.
+
+    Only its owner can read the file, because the token authenticates agents.
+    """
+
+    address: str
+    port: int
+    token: str
+    jobs: dict[str, str] = field(default_factory=dict)
+    """Job name -> the scheduler's job id."""
+
+    @classmethod
+    def read(cls, folder: Path) -> ControllerEndpoint | None:
+        """Read the file in a run's folder; return None if it is missing or corrupt."""
+        try:
+            saved = dict(json.loads((folder / HOSTS_FILE).read_text(encoding="utf-8")))
+            token = saved.pop("word")
+            return cls(token=token, **saved)
+        except (OSError, ValueError, TypeError, KeyError):
+            return None
+
+    def write(self, folder: Path) -> None:
+        """Replace the file atomically."""
+        saved = {"address": self.address, "port": self.port, "word": self.token, "jobs": self.jobs}
+        write_whole(folder / HOSTS_FILE, json.dumps(saved), mode=0o600)
+
+    @staticmethod
+    def remove(folder: Path) -> None:
+        """Remove the file, so that agents stop connecting."""
+        with contextlib.suppress(OSError):
+            (folder / HOSTS_FILE).unlink()
 
 
 @dataclass(eq=False, kw_only=True, slots=True)
 class Host:
-    """One that has called."""
+    """A host whose agent is connected and ready."""
 
     name: str
-    line: AgentConnection
+    connection: AgentConnection
     devices: list[str]
-    """Names of its accelerators, as far as somebody has looked."""
+    """Names of its GPUs; empty if they were not checked."""
     address: str
     port: int
-    """Of its Monarch worker."""
+    """Port of its Monarch worker."""
     start: list[str]
-    """The command that starts a process there."""
+    """Command that starts a process on the host."""
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-    asked: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
-    """Process id -> its exit code, which the host tells when it has ended."""
+    exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
+    """Process id -> exit code, set when the agent reports the exit."""
 
-    def end_of(self, pid: int) -> asyncio.Future[int | None]:
-        """Done when a process there has ended, with its exit code if it was forked there."""
-        answer = self.asked[pid] = asyncio.get_running_loop().create_future()
-        self.line.say(watch=pid)
-        return answer
+    def watch(self, pid: int) -> asyncio.Future[int | None]:
+        """Ask the agent to report the exit of a process. The result is None unless the fork server started it."""
+        exited = self.exits[pid] = asyncio.get_running_loop().create_future()
+        self.connection.send(watch=pid)
+        return exited
 
-    def note_end(self, pid: int, code: int | None) -> None:
-        """The host has told how a process ended."""
-        if (answer := self.asked.get(pid)) is not None and not answer.done():
-            answer.set_result(code)
+    def record_exit(self, pid: int, code: int | None) -> None:
+        if (exited := self.exits.get(pid)) is not None and not exited.done():
+            exited.set_result(code)
 
     async def exit_code(self, pid: int) -> int | None:
-        """Of a process that has ended there; None where the host does not know it."""
-        answer = self.asked.get(pid) or self.end_of(pid)
+        """Return the exit code of a dead process, or None if the agent does not know it."""
+        exited = self.exits.get(pid) or self.watch(pid)
         with contextlib.suppress(TimeoutError):
-            code = await asyncio.wait_for(asyncio.shield(answer), ANSWER_SECONDS)
-            del self.asked[pid]  # another process may have its id one day
+            code = await asyncio.wait_for(asyncio.shield(exited), EXIT_CODE_SECONDS)
+            del self.exits[pid]  # process ids are reused
             return code
         return None
 
@@ -72,128 +181,23 @@ class Job:
     name: str
     number: str
     hosts: dict[int, Host | None] = field(default_factory=dict)
-    """None for those that have called and do not serve yet."""
-    lent: bool = False
+    """Hosts by index; None for a host that is connected but not ready yet."""
+    allocated: bool = False
     lost: bool = False
-    """Whether its hosts have called and are gone since."""
+    """Whether its hosts were connected and have been lost since."""
     unfit: str | None = None
-    """Which of its hosts cannot train this run, and why."""
-    ill: tuple[str, str] | None = None
-    """Which of its hosts can train nothing, and why: another one may do better."""
+    """Message that names a host which lacks a file or a package version of this run."""
+    faulty: tuple[str, str] | None = None
+    """Name of a host that failed the GPU check, and the reason. Another host may pass."""
     successor: Job | None = None
-    """The job that its replica moves to when its time is nearly up."""
+    """Job that the replica moves to shortly before this job's time limit."""
 
-    def serving(self, count: int) -> list[Host]:
-        """Its hosts in order, once there are so many; none before."""
-        hosts = [host for place in range(count) if (host := self.hosts.get(place)) is not None]
+    def ready_hosts(self, count: int) -> list[Host]:
+        """Return the hosts in order if all ``count`` are ready, else an empty list."""
+        hosts = [host for index in range(count) if (host := self.hosts.get(index)) is not None]
         return hosts if len(hosts) == count else []
 
 
-def counted(devices: list[str]) -> str:
-    """Names of accelerators in a few words: ``8 x MI325X``."""
+def describe_gpus(devices: list[str]) -> str:
+    """Summarize GPU names, as in ``8 x MI325X``."""
     return ", ".join(f"{count} x {name}" for name, count in Counter(devices).items())
-
-
-BEAT_SECONDS = 0.5
-"""How often both ends say that they live."""
-
-SILENCE_SECONDS = 5.0
-"""Whoever says nothing for so long is lost to the other end. Time in which this machine stood still is left out."""
-
-DOUBT_SECONDS = 1.0
-"""After which it is asked whether the other end can be reached at all: it may only be busy."""
-
-
-class LineLost(Exception):
-    """The other end is gone; the message says how one knows."""
-
-
-class AgentConnection:
-    """One end of it: messages are JSON objects, a line each."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
-        self._beating = asyncio.create_task(self._beat())
-        self.heard = time.monotonic()
-        """When the other end last gave a sign of life."""
-
-    @property
-    def own_address(self) -> str:
-        """Of the interface that leads to the other end."""
-        return self._writer.get_extra_info("sockname")[0]
-
-    def say(self, **message: Any) -> None:
-        """Send a message, unless the other end is gone: whoever listens to it hears of that."""
-        with contextlib.suppress(OSError):
-            self._writer.write(json.dumps(message).encode() + b"\n")
-
-    async def hear(self, cut_off: Callable[[], Awaitable[bool]] | None = None) -> dict[str, Any]:
-        """The next message. Raises LineLost when there will be none, ValueError when it is not ours.
-
-        Args:
-            cut_off: finds out whether the other end is, once there is reason to doubt.
-        """
-        while not (message := json.loads(await self._next(cut_off))):
-            pass
-        return dict(message)
-
-    async def _next(self, cut_off: Callable[[], Awaitable[bool]] | None) -> bytes:
-        coming = asyncio.ensure_future(self._reader.readline())
-        try:
-            for beat in range(1, 1 + math.ceil(SILENCE_SECONDS / BEAT_SECONDS)):
-                await asyncio.wait([coming], timeout=BEAT_SECONDS)
-                doubtful = beat * BEAT_SECONDS >= DOUBT_SECONDS and not coming.done()
-                if doubtful and cut_off is not None and await cut_off() and not coming.done():
-                    raise LineLost("it cannot be reached")
-                if coming.done():
-                    if line := coming.result():
-                        self.heard = time.monotonic()
-                        return line
-                    raise LineLost("its line closed")
-            raise LineLost(f"no sign of life for {SILENCE_SECONDS:g} s")
-        except OSError as error:
-            raise LineLost(f"its line broke: {error.strerror}") from error
-        finally:
-            coming.cancel()
-
-    async def _beat(self) -> None:
-        while True:
-            self.say()
-            await asyncio.sleep(BEAT_SECONDS)
-
-    def close(self) -> None:
-        """Hang up: the other end hears it at once."""
-        self._beating.cancel()
-        self._writer.close()
-
-
-FILE = "hosts.json"
-
-
-@dataclass(kw_only=True, slots=True)
-class ControllerEndpoint:
-    """What a host and a controller that is started again must know."""
-
-    address: str
-    port: int
-    word: str
-    jobs: dict[str, str] = field(default_factory=dict)
-    """Name of a job -> what its scheduler calls it."""
-
-    @classmethod
-    def read(cls, folder: Path) -> ControllerEndpoint | None:
-        """That of a run's folder; None where there is none that can be used."""
-        try:
-            return cls(**json.loads((folder / FILE).read_text(encoding="utf-8")))
-        except (OSError, ValueError, TypeError):
-            return None
-
-    def write(self, folder: Path) -> None:
-        """Replace the one that is there."""
-        write_whole(folder / FILE, json.dumps(dataclasses.asdict(self)), mode=0o600)
-
-    @staticmethod
-    def remove(folder: Path) -> None:
-        """Nobody is to call any more."""
-        with contextlib.suppress(OSError):
-            (folder / FILE).unlink()

@@ -1,4 +1,4 @@
-"""Lends hosts that call the controller once their scheduler has started them: the same for every scheduler."""
+"""Allocation of hosts through their agents, which connect to the controller once a scheduler has started them."""
 
 from __future__ import annotations
 
@@ -18,64 +18,64 @@ from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, HostsLent
 from monarch_titan.control.tasks import ConditionSignal
 from monarch_titan.launch.agent_connection import (
-    BEAT_SECONDS,
+    HEARTBEAT_SECONDS,
     AgentConnection,
+    ConnectionLost,
     ControllerEndpoint,
     Host,
     Job,
-    LineLost,
-    counted,
+    describe_gpus,
 )
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, Scheduler
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-HOST = [sys.executable, "-m", "monarch_titan.actors.host_agent"]
-"""What runs on each host, whose folders are this machine's."""
+AGENT = [sys.executable, "-m", "monarch_titan.actors.host_agent"]
+"""Command of the host agent. All hosts have the same paths as the controller."""
 
-LOOK_SECONDS = 2.0
-"""How often a scheduler is asked why a job waits."""
+POLL_SECONDS = 2.0
+"""Interval at which the scheduler is asked why a job is pending."""
 
-RETURN_SECONDS = 30.0
-"""How long a job whose hosts are lost is kept for them to call again, while its scheduler says that it runs: a line may
-have been cut, and new hosts may take hours."""
+RECONNECT_SECONDS = 30.0
+"""Time that the lost hosts of a running job get to reconnect. The link may be down only briefly, and new hosts can take
+hours."""
 
-REACH_SECONDS = 0.7
-"""How long a host's kernel may take to answer, however busy its processes are."""
+PROBE_SECONDS = 0.7
+"""Timeout of a TCP probe, which a host's kernel answers however busy its processes are."""
 
-OTHERS_SECONDS = 600.0
-"""How long others are waited for than those that are left out."""
+REPLACEMENT_SECONDS = 600.0
+"""Longest wait for other hosts before excluded hosts are used again."""
 
-RENEWED = 0.5, 0.9
-"""Parts of a job's time between which its replica moves to another one. All may have begun together and must not end
-so: those that are left are what it heals from."""
-
-
-def command(folder: Path, job: str) -> list[str]:
-    """What runs on each host of a job."""
-    return [*HOST, str(folder), job]
+RENEWAL_WINDOW = 0.5, 0.9
+"""Fractions of a job's time between which its replica moves to a new job. Jobs that started together must not end
+together, because a replica that moves heals from the others."""
 
 
-class HostIll(JobEnded):
-    """A host that was not known to be so can train nothing; others are to be asked for."""
+def agent_command(folder: Path, job: str) -> list[str]:
+    """Return the command that each host of a job runs."""
+    return [*AGENT, str(folder), job]
+
+
+class HostFaulty(JobEnded):
+    """A host failed the GPU check for the first time, so the job is resubmitted without it."""
 
 
 class HostsUnfit(LaunchError):
-    """Hosts cannot train this run, and others would be no better."""
+    """The hosts cannot train this run, and other hosts would fail in the same way."""
 
 
 class AgentLauncher:
-    """Submits a job for each replica and spare, and takes its hosts' calls.
+    """Submits a job for each replica and spare, and accepts the connections of its host agents.
 
     Args:
-        folder: the run's, which all hosts see under the same path.
-        address: at which they reach the controller.
-        hosts: how many a replica needs.
-        start: what hosts are told of how processes start there.
-        needs: what they must have: ``files`` and ``versions`` of packages.
-        accelerators: how many a replica needs on each host, where they are looked at before; else 0.
-        log: takes every event.
+        folder: the run's folder, which has the same path on all hosts.
+        address: address at which hosts reach the controller.
+        hosts: hosts per replica.
+        start: settings with which agents start processes.
+        needs: ``files`` and package ``versions`` that each host must have.
+        gpus: GPUs that each host must have; 0 skips the GPU check.
+        log: receives every event.
     """
 
     def __init__(
@@ -87,260 +87,269 @@ class AgentLauncher:
         hosts: int,
         start: dict[str, Any],
         needs: dict[str, Any],
-        accelerators: int,
+        gpus: int,
         log: Callable[[Event], None],
     ) -> None:
         self.address = address
-        self._scheduler, self._folder, self._count = scheduler, folder, hosts
-        self._start, self._needs, self._accelerators, self._log = start, needs, accelerators, log
+        self._scheduler, self._folder, self._hosts_per_job = scheduler, folder, hosts
+        self._start, self._needs, self._gpus, self._log = start, needs, gpus, log
         self._changes = ConditionSignal()
         self._jobs: dict[str, Job] = {}
-        self._has_lent = False
-        self._left_out: dict[str, str] = {}
-        """Hosts that nobody is to get, and why."""
-        self._calls: set[asyncio.Task[None]] = set()
+        self._has_allocated = False
+        self._excluded: dict[str, str] = {}
+        """Name of an excluded host -> reason."""
+        self._connections: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> AgentLauncher:
-        """Be where the last controller of this folder was, whose hosts may still look for it."""
+        """Listen at the previous controller's port, so that its hosts reconnect."""
         from monarch.actor import enable_transport
 
         enable_transport(f"{upstream.monarch_scheme(os.environ)}://{self.address}:0")
         (self._folder / "hosts").mkdir(exist_ok=True)
-        before = ControllerEndpoint.read(self._folder)
-        self._word = secrets.token_urlsafe(24) if before is None else before.word
-        self._jobs = {} if before is None else {name: Job(name, number) for name, number in before.jobs.items()}
+        previous = ControllerEndpoint.read(self._folder)
+        self._token = secrets.token_urlsafe(24) if previous is None else previous.token
+        self._jobs = {} if previous is None else {name: Job(name, number) for name, number in previous.jobs.items()}
         try:
-            self._server = await asyncio.start_server(self._called, self.address, 0 if before is None else before.port)
-        except OSError:  # somebody else has the port by now: hosts read the new one
-            self._server = await asyncio.start_server(self._called, self.address, 0)
-        self._write()
+            self._server = await asyncio.start_server(
+                self._on_connect, self.address, 0 if previous is None else previous.port
+            )
+        except OSError:  # the port is taken; agents read the new one from hosts.json
+            self._server = await asyncio.start_server(self._on_connect, self.address, 0)
+        self._write_endpoint()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         for job in list(self._jobs.values()):
-            await self._drop(job)
+            await self._cancel(job)
         self._server.close()
-        for call in self._calls:
-            call.cancel()
+        for task in self._connections:
+            task.cancel()
         ControllerEndpoint.remove(self._folder)
 
-    def _write(self) -> None:
+    def _write_endpoint(self) -> None:
         port = self._server.sockets[0].getsockname()[1]
         jobs = {job.name: job.number for job in self._jobs.values()}
-        ControllerEndpoint(address=self.address, port=port, word=self._word, jobs=jobs).write(self._folder)
+        ControllerEndpoint(address=self.address, port=port, token=self._token, jobs=jobs).write(self._folder)
 
-    # What the controller asks for ------------------------------------------------------------------------------------
+    # Calls from the controller ---------------------------------------------------------------------------------------
 
     async def allocate(self, name: str) -> JobHosts:
-        """Hosts of a job that nobody uses, or of a new one, once its scheduler gives them."""
+        """Return the hosts of an idle job, or submit a new job and wait for its hosts."""
         while True:
-            with contextlib.suppress(HostIll):
-                return await self._allocated(name)
+            with contextlib.suppress(HostFaulty):
+                return await self._try_allocate(name)
 
-    async def _allocated(self, name: str) -> JobHosts:
-        while (job := next((job for job in self._jobs.values() if not job.lent), None)) is not None:
-            job.lent = True
+    async def _try_allocate(self, name: str) -> JobHosts:
+        while (job := next((job for job in self._jobs.values() if not job.allocated), None)) is not None:
+            job.allocated = True
             with contextlib.suppress(LaunchError, JobEnded, TimeoutError):
-                async with asyncio.timeout(RETURN_SECONDS if job.lost else None):
-                    return await self._complete(job)
-            await self._drop(job)
-        if self._left_out:
+                async with asyncio.timeout(RECONNECT_SECONDS if job.lost else None):
+                    return await self._wait_for_hosts(job)
+            await self._cancel(job)
+        if self._excluded:
             try:
-                async with asyncio.timeout(OTHERS_SECONDS):
-                    return await self._complete(await self._submitted(name))
+                async with asyncio.timeout(REPLACEMENT_SECONDS):
+                    return await self._wait_for_hosts(await self._submit(name))
             except HostsUnfit:
                 raise
             except (LaunchError, TimeoutError):
-                self._left_out.clear()  # they are better than none
+                self._excluded.clear()  # excluded hosts are better than none
         try:
-            return await self._complete(await self._submitted(name))
-        except LaunchError as never:
-            if self._has_lent:  # it has gone well before: somebody may change what is in its way
-                raise JobEnded(str(never)) from never
+            return await self._wait_for_hosts(await self._submit(name))
+        except LaunchError as error:
+            if self._has_allocated:  # the same request worked before, so the obstacle may be removed
+                raise JobEnded(str(error)) from error
             raise
 
-    async def _submitted(self, name: str) -> Job:
+    async def _submit(self, name: str) -> Job:
         name = next(
-            each for each in (name, *(f"{name}-{again}" for again in range(2, 10**6))) if each not in self._jobs
+            each for each in (name, *(f"{name}-{suffix}" for suffix in range(2, 10**6))) if each not in self._jobs
         )
-        number = await self._scheduler.submit(name, self._count, command(self._folder, name), list(self._left_out))
-        job = self._jobs[name] = Job(name, number, lent=True)
-        self._write()
+        number = await self._scheduler.submit(
+            name, self._hosts_per_job, agent_command(self._folder, name), list(self._excluded)
+        )
+        job = self._jobs[name] = Job(name, number, allocated=True)
+        self._write_endpoint()
         return job
 
-    async def _complete(self, job: Job) -> JobHosts:
-        """Its hosts once all have called; without them, the job is cancelled."""
-        told, looks = None, 0
+    async def _wait_for_hosts(self, job: Job) -> JobHosts:
+        """Wait until all hosts of a job are ready. Cancels the job if that fails."""
+        logged_reason, polls = None, 0
         try:
-            while not (hosts := job.serving(self._count)):
+            while not (hosts := job.ready_hosts(self._hosts_per_job)):
                 if job.unfit is not None:
                     raise HostsUnfit(job.unfit)
-                if job.ill is not None:
-                    raise self._ill(*job.ill)
+                if job.faulty is not None:
+                    raise self._faulty_host_error(*job.faulty)
                 try:
-                    reason = await self._scheduler.waits_for(job.number) or "its hosts start"
+                    reason = await self._scheduler.pending_reason(job.number) or "its hosts are starting"
                 except CommandFailed as failure:
                     reason = str(failure)
                 except JobEnded as ended:
                     raise JobEnded(f"{ended}, log: hosts/{job.name}.log") from ended
-                looks += 1
-                if looks > 1 and reason != told:
-                    told = reason
+                polls += 1
+                if polls > 1 and reason != logged_reason:
+                    logged_reason = reason
                     self._log(HostsAwaited(job=job.name, number=job.number, reason=reason))
-                settled = lambda: bool(job.unfit or job.ill or job.serving(self._count))  # noqa: E731
-                await self._changes.until(settled, within=LOOK_SECONDS)
+                settled = lambda: bool(job.unfit or job.faulty or job.ready_hosts(self._hosts_per_job))  # noqa: E731
+                await self._changes.until(settled, within=POLL_SECONDS)
         except BaseException:
-            await self._drop(job)
+            await self._cancel(job)
             raise
-        self._has_lent = True
-        names, devices = [host.name for host in hosts], [counted(host.devices) for host in hosts]
+        self._has_allocated = True
+        names, devices = [host.name for host in hosts], [describe_gpus(host.devices) for host in hosts]
         self._log(HostsLent(job=job.name, number=job.number, hosts=names, devices=devices))
         return JobHosts(self, job, hosts)
 
-    def _ill(self, host: str, why: str) -> Exception:
-        """What follows for who waits for this host. Where another one has the same and none is better, it is the run
-        that asks for too much."""
-        alike = [other for other, reason in self._left_out.items() if reason == why and other != host]
-        if alike and not self._has_lent:
-            return HostsUnfit(f"hosts {alike[0]} and {host}: {why}")
-        known = host in self._left_out
-        self._leave_out([host], why)
-        return (JobEnded if known else HostIll)(f"host {host}: {why}")
+    def _faulty_host_error(self, host: str, cause: str) -> Exception:
+        """Exclude a faulty host and return the error for its allocation.
 
-    def _leave_out(self, hosts: list[str], reason: str) -> None:
-        """Ask for others from now on."""
-        if new := [host for host in hosts if host not in self._left_out]:
-            self._left_out |= dict.fromkeys(new, reason)
+        If two hosts fail in the same way and none has passed, the run asks for too much, and the error is permanent.
+        """
+        same_fault = [name for name, reason in self._excluded.items() if reason == cause and name != host]
+        if same_fault and not self._has_allocated:
+            return HostsUnfit(f"hosts {same_fault[0]} and {host}: {cause}")
+        known = host in self._excluded
+        self._exclude([host], cause)
+        return (JobEnded if known else HostFaulty)(f"host {host}: {cause}")
+
+    def _exclude(self, hosts: list[str], reason: str) -> None:
+        """Exclude hosts from future jobs."""
+        if new := [host for host in hosts if host not in self._excluded]:
+            self._excluded |= dict.fromkeys(new, reason)
             self._log(HostsLeftOut(hosts=new, reason=reason))
 
     async def runs_out(self, job: Job) -> None:
-        """Return once another job is there that can take the place of this one, or it is time to leave it anyway."""
+        """Return when a successor of the job is ready, or when the replica has to leave without one."""
         left = await self._seconds_left(job)
-        lent = [each for each in self._jobs.values() if each.lent]
-        first, last = RENEWED
-        turn = left * (last - first) / len(lent)
-        await asyncio.sleep(left * first + turn * lent.index(job))
-        with contextlib.suppress(Exception):  # who cannot be replaced now has to leave all the same
-            async with asyncio.timeout(turn):
-                if (other := job.successor) is None:
-                    other = job.successor = await self._submitted(job.name.partition("-")[0])
-                    other.lent = False
-                await self._changes.until(lambda: bool(other.serving(self._count)))
+        allocated = [each for each in self._jobs.values() if each.allocated]
+        first, last = RENEWAL_WINDOW
+        slot = left * (last - first) / len(allocated)
+        await asyncio.sleep(left * first + slot * allocated.index(job))
+        with contextlib.suppress(Exception):  # the replica has to leave even without a successor
+            async with asyncio.timeout(slot):
+                if (successor := job.successor) is None:
+                    successor = job.successor = await self._submit(job.name.partition("-")[0])
+                    successor.allocated = False
+                await self._changes.until(lambda: bool(successor.ready_hosts(self._hosts_per_job)))
 
     async def _seconds_left(self, job: Job) -> float:
-        """Never returns where there is no limit."""
+        """Return the time until the job's limit. Never returns for a job without a limit."""
         while True:
             with contextlib.suppress(CommandFailed):
                 left = await self._scheduler.seconds_left(job.number)
                 return await asyncio.Future() if left is None else left
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
-    async def take_back(self, job: Job, *, bad: bool) -> None:
-        """The next one who asks gets hosts that were lost and call again; others go back to the scheduler."""
-        if hosts := job.serving(self._count):
+    async def release(self, job: Job, *, bad: bool) -> None:
+        """Cancel a job, or keep it for the next allocation if it has lost hosts, which may reconnect."""
+        if hosts := job.ready_hosts(self._hosts_per_job):
             if bad:
-                self._leave_out([host.name for host in hosts], "a replica failed there again and again")
-            await self._drop(job)
+                self._exclude([host.name for host in hosts], "a replica failed there again and again")
+            await self._cancel(job)
             return
-        left, job.hosts, job.lent, job.lost = job.hosts, {}, False, True
-        for host in filter(None, left.values()):
-            host.line.close()  # it ends all processes, and calls again
+        connected, job.hosts, job.allocated, job.lost = job.hosts, {}, False, True
+        for host in filter(None, connected.values()):
+            host.connection.close()  # the agent kills its processes and reconnects
 
-    async def _drop(self, job: Job) -> None:
+    async def _cancel(self, job: Job) -> None:
         if self._jobs.pop(job.name, None) is None:
             return
-        self._write()
+        self._write_endpoint()
         for host in filter(None, job.hosts.values()):
-            host.line.say(release=True)
-        with contextlib.suppress(Exception):  # hosts that find no controller end by themselves
+            host.connection.send(release=True)
+        with contextlib.suppress(Exception):  # agents without a controller exit by themselves
             await self._scheduler.cancel(job.number)
 
     def signal(self, host: str, pid: int, number: int) -> None:
-        """Send a signal to a process of a host."""
+        """Send a signal to a process on a host."""
         for each in (each for job in self._jobs.values() for each in job.hosts.values()):
             if each is not None and each.name == host:
-                each.line.say(signal=[pid, number])
+                each.connection.send(signal=[pid, number])
 
-    # What hosts say --------------------------------------------------------------------------------------------------
+    # Messages from agents --------------------------------------------------------------------------------------------
 
-    async def _called(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        call = asyncio.current_task()
-        assert call is not None
-        self._calls.add(call)
-        line = AgentConnection(reader, writer)
+    async def _on_connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._connections.add(task)
+        connection = AgentConnection(reader, writer)
         try:
-            await self._listen(line)
-        except (LineLost, ValueError, KeyError, TypeError):
+            await self._serve_agent(connection)
+        except (ConnectionLost, ValueError, KeyError, TypeError):
             pass
         finally:
-            line.close()
-            self._calls.discard(call)
+            connection.close()
+            self._connections.discard(task)
 
-    async def _listen(self, line: AgentConnection) -> None:
-        """Take a host in and keep it until it is lost."""
-        caller = await line.hear()
-        if not hmac.compare_digest(str(caller["word"]), self._word):
+    async def _serve_agent(self, connection: AgentConnection) -> None:
+        """Authenticate an agent, register its host and handle its messages until the host is lost."""
+        hello = await connection.receive()
+        if not hmac.compare_digest(str(hello["word"]), self._token):
             return
-        if (job := self._job_of(caller["job"])) is None:
-            if caller["job"] is not None:
-                line.say(release=True)
+        if (job := self._find_job(hello["job"])) is None:
+            if hello["job"] is not None:
+                connection.send(release=True)
             return
-        place = caller["place"]
-        if place is None:
-            place = next(each for each in range(self._count) if each not in job.hosts)
-        host, why = None, "the run has ended"
-        job.hosts[place] = None
+        index = hello["place"]
+        if index is None:
+            index = next(each for each in range(self._hosts_per_job) if each not in job.hosts)
+        host, cause = None, "the run has ended"
+        job.hosts[index] = None
         try:
-            line.say(start=self._start, needs=self._needs, accelerators=self._accelerators)
-            ready = await line.hear()
+            connection.send(start=self._start, needs=self._needs, accelerators=self._gpus)
+            ready = await connection.receive()
             if "ill" in ready:
-                job.ill = caller["host"], ready["ill"]
+                job.faulty = hello["host"], ready["ill"]
                 self._changes.notify()
                 return
             if "unfit" in ready:
-                job.unfit = f"host {caller['host']}: {ready['unfit']}"
+                job.unfit = f"host {hello['host']}: {ready['unfit']}"
                 self._changes.notify()
                 return
-            host = job.hosts[place] = Host(name=caller["host"], line=line, **ready)
+            host = job.hosts[index] = Host(name=hello["host"], connection=connection, **ready)
             self._changes.notify()
-            while "leaves" not in (said := await line.hear(functools.partial(self._cut_off, host))):
-                if "pid" in said:
-                    host.note_end(**said)
-            why = said["leaves"]
-        except LineLost as error:
-            why = str(error)
+            while "leaves" not in (message := await connection.receive(functools.partial(self._unreachable, host))):
+                if "pid" in message:
+                    host.record_exit(**message)
+            cause = message["leaves"]
+        except ConnectionLost as error:
+            cause = str(error)
         finally:
-            if place in job.hosts and job.hosts[place] is host:
-                del job.hosts[place]
+            if index in job.hosts and job.hosts[index] is host:
+                del job.hosts[index]
             if host is not None:
-                host.lost.set_result(f"host {host.name}: {why}")
+                host.lost.set_result(f"host {host.name}: {cause}")
 
-    async def _cut_off(self, silent: Host) -> bool:
-        """Whether a host cannot be reached, while others are heard: else it may be us."""
+    async def _unreachable(self, silent: Host) -> bool:
+        """Probe a silent host, but only while other hosts send heartbeats: otherwise our own link may be down."""
         hosts = filter(None, (host for job in self._jobs.values() for host in job.hosts.values()))
-        if max(host.line.heard for host in [silent, *hosts]) < silent.line.heard + BEAT_SECONDS:
+        if (
+            max(host.connection.last_received for host in [silent, *hosts])
+            < silent.connection.last_received + HEARTBEAT_SECONDS
+        ):
             return False
         try:
-            async with asyncio.timeout(REACH_SECONDS):
+            async with asyncio.timeout(PROBE_SECONDS):
                 _, writer = await asyncio.open_connection(silent.address, silent.port)
             writer.close()
         except ConnectionRefusedError:
             return False
-        except OSError:  # TimeoutError is one
+        except OSError:  # includes TimeoutError
             return True
         return False
 
-    def _job_of(self, name: str | None) -> Job | None:
-        """The one of this name; of a host that nobody has submitted, one that lacks hosts."""
+    def _find_job(self, name: str | None) -> Job | None:
+        """Return the job with this name or, for a host that was joined manually, any job that lacks hosts."""
         if name is not None:
             return self._jobs.get(name)
-        return next((job for job in self._jobs.values() if len(job.hosts) < self._count), None)
+        return next((job for job in self._jobs.values() if len(job.hosts) < self._hosts_per_job), None)
 
 
 class JobHosts:
-    """The hosts of a job, lent to a replica or spare."""
+    """The hosts of a job, allocated to a replica or spare."""
 
-    environment: dict[str, str] = {}  # noqa: RUF012 (theirs has all that processes need)
+    environment: dict[str, str] = {}  # noqa: RUF012 (the agents set the environment)
 
     def __init__(self, launcher: AgentLauncher, job: Job, members: list[Host]) -> None:
         from monarch.actor import attach_to_workers
@@ -353,17 +362,17 @@ class JobHosts:
         self.hosts: HostMesh = attach_to_workers(name=job.name, ca="trust_all_connections", workers=workers)
 
     async def lost(self) -> str:
-        """Wait until one of them is gone."""
+        """Wait until a host is lost; return its name and the cause."""
         done, _ = await asyncio.wait([host.lost for host in self._members], return_when=asyncio.FIRST_COMPLETED)
         return next(iter(done)).result()
 
-    async def end_of(self, host: int, pid: int) -> None:
-        await asyncio.shield(self._members[host].end_of(pid))  # the answer is wanted later, too
+    async def wait_for_exit(self, host: int, pid: int) -> None:
+        await asyncio.shield(self._members[host].watch(pid))  # exit_code() needs the result later
 
     async def exit_code(self, pid: int) -> int | None:
         live = [host for host in self._members if not host.lost.done()]
-        told = [host for host in live if pid in host.asked and host.asked[pid].done()]
-        codes = await asyncio.gather(*(host.exit_code(pid) for host in told or live))
+        reported = [host for host in live if pid in host.exits and host.exits[pid].done()]
+        codes = await asyncio.gather(*(host.exit_code(pid) for host in reported or live))
         return next((code for code in codes if code is not None), None)
 
     async def runs_out(self) -> None:
@@ -373,4 +382,4 @@ class JobHosts:
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None
         if job is not None:
-            await self._launcher.take_back(job, bad=bad)
+            await self._launcher.release(job, bad=bad)

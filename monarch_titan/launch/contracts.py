@@ -1,8 +1,6 @@
-"""What a scheduler has to do: run one command on each of some hosts. The hosts call the controller themselves.
+"""Interfaces of schedulers, launchers and allocations, and the functions that their implementations share.
 
-What starting processes needs of hosts, beyond what the controller knows of them.
-
-Ports that are still free when somebody serves them, however much later that is.
+A scheduler only runs one command, the host agent, on each host of a job. The agents connect to the controller.
 """
 
 from __future__ import annotations
@@ -18,50 +16,55 @@ from monarch_titan.control.contracts import Allocation, Launcher, LaunchError
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-PATIENCE_SECONDS = 60.0
-"""The longest that a scheduler's command may take."""
+COMMAND_SECONDS = 60.0
+"""Timeout of a scheduler's command."""
+
+ADDRESS = "MONARCH_TITAN_ADDRESS"
+"""Environment variable with the address at which other hosts reach this host."""
+
+HOST_NAME = "MONARCH_TITAN_HOST_NAME"
+"""Environment variable with the scheduler's name for this host, if that differs from the hostname."""
 
 
 class CommandFailed(RuntimeError):
-    """A scheduler's command did not do what it was asked for; the message has its name and its last word."""
+    """A scheduler's command failed. The message has its name and its last line of error output."""
 
 
 class JobEnded(RuntimeError):
-    """A job is over before its hosts have called; the message says which and why. Another one may do better."""
+    """A job ended before its hosts connected. The message names the job and the reason; a new job may succeed."""
 
 
 class Scheduler(Protocol):
-    """Submits jobs. All calls may raise whatever goes wrong at the moment, and LaunchError for what never will go."""
+    """Submits jobs. Calls may raise any temporary error, and LaunchError for a permanent one."""
 
-    async def submit(self, name: str, hosts: int, command: Sequence[str], without: Sequence[str] = ()) -> str:
-        """Have the command run once on each of so many hosts, on none of those ``without`` which it is to do; what the
-        scheduler calls the job."""
+    async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
+        """Run the command once on each of ``hosts`` hosts, avoiding those in ``exclude``; return the job id."""
 
-    async def waits_for(self, job: str) -> str:
-        """Why it has no hosts yet, in a few words; "" when it runs.
+    async def pending_reason(self, job: str) -> str:
+        """Return why the job has no hosts yet, or "" if it is running.
 
-        Raises LaunchError when it never will, and JobEnded.
+        Raises LaunchError if the job can never start, and JobEnded if it has ended.
         """
 
     async def seconds_left(self, job: str) -> float | None:
-        """Until the scheduler ends a job that runs; None where it has no time limit."""
+        """Return the time until a running job reaches its time limit, or None if it has no limit."""
 
     async def cancel(self, job: str) -> None:
-        """End it, wherever it is. It may be over."""
+        """Cancel a job, whether it is pending, running or finished."""
 
-    def described(self, name: str, hosts: int, command: Sequence[str]) -> str:
-        """What ``submit`` would do, as a person would type it."""
+    def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
+        """Return the command or manifest that ``submit`` would use."""
 
 
-def in_an_image(command: Sequence[str]) -> list[str]:
-    """The same command for machines whose Python is another one."""
+def with_image_python(command: Sequence[str]) -> list[str]:
+    """Return the command with the ``python`` of a container or VM image instead of this interpreter."""
     return ["python", *command[1:]]
 
 
 async def output_of(*command: str, text: str = "", environment: Mapping[str, str] | None = None) -> str:
-    """What a command prints that reads this text.
+    """Run a command with ``text`` as its input and return its output.
 
-    Raises CommandFailed, and LaunchError where there is no such command.
+    Raises CommandFailed, or LaunchError if the command does not exist.
     """
     try:
         process = await asyncio.create_subprocess_exec(
@@ -70,29 +73,21 @@ async def output_of(*command: str, text: str = "", environment: Mapping[str, str
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env=environment,
-            start_new_session=True,  # Ctrl-C is for the run
+            start_new_session=True,  # Ctrl-C must reach only the controller
         )
     except FileNotFoundError:
-        raise LaunchError(f"there is no command {command[0]} on this machine") from None
+        raise LaunchError(f"command {command[0]} was not found on this host") from None
     try:
-        printed, complaint = await asyncio.wait_for(process.communicate(text.encode()), PATIENCE_SECONDS)
+        stdout, stderr = await asyncio.wait_for(process.communicate(text.encode()), COMMAND_SECONDS)
     except TimeoutError:
-        raise CommandFailed(f"{command[0]} gave no answer within {PATIENCE_SECONDS:g} s") from None
+        raise CommandFailed(f"{command[0]} did not answer within {COMMAND_SECONDS:g} s") from None
     finally:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        lines = complaint.decode(errors="replace").strip().splitlines() or [f"exit code {process.returncode}"]
+        lines = stderr.decode(errors="replace").strip().splitlines() or [f"exit code {process.returncode}"]
         raise CommandFailed(f"{command[0]}: {lines[-1].removeprefix(f'{command[0]}: ')}")
-    return printed.decode(errors="replace").strip()
-
-
-ADDRESS = "MONARCH_TITAN_ADDRESS"
-"""Variable in which processes find the address of their host, at which those on other hosts reach them."""
-
-
-HOST_NAME = "MONARCH_TITAN_HOST_NAME"
-"""Variable with what the scheduler calls a host, where that is not the host's own name."""
+    return stdout.decode(errors="replace").strip()
 
 
 class MeshAllocation(Allocation, Protocol):
@@ -100,44 +95,44 @@ class MeshAllocation(Allocation, Protocol):
 
     @property
     def hosts(self) -> HostMesh:
-        """All of them, as one mesh."""
+        """All hosts as one mesh."""
 
     @property
     def address(self) -> str:
-        """Of the first of them."""
+        """Address of the first host."""
 
     @property
     def environment(self) -> dict[str, str]:
-        """What processes there need in theirs, such as which accelerators are the replica's."""
+        """Environment variables for the processes, such as the replica's visible GPUs."""
 
     @property
     def start(self) -> list[str] | None:
-        """The command that starts a process there; None for the controller's own machine."""
+        """Command that starts a process on the hosts; None for the controller's host, which has no agent."""
 
-    async def end_of(self, host: int, pid: int) -> None:
-        """Wait until a process of one of the hosts, counted from 0, has ended. For those of other machines."""
+    async def wait_for_exit(self, host: int, pid: int) -> None:
+        """Wait until the agent of the host with this index reports the exit of a process."""
 
     async def exit_code(self, pid: int) -> int | None:
-        """How a process there has ended, where its host knows."""
+        """Return the exit code of a dead process, or None if no agent knows it."""
 
 
 class MeshLauncher(Launcher, Protocol):
-    """Lends such hosts."""
+    """Allocates hosts on which Monarch can start processes."""
 
     @property
     def address(self) -> str:
-        """Under which hosts reach what runs beside the controller."""
+        """Address at which hosts reach the controller and the lighthouse."""
 
     async def allocate(self, name: str) -> MeshAllocation: ...
 
     def signal(self, host: str, pid: int, number: int) -> None:
-        """Send a signal to a process of a host that is lent. Raises ProcessLookupError where it is known to be gone."""
+        """Send a signal to a process on an allocated host. May raise ProcessLookupError if it has exited."""
 
 
 def reserved_port(address: str = "") -> tuple[int, socket.socket]:
-    """A port of this address that goes to nobody who takes any, as long as the socket is open.
+    """Reserve a port: the kernel does not assign it automatically while the returned socket is open.
 
-    Whoever names the port can serve it, with ``SO_REUSEADDR``, which all servers set; and again after they have ended.
+    A server can still bind it by number, also after a restart, with ``SO_REUSEADDR``, which all our servers set.
     """
     holder = socket.socket()
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,4 +1,4 @@
-"""Who lends a run its hosts: the only place that knows all schedulers."""
+"""Selection of a run's launcher. No other module knows all schedulers."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ import psutil
 
 from monarch_titan import upstream
 from monarch_titan.control.events import Event
-from monarch_titan.launch.agent_hosts import AgentLauncher, command
+from monarch_titan.launch.agent_hosts import AgentLauncher, agent_command
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
 from monarch_titan.launch.kubernetes import Kubernetes, label
-from monarch_titan.launch.local import LocalLauncher, own_devices
+from monarch_titan.launch.local import LocalLauncher, local_devices
 from monarch_titan.launch.skypilot import SkyPilot
 from monarch_titan.launch.slurm import Slurm
 from monarch_titan.launch.ssh import Ssh
 from monarch_titan.options.sections import Monarch
 
-ANYWHERE = ("192.0.2.1", 9)
-"""Of documentation: nothing is sent there, the kernel only says which way it would go."""
+ROUTE_PROBE = ("192.0.2.1", 9)
+"""An address reserved for documentation. It is only used to look up a route; no packet is sent."""
 
 
 def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
-    """The one that ``monarch.scheduler`` names; its jobs log in the run's folder."""
+    """Build the scheduler that ``monarch.scheduler`` names. Its jobs write their logs to the run's folder."""
     if monarch.scheduler == "ssh":
         return Ssh(monarch.ssh, folder)
     if monarch.scheduler == "kubernetes":
@@ -37,56 +37,53 @@ def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
 
 
 def planned(monarch: Monarch, folder: Path) -> list[str]:
-    """What a run would submit at its start, as a person would type it; nothing on this machine."""
+    """Return the commands or manifests that a run would submit at its start; none for a local run."""
     if monarch.scheduler == "local":
         return []
-    names = [f"{kind}{number}" for kind, count in _wanted(monarch) for number in range(count)]
-    asked = scheduler(monarch, folder)
-    return [asked.described(name, monarch.hosts_per_replica, command(folder, name)) for name in names]
-
-
-def _wanted(monarch: Monarch) -> list[tuple[str, int]]:
-    return [("replica", monarch.num_replicas), ("spare", monarch.spares)]
+    counts = {"replica": monarch.num_replicas, "spare": monarch.spares}
+    names = [f"{kind}{number}" for kind, count in counts.items() for number in range(count)]
+    backend = scheduler(monarch, folder)
+    return [backend.dry_run(name, monarch.hosts_per_replica, agent_command(folder, name)) for name in names]
 
 
 @contextlib.asynccontextmanager
 async def launcher(
     monarch: Monarch, folder: Path, needs: dict[str, Any], log: Callable[[Event], None]
 ) -> AsyncGenerator[MeshLauncher]:
-    """Lends hosts until the end, when nothing of them is left.
+    """Yield the run's launcher, and release all its hosts on exit.
 
     Args:
-        needs: what other machines must have, see ``AgentLauncher``.
+        needs: files and package versions that remote hosts must have, see ``AgentLauncher``.
     """
     if monarch.scheduler == "local":
-        yield LocalLauncher(own_devices(), monarch.procs_per_host)
+        yield LocalLauncher(local_devices(), monarch.procs_per_host)
         return
     tls = tls_environment(monarch)
     start = {"forks": monarch.fork_server, "alone": monarch.procs_per_host == 1, "tls": tls}
     async with AgentLauncher(
         scheduler(monarch, folder),
         folder,
-        monarch.controller_address or own_address(),
+        monarch.controller_address or default_address(),
         hosts=monarch.hosts_per_replica,
         start=start,
         needs={**needs, "files": [*needs["files"], *tls.values()]},
-        accelerators=0 if monarch.host_check == "none" else monarch.procs_per_host,
+        gpus=0 if monarch.host_check == "none" else monarch.procs_per_host,
         log=log,
     ) as hosts:
         yield hosts
 
 
 def tls_environment(monarch: Monarch) -> dict[str, str]:
-    """What all processes need to encrypt what Monarch sends; nothing where it is to be plain."""
-    given = monarch.tls.cert, monarch.tls.key, monarch.tls.ca
-    return {name: str(Path(file).absolute()) for name, file in zip(upstream.TLS, given, strict=True) if file}
+    """Return the environment variables that encrypt Monarch's traffic; none without TLS."""
+    files = monarch.tls.cert, monarch.tls.key, monarch.tls.ca
+    return {name: str(Path(file).absolute()) for name, file in zip(upstream.TLS, files, strict=True) if file}
 
 
-def own_address() -> str:
-    """Of this machine: that of its default route, else the first that leads anywhere."""
+def default_address() -> str:
+    """Return this host's address on the default route, else its first IPv4 address other than loopback."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
-        probe.connect(ANYWHERE)
+        probe.connect(ROUTE_PROBE)
         return str(probe.getsockname()[0])
-    found = (each.address for addresses in psutil.net_if_addrs().values() for each in addresses)
-    numbers = [address for address in found if address.count(".") == 3 and not address.startswith("127.")]
-    return numbers[0] if numbers else socket.gethostname()
+    candidates = (each.address for addresses in psutil.net_if_addrs().values() for each in addresses)
+    external = [address for address in candidates if address.count(".") == 3 and not address.startswith("127.")]
+    return external[0] if external else socket.gethostname()

@@ -1,7 +1,4 @@
-"""Replicas on this machine.
-
-The accelerators of this machine, shared out among replicas by the variables that users and schedulers set, too.
-"""
+"""Replicas on the controller's host, whose GPUs are divided among them with ``*_VISIBLE_DEVICES``."""
 
 from __future__ import annotations
 
@@ -18,9 +15,45 @@ from monarch_titan.launch.contracts import ADDRESS
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
+CUDA, HIP = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
 
-def own_devices() -> Devices | None:
-    """This machine's accelerators, without touching them; None where there are none."""
+MIG_PREFIX = "MIG-"
+"""Prefix of the names of MIG instances. A process sees only the first instance that it is given."""
+
+
+@dataclass(frozen=True, slots=True)
+class Devices:
+    """GPUs by their names or indices in an environment variable."""
+
+    variable: str
+    names: tuple[str, ...]
+
+    @classmethod
+    def visible(cls, environment: Mapping[str, str], count: int, *, rocm: bool) -> Devices:
+        """Return the GPUs that are visible in an environment.
+
+        Args:
+            count: number of GPUs that torch finds, which may be fewer than the variable lists.
+            rocm: whether they are AMD GPUs. ROCm reads both variables and prefers HIP's; the indices are relative to
+                ``ROCR_VISIBLE_DEVICES``.
+        """
+        variable = HIP if rocm and (HIP in environment or CUDA not in environment) else CUDA
+        named = [name.strip() for name in environment.get(variable, "").split(",") if name.strip()]
+        if named and named[0].startswith(MIG_PREFIX):
+            return cls(variable, tuple(named))
+        return cls(variable, tuple(named or map(str, range(count)))[:count])
+
+    def environment(self, names: tuple[str, ...], owner: str) -> dict[str, str]:
+        """Return the environment variables that restrict a process to these GPUs.
+
+        NCCL treats the MIG instances of a GPU as one device, and connects them only if their host ids differ.
+        """
+        host_id = {"NCCL_HOSTID": owner} if names[0].startswith(MIG_PREFIX) else {}
+        return {self.variable: ",".join(names), **host_id}
+
+
+def local_devices() -> Devices | None:
+    """Return this host's GPUs without initializing them, or None if it has none."""
     if (kind := upstream.accelerator()) is None:
         return None
     import torch
@@ -30,39 +63,39 @@ def own_devices() -> Devices | None:
 
 
 class LocalLauncher:
-    """Lends this machine to everybody, and each of its accelerators to one at a time.
+    """Allocates this host to all replicas, and each GPU to one replica at a time.
 
     Args:
-        devices: what there is to share out; None where processes need none.
-        each: how many a replica needs.
+        devices: GPUs to divide; None for a run on the CPU.
+        per_replica: GPUs that a replica needs.
     """
 
     address = upstream.LOOPBACK
     signal = staticmethod(send_here)
 
-    def __init__(self, devices: Devices | None = None, each: int = 0) -> None:
-        self._devices, self._each = devices, each
+    def __init__(self, devices: Devices | None = None, per_replica: int = 0) -> None:
+        self._devices, self._per_replica = devices, per_replica
         self._free = list(devices.names) if devices is not None else []
-        self._returned = asyncio.Event()
+        self._released = asyncio.Event()
 
-    async def allocate(self, name: str) -> ThisMachine:
-        """There is room at once, unless others have the accelerators: then it comes when they give them back."""
+    async def allocate(self, name: str) -> LocalHost:
+        """Return an allocation as soon as enough GPUs are free."""
         if self._devices is None:
-            return ThisMachine(self, {})
-        while len(self._free) < self._each:
-            self._returned.clear()
-            await self._returned.wait()
-        taken, self._free = tuple(self._free[: self._each]), self._free[self._each :]
-        return ThisMachine(self, self._devices.environment(taken, name), taken)
+            return LocalHost(self, {})
+        while len(self._free) < self._per_replica:
+            self._released.clear()
+            await self._released.wait()
+        taken, self._free = tuple(self._free[: self._per_replica]), self._free[self._per_replica :]
+        return LocalHost(self, self._devices.environment(taken, name), taken)
 
-    def take_back(self, devices: tuple[str, ...]) -> None:
-        """Have others use these."""
+    def release(self, devices: tuple[str, ...]) -> None:
+        """Make GPUs available to other replicas."""
         self._free += devices
-        self._returned.set()
+        self._released.set()
 
 
-class ThisMachine:
-    """The machine that the controller runs on, with some of its accelerators."""
+class LocalHost:
+    """The controller's host with a share of its GPUs."""
 
     start = None
 
@@ -77,59 +110,22 @@ class ThisMachine:
         return this_host()
 
     async def lost(self) -> str:
-        """Never returns: we would be gone, too."""
+        """Never returns: the controller would be lost with this host."""
         return await asyncio.get_running_loop().create_future()
 
-    async def end_of(self, host: int, pid: int) -> None:
-        """Never returns: whoever asks can see it."""
+    async def wait_for_exit(self, host: int, pid: int) -> None:
+        """Never returns: this host has no agent, and callers watch its processes directly."""
         await self.lost()
 
     async def exit_code(self, pid: int) -> int | None:
-        """Its own fork server knows."""
+        """Return None: this host has no agent."""
         return None
 
     async def runs_out(self) -> None:
-        """Never returns."""
+        """Never returns: this host has no time limit."""
         await self.lost()
 
     async def release(self, *, bad: bool = False) -> None:
         devices, self._devices = self._devices, ()
         if devices:
-            self._launcher.take_back(devices)
-
-
-CUDA, HIP = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
-
-PART = "MIG-"
-"""How the names of parts of a GPU begin. A process sees only the first that it is given."""
-
-
-@dataclass(frozen=True, slots=True)
-class Devices:
-    """Accelerators by the names that they have in an environment variable, which may be numbers."""
-
-    variable: str
-    names: tuple[str, ...]
-
-    @classmethod
-    def visible(cls, environment: Mapping[str, str], count: int, *, rocm: bool) -> Devices:
-        """Those that a process may use now.
-
-        Args:
-            count: how many torch finds, which may be fewer than the variable names.
-            rocm: whether they are AMD's. Their runtime takes either variable, its own first; what is in
-                ``ROCR_VISIBLE_DEVICES`` is numbered anew before.
-        """
-        variable = HIP if rocm and (HIP in environment or CUDA not in environment) else CUDA
-        named = [name.strip() for name in environment.get(variable, "").split(",") if name.strip()]
-        if named and named[0].startswith(PART):
-            return cls(variable, tuple(named))
-        return cls(variable, tuple(named or map(str, range(count)))[:count])
-
-    def environment(self, names: tuple[str, ...], owner: str) -> dict[str, str]:
-        """What makes a process use these only.
-
-        Parts of one GPU are one device to NCCL, which refuses to join them unless they are on different hosts.
-        """
-        apart = {"NCCL_HOSTID": owner} if names[0].startswith(PART) else {}
-        return {self.variable: ",".join(names), **apart}
+            self._launcher.release(devices)

@@ -1,4 +1,4 @@
-"""Machines without a scheduler: reached by ssh, or joined to the run by a command that somebody types there."""
+"""Hosts without a scheduler: reached by ssh, or added manually with ``monarch-titan join``."""
 
 from __future__ import annotations
 
@@ -15,57 +15,57 @@ from monarch_titan.launch.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import JobEnded
 from monarch_titan.options.schedulers import Ssh as Options
 
-RETURN_SECONDS = 20.0
-"""How long machines of an earlier controller may take to call this one."""
+RECONNECT_SECONDS = 20.0
+"""Time that the hosts of a previous controller get to reconnect."""
 
 
 class Ssh:
-    """Lends each machine to one job at a time. A job is called by the names of its machines.
+    """Allocates each host to one job at a time. A job's id is the comma-separated list of its hosts.
 
     Args:
-        folder: the run's, where machines log.
+        folder: the run's folder, which receives the logs of the hosts.
     """
 
     def __init__(self, options: Options, folder: Path) -> None:
-        self._options, self._folder, self._began = options, folder, time.monotonic()
-        before = ControllerEndpoint.read(folder)
-        taken = {name for job in (before.jobs.values() if before else ()) for name in job.split(",")}
+        self._options, self._folder, self._started = options, folder, time.monotonic()
+        previous = ControllerEndpoint.read(folder)
+        taken = {name for job in (previous.jobs.values() if previous else ()) for name in job.split(",")}
         self._free = [name for name in options.names if name not in taken]
         self._running: dict[str, list[asyncio.subprocess.Process]] = {}
 
-    async def submit(self, name: str, hosts: int, command: Sequence[str], without: Sequence[str] = ()) -> str:
+    async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
         if not self._options.names:
             return ""
         if len(self._free) < hosts:
             raise JobEnded(f"{hosts} hosts are needed, and {len(self._free)} of monarch.ssh.names are free")
-        self._free.sort(key=without.__contains__)  # they are better than none
+        self._free.sort(key=exclude.__contains__)  # excluded hosts come last, but are better than none
         taken, self._free = self._free[:hosts], self._free[hosts:]
         job = ",".join(taken)
         with (self._folder / "hosts" / f"{name}.log").open("ab") as log:
             self._running[job] = [
                 await asyncio.create_subprocess_exec(
-                    *self._ssh(host, place, command),
+                    *self._ssh(host, index, command),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    start_new_session=True,  # Ctrl-C is for the run
+                    start_new_session=True,  # Ctrl-C must reach only the controller
                 )
-                for place, host in enumerate(taken)
+                for index, host in enumerate(taken)
             ]
         return job
 
-    def _ssh(self, host: str, place: int, command: Sequence[str]) -> list[str]:
-        there = f"cd {shlex.quote(os.getcwd())} && exec env MONARCH_TITAN_HOST={place} {shlex.join(command)}"
-        return [*self._options.ssh, host, there]
+    def _ssh(self, host: str, index: int, command: Sequence[str]) -> list[str]:
+        remote_command = f"cd {shlex.quote(os.getcwd())} && exec env MONARCH_TITAN_HOST={index} {shlex.join(command)}"
+        return [*self._options.ssh, host, remote_command]
 
-    async def waits_for(self, job: str) -> str:
+    async def pending_reason(self, job: str) -> str:
         if not job:
-            return f"type on another machine: monarch-titan join {shlex.quote(str(self._folder))}"
+            return f"run on another host: monarch-titan join {shlex.quote(str(self._folder))}"
         for process in self._running.get(job, ()):
             if process.returncode is not None:
                 raise JobEnded(f"{job}: exit code {process.returncode}")
-        if job not in self._running and time.monotonic() - self._began > RETURN_SECONDS:
-            raise JobEnded(f"{job} did not call again")
+        if job not in self._running and time.monotonic() - self._started > RECONNECT_SECONDS:
+            raise JobEnded(f"{job} did not reconnect")
         return ""
 
     async def seconds_left(self, job: str) -> float | None:
@@ -78,7 +78,7 @@ class Ssh:
             await process.wait()
         self._free += job.split(",") if job else []
 
-    def described(self, name: str, hosts: int, command: Sequence[str]) -> str:
+    def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         if not self._options.names:
             return "\n".join([f"monarch-titan join {shlex.quote(str(self._folder))}"] * hosts)
-        return "\n".join(shlex.join(self._ssh("HOST", place, command)) for place in range(hosts))
+        return "\n".join(shlex.join(self._ssh("HOST", index, command)) for index in range(hosts))

@@ -179,4 +179,4 @@ def test_hosts_that_all_have_too_few_devices_are_one_line(tmp_path: Path, device
         assert run.finish(120) == 1
         assert run.left_over() == []
     last = run.terminal().strip().splitlines()[-1]
-    assert last.endswith("hosts n1 and n2: it has 1 of the 2 accelerators that a replica needs on a host"), last
+    assert last.endswith("hosts n1 and n2: it has 1 of the 2 GPUs that a replica needs on a host"), last

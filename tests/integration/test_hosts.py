@@ -37,7 +37,7 @@ def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> 
         run.assert_ended_well(survivors=(0,))
     (failed,) = run.events(ReplicaFailed)
     assert failed.replica == 1
-    assert re.fullmatch(f"host {lent[0]}: its line (closed|broke: .+)", failed.cause)
+    assert re.fullmatch(f"host {lent[0]}: connection lost(: .+)?", failed.cause)
     assert run.events(HostsLent)[-1].hosts == lent
 
 
@@ -61,7 +61,7 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
     options = (*TWO, *(f"monarch.tls.{name}={file}" for name, file in tls.items()))
     with network(2) as names, TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
         told = run.wait_for(HostsAwaited).reason
-        assert told == f"type on another machine: monarch-titan join {run.folder}"
+        assert told == f"run on another host: monarch-titan join {run.folder}"
         command = warmed([sys.executable, "-m", "monarch_titan", "join", str(run.folder)])
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"}
         joined = [

@@ -41,7 +41,7 @@ def main() -> None:
     if os.environ.get(NAMESPACE):
         LocalLauncher.address = address()
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
-    forkserver.SERVER, agent_hosts.HOST = [*warm, forkserver.SERVER[-1]], [*warm, agent_hosts.HOST[-1]]
+    forkserver.SERVER, agent_hosts.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, agent_hosts.AGENT[-1]]
     check.TRAIN = [*warm, *check.TRAIN[2:]]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 

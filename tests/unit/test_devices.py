@@ -44,7 +44,7 @@ def given(hosts):
 
 def test_replicas_and_spares_have_devices_of_their_own():
     async def lend():
-        launcher = LocalLauncher(FOUR, each=2)
+        launcher = LocalLauncher(FOUR, per_replica=2)
         first, second = [await launcher.allocate(name) for name in ("replica0", "spare0")]
         assert given(first) == {"CUDA_VISIBLE_DEVICES": "0,1"}
         assert given(second) == {"CUDA_VISIBLE_DEVICES": "2,3"}
@@ -96,7 +96,7 @@ def test_without_accelerators_there_is_room_for_all():
 )
 def test_more_ranks_than_devices_are_told_before_the_run(monkeypatch, tmp_path, options, told):
     monkeypatch.setattr(checks.upstream, "accelerator", lambda: "cuda")
-    monkeypatch.setattr(checks, "own_devices", lambda: FOUR)
+    monkeypatch.setattr(checks, "local_devices", lambda: FOUR)
     config = load("configs/local.toml", "monarch.procs_per_host=1", f"dump_folder={tmp_path}", *options)
     if told is None:
         checks.check_here(config)
@@ -125,7 +125,7 @@ def test_the_gpu_is_known_without_touching_it(monkeypatch, tmp_path):
 
 def test_fp8_without_code_for_the_gpu_is_refused_before_the_run(monkeypatch, tmp_path):
     monkeypatch.setattr(checks.upstream, "accelerator", lambda: "cuda")
-    monkeypatch.setattr(checks, "own_devices", lambda: FOUR)
+    monkeypatch.setattr(checks, "local_devices", lambda: FOUR)
     monkeypatch.setattr(compiled, "architecture", lambda: "gfx90a")
     monkeypatch.setattr(compiled, "PACKAGE", tmp_path)
     monkeypatch.setenv(compiled.CACHE, str(tmp_path))

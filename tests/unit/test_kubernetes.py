@@ -66,7 +66,7 @@ def test_quota_that_is_used_up_is_told_and_waited_for(options):
             answer = answers[of]
             return SimpleNamespace(items=answer) if isinstance(answer, list) else answer
 
-    assert asyncio.run(Known(options, "run").waits_for("job")) == "forbidden: exceeded quota: gpus"
+    assert asyncio.run(Known(options, "run").pending_reason("job")) == "forbidden: exceeded quota: gpus"
 
 
 @pytest.mark.parametrize(("text", "name"), [("Llama 3_8B", "llama-3-8b"), ("--", "run"), ("a" * 60, "a" * 40)])

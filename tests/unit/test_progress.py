@@ -172,7 +172,7 @@ class Trainers:
 
 @pytest.fixture(autouse=True)
 def fast(monkeypatch):
-    monkeypatch.setattr(hangs, "SIGN_SECONDS", 0.01)
+    monkeypatch.setattr(hangs, "HEARTBEAT_SECONDS", 0.01)
 
 
 def hung(*answers, then=None, within=30.0, silence=0.05, stands_still=0.0):
@@ -198,11 +198,11 @@ def test_ranks_that_get_on_are_left_alone():
 
 
 def test_a_rank_that_gives_no_sign_of_life_has_hung():
-    assert hung(sign(1), "silence") == (1, "it hung: no sign of life for 0 s")
+    assert hung(sign(1), "silence") == (1, "it hung: no heartbeat for 0 s")
 
 
 def test_a_rank_may_hang_as_soon_as_its_libraries_are_loaded():
-    assert hung("silence", silence=600) == (0, "it hung: no sign of life for 0 s")
+    assert hung("silence", silence=600) == (0, "it hung: no heartbeat for 0 s")
 
 
 def test_a_step_that_does_not_end_has_hung():
@@ -220,7 +220,7 @@ def test_a_rank_that_does_not_load_its_libraries_has_hung():
 
 
 def test_a_silent_rank_is_to_blame_for_the_steps_that_others_cannot_end():
-    assert hung(sign(12), "silence") == (1, "it hung: no sign of life for 0 s")
+    assert hung(sign(12), "silence") == (1, "it hung: no heartbeat for 0 s")
 
 
 def test_a_machine_that_stood_still_has_not_hung():

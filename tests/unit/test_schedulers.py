@@ -40,7 +40,7 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
     monkeypatch.setenv("SLURM_JOB_ID", "1")
     monkeypatch.setenv("SLURM_CONF", "/etc/here")
     commands("sbatch", f'echo "$@" > {tmp_path}/asked; env >> {tmp_path}/asked; cat >> {tmp_path}/asked; echo "42;big"')
-    assert asyncio.run(slurm.submit("replica1", 2, ["python", "-m", "x y"], without=["n3", "n4"])) == "42"
+    assert asyncio.run(slurm.submit("replica1", 2, ["python", "-m", "x y"], exclude=["n3", "n4"])) == "42"
     asked = (tmp_path / "asked").read_text()
     options = "--nodes=2 --ntasks-per-node=1 --partition=gpu --time=24:00:00 --exclusive --mem=0"
     assert f"{options} --exclude=n3,n4 --nice\n" in asked
@@ -66,7 +66,7 @@ def test_what_is_wrong_for_ever_is_told_from_what_may_go_later(slurm, commands, 
 
 def test_machine_without_slurm_is_one_line(slurm, monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(LaunchError, match="there is no command sbatch on this machine"):
+    with pytest.raises(LaunchError, match="command sbatch was not found on this host"):
         asyncio.run(slurm.submit("replica1", 1, ["x"]))
 
 
@@ -76,7 +76,7 @@ def test_machine_without_slurm_is_one_line(slurm, monkeypatch, tmp_path):
 )
 def test_why_a_job_waits(slurm, commands, answer, meant):
     commands("squeue", f"echo '{answer}'")
-    assert asyncio.run(slurm.waits_for("7")) == meant
+    assert asyncio.run(slurm.pending_reason("7")) == meant
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_why_a_job_waits(slurm, commands, answer, meant):
 def test_a_job_that_will_not_come(slurm, commands, answer, error):
     commands("squeue", answer)
     with pytest.raises(error):
-        asyncio.run(slurm.waits_for("7"))
+        asyncio.run(slurm.pending_reason("7"))
 
 
 @pytest.mark.parametrize(
@@ -104,18 +104,18 @@ def test_time_that_is_left(slurm, commands, left, seconds):
 
 def test_machines_of_an_earlier_controller_are_not_free(tmp_path, monkeypatch):
     (tmp_path / "hosts").mkdir()
-    ControllerEndpoint(address="a", port=1, word="b", jobs={"replica0": "n0"}).write(tmp_path)
+    ControllerEndpoint(address="a", port=1, token="b", jobs={"replica0": "n0"}).write(tmp_path)
     assert (tmp_path / "hosts.json").stat().st_mode & 0o077 == 0
 
     async def scenario():
         lent = Ssh(schedulers.Ssh(names=["n0", "n1"], ssh=["true"]), tmp_path)
-        assert await lent.waits_for("n0") == ""
+        assert await lent.pending_reason("n0") == ""
         assert await lent.submit("replica1", 1, ["x"]) == "n1"
         with pytest.raises(JobEnded, match="1 hosts are needed, and 0 of"):
             await lent.submit("replica2", 1, ["x"])
-        monkeypatch.setattr(ssh, "RETURN_SECONDS", 0.0)
-        with pytest.raises(JobEnded, match="n0 did not call again"):
-            await lent.waits_for("n0")
+        monkeypatch.setattr(ssh, "RECONNECT_SECONDS", 0.0)
+        with pytest.raises(JobEnded, match="n0 did not reconnect"):
+            await lent.pending_reason("n0")
         await lent.cancel("n0")
         assert await lent.submit("replica0", 1, ["x"]) == "n0"
 

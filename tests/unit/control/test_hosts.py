@@ -40,11 +40,11 @@ def test_respawn_stays_on_its_hosts_and_reallocation_asks_for_others():
 
 def test_hosts_that_are_lost_are_the_cause_and_others_are_asked_for():
     async def scenario(run):
-        run.hosts[1].gone.set_result("host n3: its line closed")
+        run.hosts[1].gone.set_result("host n3: connection lost")
         await settle()
 
     run = train(scenario)
-    assert [event.cause for event in run.events(ReplicaFailed)] == ["host n3: its line closed"]
+    assert [event.cause for event in run.events(ReplicaFailed)] == ["host n3: connection lost"]
     assert used(run, 1) == [1, 3] and run.hosts[1].released and not run.hosts[1].bad
 
 
@@ -189,7 +189,7 @@ def test_replicas_that_get_no_hosts_at_first_begin_like_any_others():
 
 def test_replica_whose_hosts_go_with_its_process_asks_for_others_at_once():
     async def scenario(run):
-        run.hosts[1].gone.set_result("host n3: its line closed")
+        run.hosts[1].gone.set_result("host n3: connection lost")
         await fail(run, 1)
         await settle()
 
@@ -203,9 +203,9 @@ def test_hosts_that_go_while_processes_start_are_not_waited_for():
         run.before_launch = lambda launch: starts.wait() if launch.attempt == 1 else asyncio.sleep(0)
         await fail(run, 1)
         await settle()
-        run.hosts[1].gone.set_result("host n3: its line closed")
+        run.hosts[1].gone.set_result("host n3: connection lost")
         await settle()
 
     run = train(scenario)
-    assert [event.cause for event in run.events(ReplicaFailed)][1:] == ["host n3: its line closed"]
+    assert [event.cause for event in run.events(ReplicaFailed)][1:] == ["host n3: connection lost"]
     assert used(run, 1) == [1, 3] and run.hosts[1].released
