@@ -242,7 +242,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             asyncio.create_task(injector.inject_at_random()),
         ]
         try:
-            run = alongside(controller.run(), cluster.hand_on(controller.receive))
+            run = alongside(controller.run(), cluster.forward_reports(controller.receive))
             # With checkpoints enabled, the first signal saves one before training ends.
             await interruptible(run, lambda number: checkpoints and controller.end(number.name))
         finally:

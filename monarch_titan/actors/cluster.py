@@ -1,9 +1,11 @@
-"""What a controller starts things with: Monarch's processes on the hosts that a launcher lends."""
+"""The controller's cluster: starts Monarch processes on the hosts that a launcher allocates."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
+import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -11,8 +13,10 @@ from typing import TYPE_CHECKING, Any, cast
 import cloudpickle
 import monarch.actor
 
-from monarch_titan.actors.forkserver import ForkServer
-from monarch_titan.actors.processes import LighthouseProcess, ProcessStarter, ReplicaProcesses
+from monarch_titan.actors.forkserver import ForkServer, ForkServerError
+from monarch_titan.actors.lighthouse import LighthouseProcess
+from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
+from monarch_titan.actors.replica import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Allocation, Launch
 from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted
@@ -23,26 +27,28 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 
-LAUNCHES = 32
-"""Replicas that are started at a time: where a hundred start at once, each waits for the others, and Monarch gives up a
-process that is not up after 30 s."""
+logger = logging.getLogger(__name__)
 
-PROCESSES = 2 * LAUNCHES
-"""Processes that are started at a time on one machine: as many as those of LAUNCHES replicas of one rank."""
+MAX_LAUNCHES = 32
+"""Maximum number of replicas that start at once. A hundred would slow each other down, and Monarch gives up on a
+process that is not ready after 30 s."""
+
+MAX_LOCAL_STARTS = 2 * MAX_LAUNCHES
+"""Maximum number of processes that start at once in a local run: MAX_LAUNCHES replicas with one rank each."""
 
 
-def launches(monarch: Monarch) -> int:
-    """How many replicas are started at a time."""
-    return max(1, PROCESSES // (monarch.procs_per_host + 1)) if monarch.scheduler == "local" else LAUNCHES
+def concurrent_launches(monarch: Monarch) -> int:
+    """Return the number of replicas that may start at once."""
+    return max(1, MAX_LOCAL_STARTS // (monarch.procs_per_host + 1)) if monarch.scheduler == "local" else MAX_LAUNCHES
 
 
 class MonarchCluster:
-    """Starts replicas, spares and the lighthouse; on leaving the ``async with`` block, none of their processes is left.
+    """Starts replicas, spares and the lighthouse. None of their processes outlives the ``async with`` block.
 
     Args:
-        folder: the run's.
-        forks: whether processes come from a fork server, within a second.
-        log: takes every event, in order.
+        folder: the run's folder.
+        forks: whether to run a fork server on this host.
+        log: receives every event, in order.
     """
 
     def __init__(
@@ -57,16 +63,19 @@ class MonarchCluster:
         self._config, self._folder, self._launcher, self._log = config, folder, launcher, log
         self._pickled = cloudpickle.dumps(config)
         self._fork_server = ForkServer(["monarch_titan.actors.preload"], folder / "forkserver.log") if forks else None
-        self._starting = asyncio.Semaphore(launches(config.monarch))
+        self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
+        self._stopping: set[asyncio.Future[None]] = set()
 
     async def __aenter__(self) -> MonarchCluster:
         if self._fork_server is not None:
             self._fork_server.start()
         monarch_section = self._config.monarch
-        self._bootstrap = monarch.actor.unhandled_fault_hook = ProcessStarter(
+        self._exits = ProcessExits(self._fork_server)
+        monarch.actor.unhandled_fault_hook = self._exits.on_fault
+        self._starter = ProcessStarter(
             self._fork_server,
-            needs_it=bool(monarch_section.fork_server),
-            alone=monarch_section.shards * monarch_section.ranks_per_replica + monarch_section.spares == 1,
+            required=bool(monarch_section.fork_server),
+            single_rank=monarch_section.shards * monarch_section.ranks_per_replica + monarch_section.spares == 1,
         )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
@@ -74,19 +83,19 @@ class MonarchCluster:
 
     async def __aexit__(self, *_: object) -> None:
         if self._fork_server is not None:
-            self._fork_server.stop()  # and with it what Monarch would wait for
-        await self._bootstrap.all_stopped()
+            self._fork_server.stop()  # also kills the processes that Monarch would wait for
+        await asyncio.gather(*self._stopping)
         self._reserved.close()
 
-    async def hand_on(self, receive: Callable[[Event | Report], None]) -> None:
+    async def forward_reports(self, receive: Callable[[Event | Report], None]) -> None:
         """Call ``receive`` with every message of the trainers; never returns."""
         while True:
             message = await self._reports.recv()
             if isinstance(message, ReplicaStarted | SpareStarted):
-                self._bootstrap.watch([*message.pids.values(), message.actor_pid])
+                self._exits.watch([*message.pids.values(), message.actor_pid])
             receive(message)
 
-    # What the controller calls ---------------------------------------------------------------------------------------
+    # Calls from the controller ---------------------------------------------------------------------------------------
 
     async def allocate(self, name: str) -> MeshAllocation:
         return await self._launcher.allocate(name)
@@ -97,8 +106,8 @@ class MonarchCluster:
     async def launch_spare(self, number: int, hosts: Allocation) -> ReplicaProcesses:
         return await self._start(hosts, None, spare=number)
 
-    async def _start(self, lent: Allocation, launch: Launch | None, spare: int | None) -> ReplicaProcesses:
-        hosts = cast("MeshAllocation", lent)  # by allocate()
+    async def _start(self, allocation: Allocation, launch: Launch | None, spare: int | None) -> ReplicaProcesses:
+        hosts = cast("MeshAllocation", allocation)  # it came from allocate()
         setup = Setup(
             config=self._pickled,
             lighthouse=self._lighthouse_address,
@@ -107,9 +116,15 @@ class MonarchCluster:
             dump_folder=self._folder,
             log_bytes=self._config.monarch.log_megabytes * 10**6,
         )
-        ranks = self._config.monarch.procs_per_host
+        processes = ReplicaProcesses(hosts, self._config.monarch.procs_per_host, self._exits, self._stop_later)
         async with self._starting:
-            return await ReplicaProcesses.launch(hosts, setup, launch, ranks, self._port, self._bootstrap)
+            await processes.start(await self._starter.command(hosts), setup, launch, self._port)
+        return processes
+
+    def _stop_later(self, mesh: Any) -> None:
+        stopping = asyncio.ensure_future(stop_mesh(mesh))
+        self._stopping.add(stopping)
+        stopping.add_done_callback(self._stopping.discard)
 
     @property
     def _lighthouse_address(self) -> str:
@@ -119,12 +134,45 @@ class MonarchCluster:
         options = self._config.monarch.lighthouse
         options = dataclasses.replace(options, join_timeout_ms=self._config.monarch.join_timeout_ms)
         lighthouse = await LighthouseProcess.launch(
-            monarch.actor.this_host(),
+            await self._starter.command(),
             self._launcher.address,
             self._lighthouse_port,
             replicas_needed,
             options,
-            self._bootstrap,
+            self._exits,
         )
         self._log(LighthouseStarted(address=self._lighthouse_address, attempt=attempt, pid=lighthouse.pid))
         return lighthouse
+
+
+class ProcessStarter:
+    """Chooses the command with which Monarch starts a process.
+
+    Args:
+        required: whether to fail if the fork server cannot start, rather than continue without it.
+        single_rank: whether the run has only one rank, which may use all cores.
+    """
+
+    def __init__(self, fork_server: ForkServer | None, *, required: bool, single_rank: bool) -> None:
+        self._fork_server, self._required, self._single_rank = fork_server, required, single_rank
+
+    async def command(self, hosts: MeshAllocation | None = None) -> Any:
+        """Return the bootstrap command for ``hosts``, or for the controller's host, once the fork server is ready."""
+        if hosts is not None and hosts.start is not None:
+            command = monarch.actor.default_bootstrap_cmd().with_env(hosts.environment)
+            command.program, *arguments = hosts.start
+            command.args = arguments or command.args
+            return command
+        # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
+        environment = {} if self._single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
+        environment.update({} if hosts is None else hosts.environment)
+        if self._fork_server is not None:
+            try:
+                await self._fork_server.ready()
+                return self._fork_server.bootstrap(environment)
+            except ForkServerError as error:
+                if self._required or self._fork_server.has_served:
+                    raise
+                logger.warning("%s. Starting processes without it, which is slower.", error)
+                self._fork_server = None
+        return monarch.actor.default_bootstrap_cmd().with_env(environment)

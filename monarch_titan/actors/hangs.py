@@ -99,3 +99,10 @@ async def _with_timeout(call: Awaitable[T], limit: float) -> T:
         raise TimeoutError
     finally:
         answer.cancel()
+
+
+async def silent_ranks(trainers: Any, ranks: list[int], timeout: float) -> list[int]:
+    """Return the ranks that do not answer within ``timeout`` seconds."""
+    calls = (awaited(trainers.slice(gpus=rank).sign.call_one()) for rank in ranks)
+    answers = await asyncio.gather(*(asyncio.wait_for(call, timeout) for call in calls), return_exceptions=True)
+    return [rank for rank, answer in zip(ranks, answers, strict=True) if isinstance(answer, Exception)]

@@ -1,6 +1,7 @@
-"""Waits: for the end of a process of this host, also one that is not a child, and for Monarch's calls as tasks.
+"""Process exits: noticing them at once, and finding out how a process died.
 
-And what a process leaves: the end of its log, and whether it ran out of memory.
+``ProcessExits.describe`` gives the one answer, whichever process started the dead one. The fork server imports this
+module, so it must not import Monarch.
 """
 
 from __future__ import annotations
@@ -11,26 +12,158 @@ import ctypes
 import os
 import signal
 import socket
+import sys
 import threading
-from collections.abc import Awaitable, Generator
+import time
+from collections.abc import Awaitable, Generator, Iterable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
+from monarch_titan import upstream
 from monarch_titan.control.files import COLOURS
 
+if TYPE_CHECKING:
+    from monarch.actor import MeshFailure
+
+    from monarch_titan.actors.forkserver import ForkServer
+    from monarch_titan.launch.contracts import MeshAllocation
+
 T = TypeVar("T")
+
+STOP_SECONDS = 20.0
+"""Timeout for stopping a mesh. With a frozen process Monarch takes 4 to 5 s; far more means that it has lost track."""
+
+REPORT_SECONDS = 5.0
+"""Longest wait for Monarch's report of a dead process. It usually comes within one supervision poll (see
+``upstream.MONARCH_ENVIRONMENT``), and later on a busy host."""
 
 PR_SET_PDEATHSIG = 1
 
 LAST_LINES, LAST_BYTES = 4, 4096
-"""How much of a log is worth telling."""
+"""Size of the log tail in a failure report."""
 
 MEMORY_SECONDS = 10.0
-"""Processes that the kernel killed longer ago than this for their memory did not end with one that dies now."""
+"""Age beyond which an out-of-memory kill is considered unrelated to a failure."""
 
 
-def place_of_processes() -> str:
-    """Name of this host, then what tells machines and containers apart: here, process ids mean what they mean there."""
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DeadProcess:
+    """Facts about a dead process from the observer of its death."""
+
+    pid: int | None
+    """None if Monarch reported a death without naming the process."""
+    exit_code: int | None = None
+    """Exit code from Monarch's report to the observer, as in ``subprocess`` (-9: SIGKILL)."""
+    out_of_memory: bool = False
+    """Whether the observer's host had an out-of-memory kill at about the same time."""
+
+
+class ActorDied(Exception):
+    """An actor died during a call; the message says how."""
+
+
+class ProcessExits:
+    """Finds out, in the controller, how any process of the run died.
+
+    Args:
+        fork_server: the fork server of the controller's host, if there is one.
+    """
+
+    def __init__(self, fork_server: ForkServer | None) -> None:
+        self._fork_server = fork_server
+        self._loop = asyncio.get_running_loop()
+        self._children = ChildExitCodes()
+        self._last_report: tuple[float, int] | None = None
+        """Time and exit code of Monarch's latest report that had an exit code."""
+        self._reported = asyncio.Event()
+
+    async def describe(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> str:
+        """Return how a process died, such as "killed by SIGKILL". Without ``hosts``, it ran beside the controller."""
+        if (code := await self._exit_code(process, hosts)) is None:
+            server_died = (server := self._used_fork_server) is not None and server.pid is None
+            return "the fork server died, and all processes with it" if server_died else "its process is gone"
+        out_of_memory = code == -signal.SIGKILL and process.out_of_memory
+        return upstream.describe_exit(code) + (" when its host had run out of memory" if out_of_memory else "")
+
+    async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
+        """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
+        code, pid = process.exit_code, process.pid
+        if code is None and pid is not None:
+            if hosts is not None and hosts.start is not None:
+                code = await hosts.exit_code(pid)  # the agent asks the fork server of its host
+            elif (server := self._used_fork_server) is not None:
+                return await server.exit_code(pid)
+            else:
+                code = await self._children.get(pid)
+        return await self._reported_code() if code is None else code
+
+    @property
+    def _used_fork_server(self) -> ForkServer | None:
+        """The fork server, unless it failed to start and the run continued without it."""
+        return self._fork_server if self._fork_server is not None and self._fork_server.has_served else None
+
+    def watch(self, pids: Iterable[int]) -> None:
+        """Start to collect the exit codes of new processes, unless the fork server does."""
+        if self._used_fork_server is None:
+            for pid in pids:
+                self._children.watch(pid)
+
+    async def run_actor(self, actor: Any, hosts: MeshAllocation | None = None) -> Any:
+        """Return the result of an actor's ``run`` endpoint. Raises ActorDied as soon as its process exits.
+
+        The actor runs on the first of ``hosts``, or beside the controller.
+        """
+        try:
+            namespace, pid = await actor.process.call_one()
+            local = namespace == pid_namespace()
+            with watched(pid) if local else contextlib.nullcontext(asyncio.Event()) as exited:
+                call = asyncio.create_task(awaited(actor.run.call_one()))
+                death = asyncio.create_task(exited.wait() if hosts is None or local else hosts.wait_for_exit(0, pid))
+                try:
+                    await asyncio.wait([call, death], return_when=asyncio.FIRST_COMPLETED)
+                    if call.done():
+                        return call.result()
+                finally:
+                    call.cancel()
+                    death.cancel()
+                    await asyncio.gather(call, death, return_exceptions=True)
+        except Exception as error:
+            _, code = upstream.read_process_report(str(error))
+            # Monarch's messages end with the cause, whereas errors.one_line takes the first line.
+            last_line = (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
+            raise ActorDied(last_line if code is None else upstream.describe_exit(code)) from error
+        raise ActorDied(await self.describe(DeadProcess(pid=pid), hosts))
+
+    def on_fault(self, failure: MeshFailure) -> None:
+        """Monarch's ``unhandled_fault_hook``, called from any thread. The default hook would stop the program."""
+        with contextlib.suppress(RuntimeError):  # the run is over and its event loop is closed
+            self._loop.call_soon_threadsafe(self._record_report, failure.report())
+
+    def _record_report(self, report: str) -> None:
+        with contextlib.suppress(OSError):  # the log's disk may be full
+            print(report, file=sys.stderr)
+        if (code := upstream.read_process_report(report)[1]) is not None:
+            self._last_report = time.monotonic(), code
+            self._reported.set()
+
+    async def _reported_code(self) -> int | None:
+        """Return the exit code that Monarch reports around now, if any.
+
+        Of the several reports for a process, the one with the exit code does not identify it, so it is matched by time.
+        """
+        since = time.monotonic() - REPORT_SECONDS
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_SECONDS):
+                while self._last_report is None or self._last_report[0] < since:
+                    self._reported.clear()
+                    await self._reported.wait()
+                return self._last_report[1]
+        return None
+
+
+def pid_namespace() -> str:
+    """Return the hostname, boot id and PID namespace. Processes with the same result share their process ids."""
     boot = Path("/proc/sys/kernel/random/boot_id")
     try:
         return f"{socket.gethostname()} {boot.read_text(encoding='utf-8').strip()} {os.readlink('/proc/self/ns/pid')}"
@@ -39,16 +172,15 @@ def place_of_processes() -> str:
 
 
 def end_with_parent() -> None:
-    """Have the kernel kill this process when the thread ends that has started it."""
+    """Ask the kernel to kill this process when the thread that started it exits."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 @contextlib.contextmanager
 def watched(pid: int) -> Generator[asyncio.Event]:
-    """An event that is set when the process ends, or at once when there is none of this id.
+    """Yield an event that is set once a process on this host has exited. It need not be a child.
 
-    Monarch's own supervision asks processes whether they live: it takes longer to notice a death, and must take even
-    longer not to mistake a busy process for a dead one.
+    Monarch's supervision polls instead, with a timeout long enough not to mistake a busy process for a dead one.
     """
     ended, loop = asyncio.Event(), asyncio.get_running_loop()
     try:
@@ -70,25 +202,24 @@ def watched(pid: int) -> Generator[asyncio.Event]:
         os.close(descriptor)
 
 
-class ExitCodes:
-    """How children of this process have ended that somebody else in it waits for, and does not tell. On a machine that
-    is very busy, one may be missed."""
+class ChildExitCodes:
+    """Exit codes of child processes that Monarch reaps without reporting them. A very busy host may miss one."""
 
     def __init__(self) -> None:
         self._codes: dict[int, int] = {}
 
     def watch(self, pid: int) -> None:
-        """Wait for its end, on a thread: of a child that nobody has waited for yet, the kernel tells all who ask."""
+        """Wait for the child's exit on a thread, without reaping it."""
         threading.Thread(target=self._wait, args=(pid,), name=f"end of {pid}", daemon=True).start()
 
     def _wait(self, pid: int) -> None:
-        with contextlib.suppress(ChildProcessError):  # it is another host's, or was waited for at once
+        with contextlib.suppress(ChildProcessError):  # it runs on another host, or has been reaped already
             ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
             if ended is not None:
                 self._codes[pid] = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
 
-    async def of(self, pid: int) -> int | None:
-        """That of a process which has just ended, as ``subprocess`` puts it (-9: SIGKILL); None if it was missed."""
+    async def get(self, pid: int) -> int | None:
+        """Return the exit code of a child that has just exited, or None if it was missed."""
         for _ in range(20):
             if pid in self._codes:
                 return self._codes[pid]
@@ -97,7 +228,7 @@ class ExitCodes:
 
 
 def last_lines(log: Path) -> list[str]:
-    """The last lines of a log that are not empty, without colours; none where it cannot be read."""
+    """Return the last non-empty lines of a log without colours; none if it cannot be read."""
     try:
         with log.open("rb") as file:
             file.seek(max(0, log.stat().st_size - LAST_BYTES))
@@ -109,26 +240,26 @@ def last_lines(log: Path) -> list[str]:
 
 
 class MemoryKills:
-    """What the kernel of this host has lately killed because memory had run out."""
+    """Recent out-of-memory kills on this host."""
 
     def __init__(self) -> None:
-        self._old = out_of_memory_kills()
+        self._baseline = out_of_memory_kills()
 
     @property
     def any(self) -> bool:
-        """Whether there was one."""
-        return out_of_memory_kills() > self._old
+        """Whether the kernel has recently killed a process."""
+        return out_of_memory_kills() > self._baseline
 
     async def forget_old(self) -> None:
-        """Keep forgetting those of some time ago, which may have been anybody's on this host."""
+        """Discard old kills periodically, because the counter covers all processes of the host. Never returns."""
         while True:
-            known = out_of_memory_kills()
+            count = out_of_memory_kills()
             await asyncio.sleep(MEMORY_SECONDS)
-            self._old = known
+            self._baseline = count
 
 
 def out_of_memory_kills() -> int:
-    """How many processes the kernel of this host has killed because memory had run out; 0 if it does not count."""
+    """Return the kernel's count of out-of-memory kills, or 0 if it has none."""
     try:
         counters = dict(line.split() for line in Path("/proc/vmstat").read_text(encoding="utf-8").splitlines())
     except OSError:
@@ -137,5 +268,11 @@ def out_of_memory_kills() -> int:
 
 
 async def awaited(call: Awaitable[T]) -> T:
-    """A coroutine, as asyncio's tasks want it, of a call that Monarch gives as another kind of awaitable."""
+    """Wrap one of Monarch's futures in a coroutine, as asyncio's tasks require."""
     return await call
+
+
+async def stop_mesh(mesh: Any) -> None:
+    """Stop the processes of a mesh, whatever state they are in."""
+    with contextlib.suppress(Exception):  # a dead mesh fails in many ways; the end of the run checks for leftovers
+        await asyncio.wait_for(awaited(mesh.stop()), STOP_SECONDS)

@@ -1,6 +1,7 @@
-"""The process that drives one replica's trainers and says why they failed.
+"""A replica's processes, and the diagnosis of their failures.
 
-Where the ranks of a replica find one another.
+The controller holds ``ReplicaProcesses``. Its counterpart on the replica's first host, ``ReplicaActor``, drives the
+trainers and picks the root cause of a failure, from which ``ReplicaProcesses.run`` builds the ``Failure``.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ import contextlib
 import dataclasses
 import os
 import signal
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from monarch.actor import Actor, Channel, MeshFailure, ProcMesh, concurrent_endpoint, endpoint
@@ -17,30 +20,135 @@ from monarch.spmd import SPMDActor
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
-from monarch_titan.actors.hangs import hung_rank
-from monarch_titan.actors.process_exit import MemoryKills, awaited, last_lines, place_of_processes, watched
+from monarch_titan.actors.hangs import hung_rank, silent_ranks
+from monarch_titan.actors.process_exit import (
+    ActorDied,
+    DeadProcess,
+    MemoryKills,
+    ProcessExits,
+    awaited,
+    last_lines,
+    pid_namespace,
+    stop_mesh,
+    watched,
+)
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
 from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
-from monarch_titan.launch.contracts import ADDRESS, reserved_port
+from monarch_titan.control.tasks import cancel
+from monarch_titan.launch.contracts import ADDRESS, MeshAllocation, reserved_port
 
-# How long to wait for the death of a process to explain an exception.
+# Time to wait after an exception for a process death that explains it.
 CAUSE_SECONDS = 0.7
-# The same where another host has to tell of it, and a rank there is silent.
+# The same wait if a rank is silent and another host has to report its death.
 REMOTE_CAUSE_SECONDS = 15.0
 
 HUNG = "it hung: it does not answer"
 
 
-class ReplicaActor(Actor):
-    """Spawns trainer actors on a mesh that the controller owns, so that the controller can stop them without us.
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RootCause:
+    """The first thing that went wrong in a replica."""
+
+    cause: str | DeadProcess
+    """One line about an exception or a hang, or a dead process, whose exit code the controller can look up."""
+    rank: int | None
+    log: str
+    last_lines: list[str]
+
+
+class ReplicaProcesses:
+    """The controller's handle on a replica or spare; implements ``control.contracts.Replica``.
 
     Args:
-        mesh: the trainer processes, those of a host in the dimension ``gpus``.
-        setup: what the trainers are started with.
-        launch: which replica they are; None for a spare.
-        port: where trainers report.
+        stop_later: stops a mesh in the background.
+    """
+
+    def __init__(
+        self, hosts: MeshAllocation, procs_per_host: int, exits: ProcessExits, stop_later: Callable[[Any], None]
+    ) -> None:
+        self._hosts, self._procs_per_host, self._exits, self._stop_later = hosts, procs_per_host, exits, stop_later
+        self._trainers: Any = None
+        self._proc: Any = None
+        self._actor: Any = None
+        self._stopped = asyncio.Event()
+
+    async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Channel) -> None:
+        """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
+        mesh, per_host = self._hosts.hosts, {"gpus": self._procs_per_host}
+        name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"
+        self._trainers = mesh.spawn_procs(per_host, name=f"trainers_{name}", bootstrap_command=command)
+        try:
+            first_host = mesh.slice(**dict.fromkeys(mesh.extent.labels, 0))
+            self._proc = first_host.spawn_procs(name=name, bootstrap_command=command)
+            self._actor = self._proc.spawn("replica", ReplicaActor, self._trainers, setup, launch, port)
+            await asyncio.gather(self._trainers.initialized, self._proc.initialized)
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def run(self) -> Failure | None:
+        """Train. Return None once all ranks are released, or why the replica failed."""
+        forwarding = asyncio.create_task(self._forward_remote_exits())
+        try:
+            root: RootCause | None = await self._exits.run_actor(self._actor, self._hosts)
+        except ActorDied as death:
+            return Failure(cause=f"its replica actor died: {death}")
+        finally:
+            await cancel(forwarding)
+        if root is None:
+            return None
+        cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
+        return Failure(cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines)
+
+    async def _forward_remote_exits(self) -> None:
+        """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""
+        if self._hosts.start is None:
+            return
+
+        async def forward(rank: int, pid: int) -> None:
+            await self._hosts.wait_for_exit(rank // self._procs_per_host, pid)
+            await self.tell(RankDied(rank))
+
+        pids = await awaited(self._actor.remote_pids.call_one())
+        await asyncio.gather(*(forward(rank, pid) for rank, pid in pids.items()))
+
+    async def assign(self, launch: Launch) -> None:
+        await awaited(self._actor.assign.call_one(launch))
+
+    async def tell(self, order: Order) -> None:
+        """Send an order, and wait until it is answered or the replica is stopped."""
+        tasks = [
+            asyncio.ensure_future(awaited(self._actor.tell.call_one(order))),
+            asyncio.create_task(self._stopped.wait()),
+        ]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancel(*tasks)
+
+    async def stop(self) -> None:
+        """Stop all processes. Returns when the trainers have exited, so that new ones can start.
+
+        The ReplicaActor stops in the background, because Monarch lets it wait a second for its dead trainers.
+        """
+        self._stopped.set()
+        lost, stopping = asyncio.create_task(self._hosts.lost()), asyncio.create_task(stop_mesh(self._trainers))
+        await asyncio.wait([lost, stopping], return_when=asyncio.FIRST_COMPLETED)
+        if self._proc is not None and not lost.done():  # Monarch would wait in vain for a lost host
+            self._stop_later(self._proc)
+        await cancel(lost, stopping)
+
+
+class ReplicaActor(Actor):
+    """Drives the trainers of a replica. The controller owns their mesh, so it can stop them if this actor dies.
+
+    Args:
+        mesh: the trainer processes; its dimension ``gpus`` spans one host.
+        setup: settings of the trainers.
+        launch: the replica and attempt to run; None for a spare.
+        port: channel for reports to the controller.
     """
 
     def __init__(self, mesh: ProcMesh, setup: Setup, launch: Launch | None, port: Channel) -> None:
@@ -48,61 +156,60 @@ class ReplicaActor(Actor):
         self.trainers: Any = None
         self.pids: dict[int, int] = {}
         self.hosts: list[str] = []
-        self.here: list[int] = []
-        """Ranks on this host."""
-        self.up = asyncio.Event()
-        """Set once it is known where all ranks run."""
+        self.local_ranks: list[int] = []
+        self.started = asyncio.Event()
+        """Set once the hosts and process ids of all ranks are known."""
         self.process_died = asyncio.Event()
         self.dead_ranks: list[int] = []
-        """Ranks whose process is gone, as their hosts have noticed, in order."""
+        """Ranks whose process has exited, in the order of detection."""
         self.reports: list[str] = []
-        """What Monarch said of dead processes."""
+        """Monarch's reports of dead processes."""
         self.memory_kills = MemoryKills()
 
     def __supervise__(self, failure: MeshFailure) -> bool:
-        """Called by Monarch when a trainer's process is gone. True: handled, do not propagate."""
-        self._note(failure.report())
+        """Record Monarch's report of a dead trainer. Returning True keeps the failure from propagating."""
+        self._record_report(failure.report())
         return True
 
-    def _note(self, report: str) -> None:
+    def _record_report(self, report: str) -> None:
         self.reports.append(report)
         self.process_died.set()
 
     @concurrent_endpoint
     async def process(self) -> tuple[str, int]:
-        """Where it runs and its id."""
-        return place_of_processes(), os.getpid()
+        """Return the PID namespace and the id of this process."""
+        return pid_namespace(), os.getpid()
 
     @concurrent_endpoint
-    async def run(self) -> Failure | None:
-        """Train on all ranks; None once all were released, or what went wrong first."""
-        await meet(self.mesh)
+    async def run(self) -> RootCause | None:
+        """Train on all ranks. Return None once all are released, or the root cause of a failure."""
+        await set_up_rendezvous(self.mesh)
         ranks = self.mesh.flatten("gpus")
         self.trainers = ranks.spawn("trainer", TrainerActor, self.setup, self.launch, self.port)
         processes = {point.rank: process for point, process in (await self.trainers.process.call()).items()}
         pids = {rank: pid for rank, (_, pid) in processes.items()}
         self.pids = pids
         self.hosts = [processes[rank][0].partition(" ")[0] for rank in sorted(processes)]
-        self._tell_started()
+        self._report_started()
         with contextlib.ExitStack() as watches:
-            self.here = [rank for rank, (place, _) in processes.items() if place == place_of_processes()]
-            self.up.set()
+            self.local_ranks = [rank for rank, (namespace, _) in processes.items() if namespace == pid_namespace()]
+            self.started.set()
             waits = [
-                asyncio.create_task(self._wait_for_end(rank, watches.enter_context(watched(pids[rank]))))
-                for rank in self.here
+                asyncio.create_task(self._watch_rank(rank, watches.enter_context(watched(pids[rank]))))
+                for rank in self.local_ranks
             ]
             waits.append(asyncio.create_task(self.memory_kills.forget_old()))
             if self.launch is None:
-                waits.append(asyncio.create_task(self._tell_ready()))
+                waits.append(asyncio.create_task(self._report_ready()))
             try:
                 return await self._train_all(list(processes))
             finally:
                 for wait in waits:
                     wait.cancel()
 
-    def _tell_started(self) -> None:
-        who = f"spare {self.setup.spare}" if self.launch is None else f"replica {self.launch.replica}"
-        setproctitle(f"monarch-titan: {who}")
+    def _report_started(self) -> None:
+        title = f"spare {self.setup.spare}" if self.launch is None else f"replica {self.launch.replica}"
+        setproctitle(f"monarch-titan: {title}")
         spare, launch, pids = self.setup.spare, self.launch, {"pids": self.pids, "actor_pid": os.getpid()}
         if launch is not None:
             replica, attempt = launch.replica, launch.attempt
@@ -110,22 +217,22 @@ class ReplicaActor(Actor):
         elif spare is not None:
             self.port.send(SpareStarted(spare=spare, **pids))
 
-    async def _tell_ready(self) -> None:
-        with contextlib.suppress(Exception):  # it is failing, and so does its training
+    async def _report_ready(self) -> None:
+        with contextlib.suppress(Exception):  # run() reports the failure
             await self.trainers.ready.call()
             if self.launch is None and self.setup.spare is not None:
                 self.port.send(SpareReady(spare=self.setup.spare))
 
     @concurrent_endpoint
     async def assign(self, launch: Launch) -> None:
-        """Have a spare be this replica; returns when all trainers that are up know it."""
+        """Turn a spare into this replica. Returns when all started trainers have the assignment."""
         self.launch = launch
         if self.trainers is not None:
             await self.trainers.assign.call(launch)
         if self.pids:
-            self._tell_started()
+            self._report_started()
 
-    async def _train_all(self, ranks: list[int]) -> Failure | None:
+    async def _train_all(self, ranks: list[int]) -> RootCause | None:
         died = asyncio.create_task(self.process_died.wait())
         hung = asyncio.create_task(hung_rank(self.trainers, ranks, self.setup.stall_timeout_seconds))
         trains = {asyncio.create_task(self._train(rank)): rank for rank in ranks}
@@ -135,103 +242,87 @@ class ReplicaActor(Actor):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     if task is hung:
-                        return self._end_hung(*hung.result())
+                        return self._kill_hung(*hung.result())
                     if task is died or task.result() is not None:
                         self._leave_quorum()
-                        return await self._failure(trains.get(task), None if task is died else task.result())
+                        return await self._diagnose(trains.get(task), None if task is died else task.result())
             return None
         finally:
             died.cancel()
             hung.cancel()
 
-    def _end_hung(self, rank: int | None, cause: str) -> Failure:
-        """Kill the ranks of this host now: a frozen process does not end when it is told to."""
-        for pid in (self.pids[known] for known in self.here):
+    def _kill_hung(self, rank: int | None, cause: str) -> RootCause:
+        """Kill the ranks on this host at once, because a frozen process ignores a request to stop."""
+        for pid in (self.pids[local] for local in self.local_ranks):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        return self._made(rank, cause)
+        return self._root_cause(rank, cause)
 
     def _leave_quorum(self) -> None:
-        """Have the lighthouse see at once that this replica is gone."""
+        """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
         self.leaving = asyncio.ensure_future(awaited(self.trainers.leave_quorum.call()))
         self.leaving.add_done_callback(lambda left: left.cancelled() or left.exception())
 
     async def _train(self, rank: int) -> Cause | None:
         try:
             return await self.trainers.slice(gpus=rank).train.call_one()
-        except Exception as error:  # Monarch's word for a process that died under the call
-            self._note(str(error))
+        except Exception as error:  # Monarch raises if the process dies during the call
+            self._record_report(str(error))
             return Cause(text="its process died")
 
     @concurrent_endpoint
     async def remote_pids(self) -> dict[int, int]:
-        """Rank -> process id of those on other hosts than this one, once all are up."""
-        await self.up.wait()
-        return {rank: pid for rank, pid in self.pids.items() if rank not in self.here}
+        """Return rank -> process id for the ranks on other hosts, once all ranks have started."""
+        await self.started.wait()
+        return {rank: pid for rank, pid in self.pids.items() if rank not in self.local_ranks}
 
-    async def _wait_for_end(self, rank: int, ended: asyncio.Event) -> None:
+    async def _watch_rank(self, rank: int, ended: asyncio.Event) -> None:
         await ended.wait()
-        self._note_end(rank)
+        self._record_exit(rank)
 
-    def _note_end(self, rank: int) -> None:
+    def _record_exit(self, rank: int) -> None:
         self.dead_ranks.append(rank)
         self.process_died.set()
 
-    async def _failure(self, rank: int | None, cause: Cause | None) -> Failure:
-        """The root of a failure: a process that died, or else the exception of the first rank that reported one."""
+    async def _diagnose(self, rank: int | None, error: Cause | None) -> RootCause:
+        """Find the root cause: a dead process, else a frozen rank, else ``error``, the first exception of a rank."""
+        ranks, has_remote = list(self.pids), len(self.local_ranks) < len(self.pids)
         # When a process dies, the other ranks may be the first to fail, with a broken connection.
-        if not await self._process_dies(CAUSE_SECONDS):
-            # Whoever waited too long may have waited for another rank of its own.
-            waited, remote_pids = cause is not None and cause.timed_out, len(self.here) < len(self.pids)
-            silent = await self._silent_ranks() if waited or remote_pids else []
-            if not (silent and remote_pids and await self._process_dies(REMOTE_CAUSE_SECONDS)):
-                if silent and waited:
-                    return self._end_hung(silent[0], HUNG)
-                return self._made(rank, None if cause is None else cause.text)
-        found = [upstream.read_process_report(report) for report in self.reports]
-        dead = [*self.dead_ranks, *(rank for rank, _ in found if rank is not None)]
-        codes = [code for _, code in found if code is not None]
-        if not dead and not codes and len(self.here) == len(self.pids):
-            # Monarch takes for dead what does not answer, and all processes are still there.
-            silent = await self._silent_ranks()
-            return self._end_hung(silent[0] if silent else None, HUNG)
-        return self._made(dead[0] if dead else None, None, codes[0] if codes else None)
+        if error is not None and not await self._process_dies(CAUSE_SECONDS):
+            # A rank that timed out may have waited for a frozen rank of the same replica.
+            silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS) if error.timed_out or has_remote else []
+            if not (silent and has_remote and await self._process_dies(REMOTE_CAUSE_SECONDS)):
+                if silent and error.timed_out:
+                    return self._kill_hung(silent[0], HUNG)
+                return self._root_cause(rank, error.text)
+        reports = [upstream.read_process_report(report) for report in self.reports]
+        dead = next(iter([*self.dead_ranks, *(rank for rank, _ in reports if rank is not None)]), None)
+        code = next((code for _, code in reports if code is not None), None)
+        if dead is None and code is None and not has_remote:
+            # All processes are alive, so Monarch has reported one that does not answer.
+            silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS)
+            return self._kill_hung(silent[0] if silent else None, HUNG)
+        pid = None if dead is None else self.pids[dead]
+        return self._root_cause(dead, DeadProcess(pid=pid, exit_code=code, out_of_memory=self.memory_kills.any))
 
     async def _process_dies(self, seconds: float) -> bool:
-        """Whether one has, or does so within this time."""
+        """Return whether a process has died, waiting up to ``seconds`` for it."""
         try:
             await asyncio.wait_for(self.process_died.wait(), seconds)
         except TimeoutError:
             return False
         return True
 
-    async def _silent_ranks(self) -> list[int]:
-        """Those that do not answer now."""
-        signs = (awaited(self.trainers.slice(gpus=rank).sign.call_one()) for rank in self.pids)
-        answers = await asyncio.gather(
-            *(asyncio.wait_for(sign, CAUSE_SECONDS) for sign in signs), return_exceptions=True
-        )
-        return [rank for rank, answer in zip(self.pids, answers, strict=True) if isinstance(answer, Exception)]
-
-    def _made(self, rank: int | None, cause: str | None, exit_code: int | None = None) -> Failure:
+    def _root_cause(self, rank: int | None, cause: str | DeadProcess) -> RootCause:
         log = log_path(self.setup.folder(self.launch), rank or 0)
-        pid = None if rank is None else self.pids[rank]
-        return Failure(
-            cause=cause,
-            exit_code=exit_code,
-            rank=rank,
-            pid=pid,
-            log=f"{log.parent.name}/{log.name}",
-            last_lines=last_lines(log),
-            out_of_memory=self.memory_kills.any,
-        )
+        return RootCause(cause=cause, rank=rank, log=f"{log.parent.name}/{log.name}", last_lines=last_lines(log))
 
     @concurrent_endpoint
     async def tell(self, order: Order) -> None:
-        """Pass an order on, and remember what trainers have to know that are yet to come."""
+        """Forward an order to the trainers, and update the launch for trainers that have not started yet."""
         match order:
             case RankDied(rank):
-                self._note_end(rank)
+                self._record_exit(rank)
                 return
             case LighthouseRestarts(attempt) if self.launch is not None:
                 self.launch = dataclasses.replace(self.launch, lighthouse_attempt=attempt)
@@ -240,23 +331,25 @@ class ReplicaActor(Actor):
         if self.trainers is None:
             return
         if isinstance(order, DataPositions):
-            await self._tell_positions(order.positions)
+            await self._send_positions(order.positions)
         else:
             await self.trainers.tell.call(order)
 
-    async def _tell_positions(self, positions: Positions) -> None:
-        """Each rank is told of its own part of the data only."""
-        ranks = sorted({rank for of_shard in positions.values() for rank in of_shard})
-        own = ({shard: {rank: of[rank]} for shard, of in positions.items() if rank in of} for rank in ranks)
-        told = (
-            self.trainers.slice(gpus=rank).tell.call_one(DataPositions(part))
-            for rank, part in zip(ranks, own, strict=True)
+    async def _send_positions(self, positions: Positions) -> None:
+        """Send each rank only its own data positions."""
+        ranks = sorted({rank for by_rank in positions.values() for rank in by_rank})
+        parts = (
+            {shard: {rank: by_rank[rank]} for shard, by_rank in positions.items() if rank in by_rank} for rank in ranks
         )
-        await asyncio.gather(*map(awaited, told))
+        calls = (
+            self.trainers.slice(gpus=rank).tell.call_one(DataPositions(part))
+            for rank, part in zip(ranks, parts, strict=True)
+        )
+        await asyncio.gather(*map(awaited, calls))
 
 
-async def meet(trainers: ProcMesh) -> None:
-    """Tell trainers of each other, as torchrun would. The first of them is on this host."""
+async def set_up_rendezvous(trainers: ProcMesh) -> None:
+    """Set torchrun's environment variables in all trainers. Rank 0 runs on this host."""
     rendezvous = trainers.spawn("rendezvous", Rendezvous)
     port = await rendezvous.flatten("gpus").slice(gpus=0).reserve_port.call_one()
     await rendezvous.setup_env.call(os.environ[ADDRESS], port)
@@ -267,6 +360,6 @@ class Rendezvous(SPMDActor):
 
     @endpoint
     def reserve_port(self) -> int:
-        """For the store that rank 0 serves once its libraries are loaded, or, in a spare, once it is needed."""
+        """Reserve a port for rank 0's store, which starts after the imports or, in a spare, when it is needed."""
         port, self._reserved = reserved_port()
         return port

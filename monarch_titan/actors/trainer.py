@@ -21,7 +21,7 @@ from monarch.actor import Actor, Channel, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
 from monarch_titan import titan, upstream
-from monarch_titan.actors.process_exit import place_of_processes
+from monarch_titan.actors.process_exit import pid_namespace
 from monarch_titan.control.contracts import (
     DataPositions,
     EndEarly,
@@ -93,7 +93,7 @@ class TrainerActor(Actor):
     @concurrent_endpoint
     async def process(self) -> tuple[str, int]:
         """Return the PID namespace and the PID of this process."""
-        return place_of_processes(), os.getpid()
+        return pid_namespace(), os.getpid()
 
     @concurrent_endpoint
     async def train(self) -> Cause | None:

@@ -1,4 +1,4 @@
-"""What a process leaves behind when it is gone."""
+"""How a process died: its exit code, its log and out-of-memory kills."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import asyncio
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,8 +15,10 @@ from monarch_titan.actors import process_exit
 from monarch_titan.actors.process_exit import (
     LAST_BYTES,
     LAST_LINES,
-    ExitCodes,
+    ChildExitCodes,
+    DeadProcess,
     MemoryKills,
+    ProcessExits,
     last_lines,
     out_of_memory_kills,
 )
@@ -64,9 +68,42 @@ def test_process_that_dies_is_not_told_of_memory_that_ran_out_long_ago(monkeypat
 @pytest.mark.parametrize("code", [3, -signal.SIGKILL])
 def test_how_a_child_ended_is_known_and_left_to_whoever_waits_for_it(code):
     ends = f"import os, sys; sys.stdin.read(); os.kill(os.getpid(), {max(0, -code)}); sys.exit({code})"
-    codes, child = ExitCodes(), subprocess.Popen([sys.executable, "-c", ends], stdin=subprocess.PIPE)
+    codes, child = ChildExitCodes(), subprocess.Popen([sys.executable, "-c", ends], stdin=subprocess.PIPE)
     codes.watch(child.pid)
     asyncio.run(asyncio.sleep(0.1))
     child.stdin.close()
-    assert asyncio.run(codes.of(child.pid)) == code
+    assert asyncio.run(codes.get(child.pid)) == code
     assert child.wait(20) == code
+
+
+def fork_server(code, *, pid=1, has_served=True):
+    return SimpleNamespace(exit_code=AsyncMock(return_value=code), pid=pid, has_served=has_served)
+
+
+def agent(code):
+    return SimpleNamespace(exit_code=AsyncMock(return_value=code), start=["python"])
+
+
+@pytest.mark.parametrize(
+    ("facts", "server", "hosts", "report", "cause"),
+    [
+        ({}, fork_server(-9), None, "Killed(sig=6", "killed by SIGKILL"),
+        ({"exit_code": 0}, fork_server(-9), None, "", "its process exited with code 0"),
+        ({"out_of_memory": True}, fork_server(-9), None, "", "killed by SIGKILL when its host had run out of memory"),
+        ({"out_of_memory": True}, fork_server(-11), None, "", "killed by SIGSEGV"),
+        ({}, fork_server(None, pid=None), None, "", "the fork server died, and all processes with it"),
+        ({}, fork_server(None, pid=None, has_served=False), None, "", "its process is gone"),
+        ({}, None, agent(-11), "Killed(sig=6", "killed by SIGSEGV"),
+        ({}, None, agent(None), "Killed(sig=6", "killed by SIGABRT"),
+        ({"pid": None}, fork_server(-9), None, "Killed(sig=6", "killed by SIGABRT"),
+    ],
+)
+def test_cause_comes_from_the_best_source(monkeypatch, facts, server, hosts, report, cause):
+    monkeypatch.setattr(process_exit, "REPORT_SECONDS", 0.05)
+
+    async def describe():
+        exits = ProcessExits(server)
+        exits.on_fault(SimpleNamespace(report=lambda: report))
+        return await exits.describe(DeadProcess(**{"pid": 7, **facts}), hosts)
+
+    assert asyncio.run(describe()) == cause

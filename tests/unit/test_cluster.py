@@ -1,4 +1,4 @@
-"""With how many threads a trainer computes: as under torchrun."""
+"""Thread counts of trainers, and the number of replicas that start at once."""
 
 from __future__ import annotations
 
@@ -9,15 +9,14 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan.actors.cluster import launches
+from monarch_titan.actors.cluster import ProcessStarter, concurrent_launches
 from monarch_titan.actors.forkserver_main import reseed
-from monarch_titan.actors.processes import ProcessStarter
 from monarch_titan.options.sections import Monarch
 
 
 @pytest.mark.parametrize(("exported", "alone", "given"), [(None, False, "1"), (None, True, None), ("3", False, None)])
 def test_ranks_that_share_a_machine_have_a_thread_each_unless_the_user_says_something_else(
-    monkeypatch, exported, alone, given
+    monkeypatch, exported, single_rank, given
 ):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     if exported is not None:
@@ -25,7 +24,7 @@ def test_ranks_that_share_a_machine_have_a_thread_each_unless_the_user_says_some
 
     async def command():
         hosts = SimpleNamespace(environment={"A": "b"}, start=None)
-        return await ProcessStarter(None, needs_it=False, alone=alone).command(hosts)
+        return await ProcessStarter(None, required=False, single_rank=single_rank).command(hosts)
 
     environment = asyncio.run(command()).env
     assert (environment["A"], environment.get("OMP_NUM_THREADS")) == ("b", given)
@@ -47,4 +46,4 @@ def test_forked_trainer_has_the_threads_of_its_environment(monkeypatch, exported
 @pytest.mark.parametrize(("ranks", "scheduler", "replicas"), [(1, "local", 32), (8, "local", 7), (8, "slurm", 32)])
 def test_replicas_start_in_groups_of_as_many_processes_as_a_machine_starts_in_time(ranks, scheduler, replicas):
     """16 replicas of 8 ranks at once were given up after 30 s."""
-    assert launches(Monarch(procs_per_host=ranks, scheduler=scheduler)) == replicas
+    assert concurrent_launches(Monarch(procs_per_host=ranks, scheduler=scheduler)) == replicas
