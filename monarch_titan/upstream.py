@@ -16,7 +16,6 @@ import multiprocessing
 import os
 import re
 import shutil
-import signal
 import socket
 import sys
 import tempfile
@@ -157,14 +156,6 @@ def read_process_report(report: str) -> tuple[int | None, int | None]:
     elif stopped := re.search(r"(?:Stopped\(exit(?:_code)?=|non-zero code )(-?\d+)", report):
         code = int(stopped[1])
     return int(point[1] or 0) * int(point[3]) + int(point[2]) if point else None, code
-
-
-def describe_exit(code: int) -> str:
-    """How a process ended, in words; negative codes are signals, as in ``subprocess``."""
-    if code >= 0:
-        return f"its process exited with code {code}"
-    names = {number.value: number.name for number in signal.Signals}
-    return f"killed by {names.get(-code, f'signal {-code}')}"
 
 
 def accelerator() -> str | None:

@@ -24,7 +24,7 @@ import psutil
 
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import MODULE_VARIABLE, SOCKET_VARIABLE, ForkServer, ForkServerError
-from monarch_titan.actors.process_exit import watched
+from monarch_titan.actors.process_exit import describe_exit, watched
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.contracts import ADDRESS, HOST_NAME, reserved_port
@@ -215,7 +215,7 @@ async def _check_gpus(environment: dict[str, str], start: list[str]) -> dict[str
     process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=subprocess.PIPE)
     try:
         output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
-        cause = upstream.describe_exit(process.returncode or 0)
+        cause = describe_exit(process.returncode or 0)
         if not process.returncode:
             return dict(json.loads(output.splitlines()[-1]))
     except TimeoutError:

@@ -84,7 +84,7 @@ class ProcessExits:
             server_died = (server := self._used_fork_server) is not None and server.pid is None
             return "the fork server died, and all processes with it" if server_died else "its process is gone"
         out_of_memory = code == -signal.SIGKILL and process.out_of_memory
-        return upstream.describe_exit(code) + (" when its host had run out of memory" if out_of_memory else "")
+        return describe_exit(code) + (" when its host had run out of memory" if out_of_memory else "")
 
     async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
         """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
@@ -132,7 +132,7 @@ class ProcessExits:
             _, code = upstream.read_process_report(str(error))
             # Monarch's messages end with the cause, whereas errors.one_line takes the first line.
             last_line = (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
-            raise ActorDied(last_line if code is None else upstream.describe_exit(code)) from error
+            raise ActorDied(last_line if code is None else describe_exit(code)) from error
         raise ActorDied(await self.describe(DeadProcess(pid=pid), hosts))
 
     def on_fault(self, failure: MeshFailure) -> None:
@@ -160,6 +160,14 @@ class ProcessExits:
                     await self._reported.wait()
                 return self._last_report[1]
         return None
+
+
+def describe_exit(code: int) -> str:
+    """Put an exit code into words. Negative codes are signals, as in ``subprocess``."""
+    if code >= 0:
+        return f"its process exited with code {code}"
+    names = {number.value: number.name for number in signal.Signals}
+    return f"killed by {names.get(-code, f'signal {-code}')}"
 
 
 def pid_namespace() -> str:

@@ -70,18 +70,12 @@ class Pool:
 class Failure:
     """The reason that a replica stopped early."""
 
-    cause: str | None
-    """None if a process died and only its exit code can explain why."""
-    exit_code: int | None = None
-    """Exit code as in ``subprocess``; None if unknown."""
+    cause: str
     rank: int | None = None
-    pid: int | None = None
     log: str = ""
     """Path of the log to read, relative to the dump folder."""
     last_lines: list[str] = field(default_factory=list)
     """Last lines of that log."""
-    out_of_memory: bool = False
-    """Whether the OOM killer on the replica's host killed a process during the attempt."""
     hopeless: bool = False
     """Whether a retry would fail the same way, because hosts can never be allocated."""
 

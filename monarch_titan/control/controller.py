@@ -322,7 +322,7 @@ class Controller:
 
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
         """Record a failure and return the next action. May fail the whole run."""
-        attempt, cause = record.attempt.number, failure.cause or "its process died"
+        attempt, cause = record.attempt.number, failure.cause
         record.failures += 1
         self._end_attempt(record)
         alone = self._launcher.find_checkpoint is None and not any(each.attempt.has_state for each in self._records)

@@ -108,7 +108,7 @@ class Spares:
                 SpareFailed(
                     spare=number,
                     rank=failure.rank,
-                    cause=failure.cause or "its process died",
+                    cause=failure.cause,
                     log=failure.log,
                     action=action.value,
                 )

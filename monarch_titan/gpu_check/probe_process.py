@@ -11,7 +11,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
-from monarch_titan import upstream
+from monarch_titan.actors.process_exit import describe_exit
 from monarch_titan.errors import one_line
 from monarch_titan.gpu_check import devices
 
@@ -68,7 +68,7 @@ class Prober:
                     return result
                 raise ProbeFailed(error)
             self._process.join(5)
-            reason = upstream.describe_exit(self._process.exitcode or 0)
+            reason = describe_exit(self._process.exitcode or 0)
         self.stop()
         raise ProbeFailed(reason)
 

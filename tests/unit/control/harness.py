@@ -110,7 +110,7 @@ class FakeReplica:
 
     # What the test has it do
 
-    def fail(self, cause: str | None = "it broke", rank: int | None = None) -> None:
+    def fail(self, cause: str = "it broke", rank: int | None = None) -> None:
         self._ended.set_result(Failure(cause=cause, rank=rank, log="a.log"))
 
     def crash(self, error: Exception) -> None:

@@ -152,14 +152,6 @@ def test_failure_after_healing_is_at_the_step_of_the_peers():
     assert [failed.step for failed in train(scenario).events(ReplicaFailed)] == [40]
 
 
-def test_unknown_cause_is_said_to_be_a_dead_process():
-    async def scenario(run):
-        run[1].fail(None)
-        await settle()
-
-    assert [event.cause for event in train(scenario).events(ReplicaFailed)] == ["its process died"]
-
-
 @pytest.mark.parametrize(
     ("error", "cause"),
     [
