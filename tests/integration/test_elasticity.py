@@ -18,7 +18,8 @@ from monarch_titan.control.events import (
     SpareReady,
     SpareStarted,
 )
-from tests.integration.harness import ROOT, TrainingRun, kill
+from tests.integration.harness import TrainingRun, kill
+from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
 

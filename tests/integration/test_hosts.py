@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted
-from tests.integration.harness import ROOT, TrainingRun, kill
+from tests.integration.harness import TrainingRun, kill
 from tests.integration.network import PREFIX, SWITCH, address, network
-from tests.integration.warm import warmed
+from tests.integration.warm import ROOT, warmed
 
 pytestmark = [
     pytest.mark.integration,

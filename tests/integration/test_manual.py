@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from monarch_titan.control.events import Metrics, ReplicaFailed, Step, Validation
-from tests.integration.harness import ROOT, TrainingRun
+from tests.integration.harness import TrainingRun
+from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
 

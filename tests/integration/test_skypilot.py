@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import HostsLent
-from tests.integration.harness import ROOT, TrainingRun
+from tests.integration.harness import TrainingRun
+from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
 
