@@ -14,7 +14,9 @@ from monarch_titan.actors.forkserver_main import reseed
 from monarch_titan.options.sections import Monarch
 
 
-@pytest.mark.parametrize(("exported", "alone", "given"), [(None, False, "1"), (None, True, None), ("3", False, None)])
+@pytest.mark.parametrize(
+    ("exported", "single_rank", "given"), [(None, False, "1"), (None, True, None), ("3", False, None)]
+)
 def test_ranks_that_share_a_machine_have_a_thread_each_unless_the_user_says_something_else(
     monkeypatch, exported, single_rank, given
 ):
