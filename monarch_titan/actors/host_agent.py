@@ -206,6 +206,15 @@ def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, s
             yield port, process
         finally:
             process.kill()
+            _kill_session(process.pid)
+
+
+def _kill_session(leader: int) -> None:
+    """Kill the processes that a worker has started. They outlive it, and would keep their GPUs."""
+    for pid in psutil.pids():
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if os.getsid(pid) == leader:
+                os.kill(pid, signal.SIGKILL)
 
 
 async def _check_gpus(environment: dict[str, str], start: list[str]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -39,6 +40,21 @@ def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> 
     assert failed.replica == 1
     assert re.fullmatch(f"host {lent[0]}: connection lost(: .+)?", failed.cause)
     assert run.events(HostsLent)[-1].hosts == lent
+
+
+def test_agent_kills_its_trainers_when_the_controller_dies(tmp_path: Path) -> None:
+    """Otherwise they would still hold their GPUs when a new controller starts trainers on the same host."""
+    hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names=['{PREFIX}0']", f"monarch.ssh.ssh={SSH}")
+    options = (*hosts, "monarch.num_replicas=1", "training.steps=100000")
+    with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
+        run.wait_for_step(0, 2)
+        started = run.started(0)
+        kill(run.process.pid)
+        deadline = time.monotonic() + 20
+        while left := {started.actor_pid, *started.pids.values()} & set(run.processes()):
+            assert time.monotonic() < deadline, left
+            time.sleep(0.1)
+        assert any(_is_host_program(pid, "replica0") for pid in run.processes()), "it waits for a new controller"
 
 
 def certificates(folder: Path) -> dict[str, Path]:
