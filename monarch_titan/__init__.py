@@ -55,5 +55,5 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from monarch_titan import upstream
 
-    with upstream.without_remarks():
+    with upstream.quiet_libraries():
         return getattr(importlib.import_module(home), name)

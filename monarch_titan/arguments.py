@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from monarch_titan import versions
-from monarch_titan.control.files import spell_out
+from monarch_titan.control.files import escape_unencodable
 from monarch_titan.errors import ConfigError, RunFailed
 
 PROGRAM = "monarch-titan"
@@ -29,7 +29,7 @@ def fail(error: object, code: int) -> int:
 
 def guarded(function: Callable[[Any], int], argument: Any) -> int:
     """Call a command and return its exit code, reporting expected errors in one line."""
-    spell_out()
+    escape_unencodable()
     try:
         return function(argument)
     except ConfigError as error:
@@ -148,9 +148,9 @@ def choices(**_: Any) -> list[str]:
 
 def saved_steps(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
     """List the steps of a run's checkpoints."""
-    from monarch_titan.control.checkpoints import sealed_steps
+    from monarch_titan.control.checkpoints import checkpoint_steps
 
-    return [str(step) for step in sealed_steps(parsed_args.run_dir.glob("replica_*/checkpoint"))]
+    return [str(step) for step in checkpoint_steps(parsed_args.run_dir.glob("replica_*/checkpoint"))]
 
 
 def option_names(**_: Any) -> list[str]:

@@ -18,9 +18,19 @@ from typing import Any
 
 MOVED = {
     "monarch_titan.config.sections": "monarch_titan.options.sections",
+    "monarch_titan.control.signals": "monarch_titan.control.requests",
+    "monarch_titan.data.byte_tokenizer": "monarch_titan.titan.byte_tokenizer",
+    "monarch_titan.data.local_text": "monarch_titan.titan.text_loader",
+    "monarch_titan.options.errors": "monarch_titan.errors",
+    "monarch_titan.options.watching": "monarch_titan.options.sections",
     "monarch_titan.training.data": "monarch_titan.titan.text_loader",
     "monarch_titan.training.tokenizer": "monarch_titan.titan.byte_tokenizer",
+    "monarch_titan.view.summary": "monarch_titan.monitor.summary",
 }
+"""Former homes of the classes that the public API takes, returns or raises."""
+
+STALE_OVERRIDES = "monarch_titan.training.cpu."
+"""Prefix of entries of ``override.imports`` in a stored ``config.toml``. Trainers add their successors themselves."""
 
 RENAMED = {
     "float8_comm.dispatch": "float8_comm.expert_dispatch",
@@ -47,7 +57,11 @@ class MovedModules(MetaPathFinder, Loader):
     """Imports the modules of ``MOVED``."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self) if fullname in MOVED else None
+        if fullname in MOVED:
+            return ModuleSpec(fullname, self)
+        if any(old.startswith(f"{fullname}.") for old in MOVED):  # a folder that no longer exists
+            return ModuleSpec(fullname, None, is_package=True)
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])

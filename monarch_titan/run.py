@@ -27,12 +27,12 @@ from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.event_log import EventLog
 from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
 from monarch_titan.control.faults import Injector
-from monarch_titan.control.files import output_to, write_whole
+from monarch_titan.control.files import output_to, write_atomically
 from monarch_titan.control.requests import Interrupted, interruptible, terminable
-from monarch_titan.control.tasks import alongside, on_a_thread, outside_loops
+from monarch_titan.control.tasks import alongside, run_in_thread, suspend_running_loop
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.estimate.job import check_memory
-from monarch_titan.monitor.observers import chosen
+from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import messages, shown
@@ -41,7 +41,7 @@ from monarch_titan.training.trainer import MonarchTrainer
 PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
 
 
-@upstream.without_remarks()
+@upstream.quiet_libraries()
 def train(
     config: MonarchTrainer.Config,
     *,
@@ -94,7 +94,7 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
         if checkpoint.step:
             saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
             titan.check_continued(config, step_folder(saved, checkpoint.step))
-        observers = [*chosen(config, folder), *observers]
+        observers = [*build_observers(config, folder), *observers]
         _write_config(resolved, folder / "config.toml")
         return _run_with_event_log(config, folder, checkpoint, observers)
 
@@ -120,7 +120,7 @@ def kubernetes_manifests(config: MonarchTrainer.Config) -> str:
 def _write_config(text: str, path: Path) -> None:
     """Atomically replace the previous run's configuration, which may be this run's input file."""
     try:
-        write_whole(path, text)
+        write_atomically(path, text)
     except OSError as error:
         raise ConfigError(
             f"dump_folder must have room for {path.name}, got {str(path.parent)!r}: {error.strerror}."
@@ -132,7 +132,7 @@ def _lock_folder(folder: Path) -> Generator[None]:
     """Lock the folder against other runs. The lock also shows commands that this run is alive."""
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(requests.occupied(folder))
+            stack.enter_context(requests.lock_folder(folder))
         except requests.InUse as other:
             value = f"{str(folder)!r}, where {other} writes"
             raise ConfigError(f"dump_folder must be no other run's, got {value}.") from other
@@ -157,7 +157,7 @@ def _run_with_event_log(
     if checkpoint.step or checkpoint.ignored:
         events(_resumed(checkpoint))
     try:
-        with output_to(folder / "controller.log"), outside_loops():
+        with output_to(folder / "controller.log"), suspend_running_loop():
             asyncio.run(_run(config, folder, checkpoint, events))
         status, reason = "succeeded", ""
     except KeyboardInterrupt as stop:
@@ -271,7 +271,7 @@ def _handle_request(controller: Controller, request: dict[str, Any]) -> str:
 
 async def _newest_checkpoint(config: MonarchTrainer.Config, folder: Path, began: float) -> int | None:
     """Return the step of the newest valid checkpoint, if any. This reads all of its files."""
-    checkpoint = await on_a_thread(functools.partial(checkpoint_to_resume, config, folder, began))
+    checkpoint = await run_in_thread(functools.partial(checkpoint_to_resume, config, folder, began))
     return checkpoint.step or None
 
 

@@ -72,7 +72,7 @@ def attach(options: argparse.Namespace) -> int:
 
     folder = _run_folder(options)
     try:
-        follow(folder, Console(), lambda: requests.lives(folder))
+        follow(folder, Console(), lambda: requests.is_running(folder))
     except KeyboardInterrupt:
         print(f"monarch-titan: the run in {folder} continues")
     return 0
@@ -88,7 +88,7 @@ def dashboard(options: argparse.Namespace) -> int:
     folder = _run_folder(options)
     try:
         server = _served(
-            lambda port: Dashboard(folder, options.host, port, lambda: requests.lives(folder)), options.port
+            lambda port: Dashboard(folder, options.host, port, lambda: requests.is_running(folder)), options.port
         )
     except (OSError, OverflowError) as error:
         why = str(getattr(error, "strerror", None) or error).rstrip(".")
@@ -135,7 +135,7 @@ def logs(options: argparse.Namespace) -> int:
     if not options.follow and not any(folder.glob(chosen)):
         raise ConfigError(f"{folder} has no log {chosen}.")
     try:
-        for line in lines(folder, chosen, lambda: options.follow and requests.lives(folder)):
+        for line in lines(folder, chosen, lambda: options.follow and requests.is_running(folder)):
             print(line, flush=options.follow)
     except KeyboardInterrupt:
         return 0
@@ -152,10 +152,10 @@ def report(options: argparse.Namespace) -> int:
 
     if options.output is None:
         return report(options.run_dir, Console())
-    from monarch_titan.monitor.dashboard import of_folder
+    from monarch_titan.monitor.dashboard import static_page
 
     folder = _run_folder(options)
-    write_new(options.output, of_folder(folder, lives=requests.lives(folder)))
+    write_new(options.output, static_page(folder, lives=requests.is_running(folder)))
     return 0
 
 
@@ -165,7 +165,7 @@ def export(options: argparse.Namespace) -> int:
 
     from monarch_titan.config.loader import load
     from monarch_titan.config.resume import checkpoint_folders
-    from monarch_titan.control.checkpoints import MODELS, newest_part, sealed_steps
+    from monarch_titan.control.checkpoints import MODELS, checkpoint_steps, newest_part
 
     run, console = _run_folder(options), Console(stderr=True)
     if options.output is not None:
@@ -180,7 +180,7 @@ def export(options: argparse.Namespace) -> int:
     for line in ignored:
         print(f"{PROGRAM}: not exported: {line}", file=sys.stderr)
     if part is None:
-        steps = ", ".join(map(str, sealed_steps(folders))) or "none"
+        steps = ", ".join(map(str, checkpoint_steps(folders))) or "none"
         if options.step is None:
             raise ConfigError(f"{run} must have a whole checkpoint, got {steps}.")
         raise ConfigError(f"--step must be one with a whole checkpoint, got {options.step}; {run} has {steps}.")

@@ -195,7 +195,7 @@ def nccl_is_rewritten() -> bool:
 
 
 @contextlib.contextmanager
-def without_remarks() -> Generator[None]:
+def quiet_libraries() -> Generator[None]:
     """Suppress the libraries' log messages about configurations in a program that has not set up logging.
 
     TorchTitan 0.3 logs to the root logger, and warns about one of its own defaults for every new configuration.
@@ -271,7 +271,7 @@ def traces_are_optional(manager: type[M]) -> type[M]:
     return manager
 
 
-def root_of(error: BaseException) -> BaseException:
+def root_cause(error: BaseException) -> BaseException:
     """Return the first failed rank's error from a CheckpointException, or any other error unchanged.
 
     Torch's CheckpointException only names the ranks, and is not an ``Exception``.
@@ -432,7 +432,7 @@ def end_workers_with_their_trainer() -> None:
         module.MP_STATUS_CHECK_INTERVAL = WORKER_POLL_SECONDS
 
 
-def stay_on_this_machine() -> None:
+def bind_to_loopback() -> None:
     """Bind the stores, managers and process groups of this process to the loopback interface.
 
     By default they listen on all interfaces, which lets any host on the network kill trainers and fetch the model.

@@ -89,7 +89,7 @@ def main() -> int:
             failures = broken(Path(folder))
         breaks |= bool(failures)
         verdict = describe(failures) if failures else "breaks nothing"
-        print(f"{package.name} {version} (tried: {package.range}): {verdict}", flush=True)
+        print(f"{package.name} {version} (tested: {package.range}): {verdict}", flush=True)
     return int(breaks)
 
 

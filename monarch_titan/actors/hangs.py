@@ -61,7 +61,7 @@ async def _monitor_rank(
     """
     try:
         # This call returns right after the imports, so a rank that hangs just then has still sent a heartbeat.
-        heartbeat = await _with_timeout(trainer.first_sign.call_one(), stall_timeout_seconds)
+        heartbeat = await _with_timeout(trainer.first_heartbeat.call_one(), stall_timeout_seconds)
     except TimeoutError:
         return f"it hung: its libraries were not loaded within {stall_timeout_seconds:.0f} s"
     except Exception:
@@ -81,7 +81,7 @@ async def _monitor_rank(
             await stuck.put((f"it hung: {heartbeat.seconds:.0f} s in a step{usual}", longest))
         await asyncio.sleep(HEARTBEAT_SECONDS)
         try:
-            heartbeat = await _with_timeout(trainer.sign.call_one(), heartbeat.silence)
+            heartbeat = await _with_timeout(trainer.heartbeat.call_one(), heartbeat.silence)
         except TimeoutError:
             return f"it hung: no heartbeat for {heartbeat.silence:.0f} s"
         except Exception:
@@ -103,6 +103,6 @@ async def _with_timeout(call: Awaitable[T], limit: float) -> T:
 
 async def silent_ranks(trainers: Any, ranks: list[int], timeout: float) -> list[int]:
     """Return the ranks that do not answer within ``timeout`` seconds."""
-    calls = (awaited(trainers.slice(gpus=rank).sign.call_one()) for rank in ranks)
+    calls = (awaited(trainers.slice(gpus=rank).heartbeat.call_one()) for rank in ranks)
     answers = await asyncio.gather(*(asyncio.wait_for(call, timeout) for call in calls), return_exceptions=True)
     return [rank for rank, answer in zip(ranks, answers, strict=True) if isinstance(answer, Exception)]

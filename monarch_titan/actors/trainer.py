@@ -142,17 +142,17 @@ class TrainerActor(Actor):
                 self.context.commands.put(None)
 
     @concurrent_endpoint
-    async def sign(self) -> Any:
+    async def heartbeat(self) -> Any:
         """Rotate the log if needed, and return a Heartbeat, or None while the libraries are loading."""
         if self.log is not None:
             self.log.turn()
-        return None if self.assignment is None else self.assignment.progress.sign()
+        return None if self.assignment is None else self.assignment.progress.heartbeat()
 
     @concurrent_endpoint
-    async def first_sign(self) -> Any:
+    async def first_heartbeat(self) -> Any:
         """Wait until the libraries are loaded and return the first heartbeat."""
         await asyncio.to_thread(self.loaded.wait)
-        return self.assignment.progress.sign()
+        return self.assignment.progress.heartbeat()
 
     @concurrent_endpoint
     async def leave_quorum(self) -> None:
@@ -189,7 +189,7 @@ class TrainerActor(Actor):
         from monarch_titan.training.context import Assignment, Progress
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
-            upstream.stay_on_this_machine()
+            upstream.bind_to_loopback()
         multiprocessing.set_forkserver_preload(["monarch_titan.actors.dataloader_worker"])
         # Use the run's socket folder: a killed trainer cannot clean up, and socket paths must be short.
         sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])
@@ -236,5 +236,5 @@ def _cause(error: BaseException) -> Cause:
     """Log the traceback and return a one-line cause for the user."""
     with contextlib.suppress(OSError):  # a full disk must not mask the original error
         traceback.print_exception(error)
-    cause = upstream.root_of(error)
+    cause = upstream.root_cause(error)
     return Cause(text=one_line(cause), timed_out=isinstance(cause, TimeoutError))

@@ -22,7 +22,7 @@ from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.local import local_devices
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.training import callbacks
-from monarch_titan.training.fragments import own_optimizer
+from monarch_titan.training.fragments import custom_outer_optimizer
 
 if TYPE_CHECKING:
     from monarch_titan.options.schedulers import Kubernetes
@@ -163,7 +163,7 @@ def _check_outer_optimizer(section: FaultTolerance) -> None:
         outer.optimizer,
     )
     try:
-        optimizer = own_optimizer(section)([torch.zeros(1)])
+        optimizer = custom_outer_optimizer(section)([torch.zeros(1)])
     except Exception as error:
         rule = f"name an optimizer that takes lr={outer.lr} and {path}.options ({outer.options})"
         raise ConfigError(f"{path}.optimizer must {rule}, got {outer.optimizer!r}: {one_line(error)}") from error

@@ -42,7 +42,7 @@ class Loaded:
     """Notes on options that were applied but may not have the expected effect."""
 
 
-@upstream.without_remarks()
+@upstream.quiet_libraries()
 def load(path: str | os.PathLike[str], *overrides: str) -> MonarchTrainer.Config:
     """Load a recipe, or a TOML file for any version of TorchTitan, and check every key and type.
 

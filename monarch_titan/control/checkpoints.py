@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.files import write_whole
+from monarch_titan.control.files import write_atomically
 
 MODELS = "model"
 """A replica's folder for weights-only checkpoints, from which training cannot continue."""
@@ -74,7 +74,7 @@ class RankManifest:
 
     def write(self, folder: Path) -> None:
         """Write the manifest atomically."""
-        write_whole(seal_path(folder, self.rank), json.dumps(dataclasses.asdict(self)))
+        write_atomically(manifest_path(folder, self.rank), json.dumps(dataclasses.asdict(self)))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -97,7 +97,7 @@ class ResumePoint:
     """Effects of options changed since the checkpoint was written, one line each."""
 
 
-def seal_path(folder: Path, rank: int) -> Path:
+def manifest_path(folder: Path, rank: int) -> Path:
     """Return the path of a rank's manifest in a step's folder."""
     return folder / f"seal-{rank}.json"
 
@@ -125,7 +125,7 @@ def read_positions(folder: Path, rank: int) -> dict[int, dict[int, Any]]:
 def write_options(folder: Path, options: dict[str, Any]) -> str:
     """Write the training options. Returns the file name, for the manifest."""
     path = folder / "options.json"
-    write_whole(path, json.dumps(options))
+    write_atomically(path, json.dumps(options))
     return path.name
 
 
@@ -242,8 +242,8 @@ def _intact_parts(
 
 def _verified(folder: Path, *, read: bool = True) -> list[RankManifest]:
     """Return all ranks' manifests after checking file sizes and, with ``read``, hashes. Raises CheckpointCorrupt."""
-    first = read_seal(folder, 0)
-    manifests = [first, *(read_seal(folder, rank) for rank in range(1, first.ranks))]
+    first = read_manifest(folder, 0)
+    manifests = [first, *(read_manifest(folder, rank) for rank in range(1, first.ranks))]
     for manifest in manifests:
         for name in manifest.files:
             _verify(folder, manifest, name, read=read)
@@ -302,12 +302,12 @@ def set_aside(folders: Sequence[Path], step: int, which: Callable[[Path], bool] 
 
 def saved_step(run: Path) -> int:
     """Return the newest step that any replica has saved in a dump folder, without verifying it; 0 if there is none."""
-    manifests = run.glob(f"replica_*/**/step-*/{seal_path(Path(), 0)}")
+    manifests = run.glob(f"replica_*/**/step-*/{manifest_path(Path(), 0)}")
     steps = [manifest.parent for manifest in manifests if not ASIDE.search(manifest.parents[1].name)]
     return max((int(match[1]) for step in steps if (match := STEP.fullmatch(step.name))), default=0)
 
 
-def sealed_steps(folders: Iterable[Path]) -> list[int]:
+def checkpoint_steps(folders: Iterable[Path]) -> list[int]:
     """Return all steps for which any replica has saved a full checkpoint, without verifying them."""
     return sorted({step for folder in folders for step in _steps(folder) if _sealed_at(step_folder(folder, step))})
 
@@ -326,8 +326,8 @@ def _positions(folder: Path, step: int) -> dict[int, dict[int, dict[int, Any]]]:
     for saved in sorted((saved for saved in _steps(folder) if saved <= step), reverse=True):
         part, positions = step_folder(folder, saved), {}
         try:
-            for rank in range(read_seal(part, 0).ranks):
-                _verify(part, read_seal(part, rank), positions_path(part, rank).name)
+            for rank in range(read_manifest(part, 0).ranks):
+                _verify(part, read_manifest(part, rank), positions_path(part, rank).name)
                 positions[rank] = read_positions(part, rank)
         except CheckpointCorrupt:
             continue
@@ -335,9 +335,9 @@ def _positions(folder: Path, step: int) -> dict[int, dict[int, dict[int, Any]]]:
     return {}
 
 
-def read_seal(folder: Path, rank: int) -> RankManifest:
+def read_manifest(folder: Path, rank: int) -> RankManifest:
     """Read a rank's manifest from a step's folder. Raises CheckpointCorrupt."""
-    path = seal_path(folder, rank)
+    path = manifest_path(folder, rank)
     try:
         return RankManifest(**json.loads(path.read_text(encoding="utf-8")))
     except FileNotFoundError:
@@ -356,7 +356,7 @@ def _steps(folder: Path, since: float = 0.0) -> set[int]:
 def _sealed_at(folder: Path) -> float:
     """Return when rank 0's manifest was written, in seconds since the epoch; 0 if it is missing."""
     try:
-        return seal_path(folder, 0).stat().st_mtime
+        return manifest_path(folder, 0).stat().st_mtime
     except FileNotFoundError:
         return 0.0
 

@@ -25,7 +25,7 @@ class Allocation(Protocol):
     async def lost(self) -> str:
         """Wait until a host is lost, and return its name and the cause. Never returns for the local host."""
 
-    async def runs_out(self) -> None:
+    async def near_time_limit(self) -> None:
         """Wait until the time limit is near and new hosts are needed. Never returns for the local host."""
 
     async def release(self, *, bad: bool = False) -> None:

@@ -290,7 +290,7 @@ class Controller:
 
     async def _move(self, record: ReplicaRecord, hosts: Allocation) -> None:
         """Near the hosts' time limit, mark a replica to leave after an outer step and heal on new hosts."""
-        await hosts.runs_out()
+        await hosts.near_time_limit()
         record.committed.clear()
         record.attempt.moves = True
         self._changes.notify()

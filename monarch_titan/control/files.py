@@ -17,7 +17,7 @@ COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 """ANSI colour codes."""
 
 
-def write_whole(path: Path, text: str, *, mode: int = 0o666) -> None:
+def write_atomically(path: Path, text: str, *, mode: int = 0o666) -> None:
     """Write a file atomically. If that fails, an existing file is unchanged."""
     partial = path.with_suffix(f"{path.suffix}.partial")
     try:
@@ -48,7 +48,7 @@ def lossy(descriptor: int, *, closes: bool = False, encoding: str = "utf-8") -> 
     return io.TextIOWrapper(io.BufferedWriter(file), encoding=encoding, errors="backslashreplace", line_buffering=True)
 
 
-def spell_out() -> None:
+def escape_unencodable() -> None:
     """Make stdout and stderr escape characters that they cannot encode, as ``lossy`` does, instead of raising."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.errors == "strict":

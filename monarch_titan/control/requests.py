@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Generator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control.files import write_whole
+from monarch_titan.control.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class Interrupted(KeyboardInterrupt):
 
 
 @contextlib.contextmanager
-def occupied(folder: Path) -> Generator[None]:
+def lock_folder(folder: Path) -> Generator[None]:
     """Lock the folder for this run. Raises InUse if another run holds the lock."""
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
@@ -66,7 +66,7 @@ def occupied(folder: Path) -> Generator[None]:
         os.close(lock)  # releases the lock, as exiting would
 
 
-def lives(folder: Path) -> bool:
+def is_running(folder: Path) -> bool:
     """Whether a run holds the folder's lock."""
     try:
         lock = os.open(folder / LOCK, os.O_RDWR)
@@ -85,15 +85,15 @@ def ask(folder: Path, question: dict[str, object]) -> str:
     """Send a request to the run in the folder and return its answer. Raises Refused."""
     if not (folder / "events.jsonl").is_file():
         raise Refused(f"{folder} must be the dump_folder of a run.")
-    if not lives(folder):
+    if not is_running(folder):
         raise Refused(f"the run in {folder} is over.")
     request = folder / f"ask-{uuid.uuid4().hex}.request"
     answer = request.with_suffix(".answer")
-    write_whole(request, json.dumps(question))
+    write_atomically(request, json.dumps(question))
     deadline = time.monotonic() + ANSWER_SECONDS
     try:
         while not answer.exists():
-            if not lives(folder):
+            if not is_running(folder):
                 raise Refused(f"the run in {folder} has just ended.")
             if time.monotonic() > deadline:
                 raise Refused(f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s.")
@@ -132,7 +132,7 @@ def _answer(request: Path, handle: Callable[[dict[str, Any]], str]) -> None:
         kind, reply = "answer", handle(question)
     except Refused as refused:
         kind, reply = "refused", str(refused)
-    write_whole(request.with_suffix(".answer"), json.dumps({kind: reply}))
+    write_atomically(request.with_suffix(".answer"), json.dumps({kind: reply}))
 
 
 async def interruptible(run: Awaitable[None], end: Callable[[signal.Signals], bool]) -> None:

@@ -78,7 +78,7 @@ async def finish_uncancelled(work: Awaitable[object]) -> None:
 
 
 @contextlib.contextmanager
-def outside_loops() -> Generator[None]:
+def suspend_running_loop() -> Generator[None]:
     """Suspend the running event loop, such as a notebook's, so that another loop can run on this thread."""
     try:
         loop = asyncio.get_running_loop()
@@ -132,6 +132,6 @@ def start(call: Callable[[], T], name: str | None = None) -> Future[T]:
     return result
 
 
-async def on_a_thread(call: Callable[[], T]) -> T:
+async def run_in_thread(call: Callable[[], T]) -> T:
     """Run a blocking call on a thread and await its result."""
     return await asyncio.wrap_future(start(call))

@@ -33,7 +33,7 @@ class SkippedRows:
         self._rows[worker, count % CAPACITY] = row
         self._counts[worker] = count + 1
 
-    def worth_telling(self) -> bool:
+    def should_report(self) -> bool:
         """Whether the count has grown by a tenth since the last ``take``, so that reports become rarer as it grows."""
         return int(self._counts.sum()) > 1.1 * sum(self._taken)
 

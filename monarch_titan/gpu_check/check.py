@@ -72,7 +72,7 @@ def check(expected: int | None, report: Path | None) -> int:
     Raises ConfigError if the host has no GPU, or if the report file exists or cannot be written.
     """
     for package in versions.packages():
-        print(f"{package.name:<40}{package.version or 'missing':<16}tried: {package.range or 'any version'}")
+        print(f"{package.name:<40}{package.version or 'missing':<16}tested: {package.range or 'any version'}")
     print(flush=True)
     if (gpus := local_devices()) is None:
         raise ConfigError(f"this host must have a GPU that torch {torch.__version__} can use, and has none.")
@@ -163,7 +163,7 @@ class _HostCheck:
                 f"{gpu.name}, {gpu.memory / GIB:.0f} GiB: {gpu.teraflops:.3g} TFLOP/s, copies {gpu.gigabytes:,.0f} GB/s"
             )
             if gpu.wrong:
-                message = f"computes wrongly: {gpu.wrong:,} elements of {devices.PRODUCTS} products; {message}"
+                message = f"computes wrong results: {gpu.wrong:,} elements of {devices.PRODUCTS} products; {message}"
             if index in still_slow:
                 message = f"is slow, at {still_slow[index]:.0%} of the others' rate; {message}"
             if not (wrong := bool(gpu.wrong) or index in still_slow):

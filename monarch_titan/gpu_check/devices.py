@@ -193,7 +193,7 @@ def check_host() -> dict[str, Any]:
     names = [] if module is None else [module.get_device_name(index) for index in range(module.device_count())]
     measurements, errors = measure_all(len(names), measure, UNUSABLE)
     wrong = [f"GPU {index} cannot be used: {one_line(error)}" for index, error in errors.items()]
-    wrong += [f"GPU {index} computes wrongly" for index, gpu in measurements.items() if gpu.wrong]
+    wrong += [f"GPU {index} computes wrong results" for index, gpu in measurements.items() if gpu.wrong]
     still_slow = slow(measurements, UNUSABLE).items()
     wrong += [f"GPU {index} is slow, at {share:.0%} of the others' rate" for index, share in still_slow]
     return {"devices": names, "wrong": wrong}

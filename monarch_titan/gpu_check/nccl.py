@@ -93,7 +93,7 @@ def run_successor(index: int, store: str) -> None:
 def _join(
     members: QuorumPeers, names: list[str], store: str, *, rank: int, quorum: int
 ) -> AbortableGloo | AbortableNCCL:
-    upstream.stay_on_this_machine()
+    upstream.bind_to_loopback()
     members.enter(names)
     backend = "gloo" if upstream.accelerator() is None else "nccl"
     group = process_group(FaultTolerance(process_group=backend), members)

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control.files import write_whole
+from monarch_titan.control.files import write_atomically
 
 EXIT_CODE_SECONDS = 3.0
 """Timeout for an agent to report the exit code of a process."""
@@ -128,7 +128,7 @@ class ControllerEndpoint:
     def write(self, folder: Path) -> None:
         """Replace the file atomically."""
         saved = {"address": self.address, "port": self.port, "word": self.token, "jobs": self.jobs}
-        write_whole(folder / HOSTS_FILE, json.dumps(saved), mode=0o600)
+        write_atomically(folder / HOSTS_FILE, json.dumps(saved), mode=0o600)
 
     @staticmethod
     def remove(folder: Path) -> None:

@@ -219,7 +219,7 @@ class AgentLauncher:
             self._excluded |= dict.fromkeys(new, reason)
             self._log(HostsLeftOut(hosts=new, reason=reason))
 
-    async def runs_out(self, job: Job) -> None:
+    async def near_time_limit(self, job: Job) -> None:
         """Return when a successor of the job is ready, or when the replica has to leave without one."""
         left = await self._seconds_left(job)
         allocated = [each for each in self._jobs.values() if each.allocated]
@@ -375,9 +375,9 @@ class JobHosts:
         codes = await asyncio.gather(*(host.exit_code(pid) for host in reported or live))
         return next((code for code in codes if code is not None), None)
 
-    async def runs_out(self) -> None:
+    async def near_time_limit(self) -> None:
         assert self._job is not None
-        await self._launcher.runs_out(self._job)
+        await self._launcher.near_time_limit(self._job)
 
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import yaml
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.tasks import on_a_thread
+from monarch_titan.control.tasks import run_in_thread
 from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, with_image_python
 from monarch_titan.options.schedulers import Kubernetes as Options
 
@@ -75,7 +75,7 @@ class Kubernetes:
             return getattr(jobs if "_job" in method else pods, method)(*arguments, **fields)
 
         try:
-            return await on_a_thread(call)
+            return await run_in_thread(call)
         except HTTPError as error:
             raise CommandFailed(f"Kubernetes does not answer: {type(error).__name__}") from error
         except ApiException as error:

@@ -121,7 +121,7 @@ class LocalHost:
         """Return None: this host has no agent."""
         return None
 
-    async def runs_out(self) -> None:
+    async def near_time_limit(self) -> None:
         """Never returns: this host has no time limit."""
         await self.lost()
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from monarch_titan.control.tasks import on_a_thread, start
+from monarch_titan.control.tasks import run_in_thread, start
 from monarch_titan.launch.contracts import JobEnded, with_image_python
 from monarch_titan.options.schedulers import SkyPilot as Options
 
@@ -58,7 +58,7 @@ class SkyPilot:
             raise JobEnded(f"SkyPilot's cluster {job}: {lines[0]}")
         if launch is not None and not launch.done():
             return "SkyPilot is provisioning hosts"
-        if not await on_a_thread(lambda: self._clusters(job)):
+        if not await run_in_thread(lambda: self._clusters(job)):
             raise JobEnded(f"SkyPilot's cluster {job} no longer exists")
         return ""
 
@@ -75,7 +75,7 @@ class SkyPilot:
         import sky
 
         self._launches.pop(job, None)
-        await on_a_thread(lambda: sky.get(sky.down(job)))
+        await run_in_thread(lambda: sky.get(sky.down(job)))
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         return yaml.safe_dump(self.task(name, hosts, command), sort_keys=False)

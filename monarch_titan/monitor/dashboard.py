@@ -172,7 +172,7 @@ def as_json(history: History, run_dir: Path, *, lives: bool = False, live: bool 
     return json.dumps(history.page(run_dir, lives=lives) | {"live": live, "read": read}, ensure_ascii=False)
 
 
-def of_folder(run_dir: Path, *, lives: bool) -> str:
+def static_page(run_dir: Path, *, lives: bool) -> str:
     """Return a static page of the last run in a folder. Raises OSError if there is none."""
     history = History()
     with contextlib.closing(EventFile(run_dir / "events.jsonl")) as file:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 CONTROLLER_HOOKS = ("on_failure", "on_replicas")
 
 
-def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
+def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
     """Build the observers of a run that writes to ``folder``. Raises ConfigError if one cannot start."""
     observers: list[Callable[[Event], None]] = []
     telemetry, facts = config.monarch.telemetry, titan.facts(config)
@@ -33,12 +33,12 @@ def chosen(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event]
         from monarch_titan.monitor.trackers import Tracker
 
         observers.append(Tracker(config, folder))
-    if callbacks := reacting(config.monarch):
+    if callbacks := callback_observer(config.monarch):
         observers.append(callbacks)
     return observers
 
 
-def reacting(config: Monarch) -> Callable[[Event], None] | None:
+def callback_observer(config: Monarch) -> Callable[[Event], None] | None:
     """Return an observer that calls the callbacks' controller hooks, or None if no callback overrides one."""
     paths = [
         path

@@ -188,7 +188,7 @@ def _read(reader: _Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[
         with warnings.catch_warnings(action="ignore", category=UserWarning):  # about loading in a single process
             dcp.load(tensors, storage_reader=reader, no_dist=True)
     except CheckpointException as failure:
-        raise OSError(one_line(upstream.root_of(failure))) from failure
+        raise OSError(one_line(upstream.root_cause(failure))) from failure
     return tensors
 
 

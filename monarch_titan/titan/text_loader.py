@@ -9,7 +9,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan.tools.logging import logger
 
 from monarch_titan.data.documents import UTF_8
-from monarch_titan.data.local_text import LocalTextDataset
+from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError
 

@@ -38,10 +38,10 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.checkpoints import (
     MODELS,
     RankManifest,
+    manifest_path,
+    read_manifest,
     read_options,
     read_positions,
-    read_seal,
-    seal_path,
     step_folder,
     write_options,
     write_positions,
@@ -94,10 +94,10 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Return the number of batches of our shard before the dataloader position that TorchTitan has restored."""
         if not self.enable or not self._context.load_step or not self.loads_data_position:
             return 0
-        return read_seal(step_folder(Path(self.folder), self._context.load_step), dist.get_rank()).batches
+        return read_manifest(step_folder(Path(self.folder), self._context.load_step), dist.get_rank()).batches
 
     def _load_from(self, folder: Path, extra: _ExtraState) -> None:
-        membership, manifest = self.trainer.membership, read_seal(folder, 0)
+        membership, manifest = self.trainer.membership, read_manifest(folder, 0)
         names = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
         extra.expect(manifest, self.loads_data_position, names)
         with torch.no_grad():
@@ -155,7 +155,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def _is_from_this_run(self, folder: Path) -> bool:
         """Return whether this run wrote the checkpoint. ``exclude_from_loading`` applies only to older ones."""
         config_file = Path(self._context.dump_folder).with_name("config.toml")
-        return config_file.exists() and seal_path(folder, 0).stat().st_mtime >= config_file.stat().st_mtime
+        return config_file.exists() and manifest_path(folder, 0).stat().st_mtime >= config_file.stat().st_mtime
 
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
         membership = self.trainer.membership
@@ -169,7 +169,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if not self._should_save(curr_step, last_step):
             return False
         folder = step_folder(Path(self.folder), curr_step)
-        seal_path(folder, dist.get_rank()).unlink(missing_ok=True)
+        manifest_path(folder, dist.get_rank()).unlink(missing_ok=True)
         write_manifest = self._manifest_writer(folder, curr_step)
         save = functools.partial(super()._save, curr_step, last_step)
         if not self._write(curr_step, save, folder, last=last_step):
@@ -245,7 +245,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Return the first failed rank's error in one line. Torch's message for a full disk is misleading."""
         if os.path.isdir(self.folder) and shutil.disk_usage(self.folder).free < MIN_FREE_BYTES:
             return os.strerror(errno.ENOSPC)
-        error = upstream.root_of(failure)
+        error = upstream.root_cause(failure)
         if isinstance(error, OSError) and error.strerror:
             return error.strerror
         return (str(error).strip().splitlines() or [type(error).__name__])[0]

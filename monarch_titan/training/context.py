@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.data.local_text import LocalTextDataset
+from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.training.process_groups import QuorumPeers
 
 T = TypeVar("T")
@@ -115,7 +115,7 @@ class Heartbeat:
 
     seconds: float
     """Time spent in the current phase."""
-    doing: Phase
+    phase: Phase
     limit: float
     """Seconds after which the current phase counts as hung."""
     silence: float
@@ -126,12 +126,12 @@ class Heartbeat:
     @property
     def late(self) -> bool:
         """Whether the current phase has exceeded its limit."""
-        return self.seconds > self.limit and self.doing is not Phase.PEERS
+        return self.seconds > self.limit and self.phase is not Phase.PEERS
 
     @property
     def may_take_long(self) -> bool:
         """Whether this phase may legitimately keep the replica's other ranks waiting in a step."""
-        return self.doing in (Phase.PAUSE, Phase.DATA)
+        return self.phase in (Phase.PAUSE, Phase.DATA)
 
 
 class Progress:
@@ -203,9 +203,9 @@ class Progress:
         longest = self._policy.hang_timeout_factor * max(self._recent)
         return min(self._policy.stall_timeout_seconds, max(self._policy.hang_timeout_seconds, longest))
 
-    def sign(self) -> Heartbeat:
+    def heartbeat(self) -> Heartbeat:
         """Return a heartbeat with the current phase and limits."""
-        since, doing = self._phase
+        since, phase = self._phase
         longest, pause, measured = (
             max(self._recent, default=None),
             self._policy.stall_timeout_seconds,
@@ -215,8 +215,8 @@ class Progress:
         if measured is None:
             limit = pause
         else:
-            limit = pause if doing in (Phase.PAUSE, Phase.DATA) else measured
+            limit = pause if phase in (Phase.PAUSE, Phase.DATA) else measured
             # A step may be about to start, so a pause does not get the full stall timeout.
-            silence = max(silence, measured) if doing is Phase.PAUSE else measured
+            silence = max(silence, measured) if phase is Phase.PAUSE else measured
         seconds = time.monotonic() - since
-        return Heartbeat(seconds=seconds, doing=doing, limit=limit, silence=silence, longest=longest)
+        return Heartbeat(seconds=seconds, phase=phase, limit=limit, silence=silence, longest=longest)

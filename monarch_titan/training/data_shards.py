@@ -35,7 +35,7 @@ def open_shard(build: BuildShard, context: ReplicaContext, shard: int) -> Any:
     """Build this rank's dataloader for a shard. Text datasets are registered, so that skipped rows are reported."""
     loader = build(shard)
     if isinstance(loader, LocalTextDataLoader):
-        loader.texts.reading_in = Path(context.dump_folder, "reading", f"rank_{context.rank}")
+        loader.texts.crash_marker_folder = Path(context.dump_folder, "reading", f"rank_{context.rank}")
         context.texts.append(loader.texts)
     return loader
 

@@ -26,7 +26,7 @@ def outer_sgd(config: FaultTolerance) -> dict[str, Any]:
     return {"lr": 1.0} if config.semi_sync_method == "local_sgd" else plain
 
 
-def own_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], torch.optim.Optimizer]:
+def custom_outer_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], torch.optim.Optimizer]:
     """Return a factory for the user's outer optimizer. Raises any error of its import."""
     outer = config.outer_optimizer
     return functools.partial(imported(outer.optimizer), lr=outer.lr, **outer.options)
@@ -35,7 +35,7 @@ def own_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], torc
 def outer_optimizer(config: FaultTolerance) -> Callable[[list[torch.Tensor]], torch.optim.Optimizer]:
     """Return a factory for the optimizer of the global parameters."""
     custom = config.semi_sync_method == "diloco" and config.outer_optimizer.optimizer
-    return own_optimizer(config) if custom else functools.partial(torch.optim.SGD, **outer_sgd(config))
+    return custom_outer_optimizer(config) if custom else functools.partial(torch.optim.SGD, **outer_sgd(config))
 
 
 class Fragment:

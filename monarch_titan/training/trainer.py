@@ -13,7 +13,7 @@ from monarch_titan import titan
 from monarch_titan.control.events import RowsLeftOut, TrainerFinished, WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.titan.port import BuildShard
+from monarch_titan.titan.port import BuildShard, Hooks
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints import ReplicaCheckpoints
 from monarch_titan.training.context import Assignment, ReplicaContext
@@ -67,7 +67,8 @@ class MonarchTrainer(titan.Trainer):
         self.membership: Membership | None = None
         self._facts = facts = titan.facts(config)
         self._stepped, wandb = False, facts.wandb
-        super().__init__(config)
+        hooks = Hooks(on_meet=self._connect_early, on_loaded=self._join_peers, on_gradients=self._average_gradients)
+        super().__init__(config, hooks)
         if self.context is not None and config.monarch.tracker.replicas:
             self._start_replica_trackers(self.context, wandb=wandb)
         if isinstance(self.checkpointer, ReplicaCheckpoints):
@@ -83,7 +84,7 @@ class MonarchTrainer(titan.Trainer):
         if config.monarch.callbacks and self.reports_loss():
             metrics.logger = CallbackLogger(metrics.logger, self.callbacks)
 
-    def on_meet(self) -> None:
+    def _connect_early(self) -> None:
         """Connect to the lighthouse before the model is built, so that peers see the replica coming."""
         if self.place is not None:
             self.build_as_replica(self._open_data, ReplicaCheckpoints)
@@ -137,7 +138,7 @@ class MonarchTrainer(titan.Trainer):
                 finally:
                     joined.set_result(None)
 
-    def on_loaded(self) -> None:
+    def _join_peers(self) -> None:
         """Join the peers, and heal from one of them if this replica is behind."""
         checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         if self.manager is not None and self.context is not None:
@@ -206,7 +207,7 @@ class MonarchTrainer(titan.Trainer):
                     trained = True
             membership.end_step()
 
-    def on_gradients(self) -> None:
+    def _average_gradients(self) -> None:
         """Average the gradients with the peers, if the method does so at every step."""
         if self.membership is not None:
             self.membership.end_backward()
@@ -231,7 +232,7 @@ class MonarchTrainer(titan.Trainer):
         if (context := self.context) is None:
             return
         for texts in context.texts:
-            if not (at_end or texts.left_out.worth_telling()):
+            if not (at_end or texts.left_out.should_report()):
                 continue
             rows, more = texts.left_out.take()
             if rows:

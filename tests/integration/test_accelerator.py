@@ -84,7 +84,7 @@ def test_check_tells_what_is_wrong_with_a_machine(tmp_path: Path, device: dict[s
     assert done.returncode == 1, done.stderr
     lines = done.stdout.partition("\n\n")[2].splitlines()  # after the list of packages
     assert lines[0].startswith("GPU 0       ok     sim")
-    assert "computes wrongly: 50 elements of 50 products" in lines[1]
+    assert "computes wrong results: 50 elements of 50 products" in lines[1]
     assert "WRONG  is slow, at " in lines[2]
     assert lines[3].startswith("GPU 3       ok     sim")
     assert lines[4] == "GPU 4       WRONG  is missing: expected 5 GPUs, torch finds 4"
@@ -165,9 +165,9 @@ def test_host_with_a_broken_device_is_left_out_before_anything_trains_there(
         assert run.finish(180) == 0, run.terminal()
         assert run.left_over() == []
     (left_out,) = run.events(HostsLeftOut)
-    assert (left_out.hosts, left_out.reason) == (["ill"], "GPU 0 computes wrongly")
+    assert (left_out.hosts, left_out.reason) == (["ill"], "GPU 0 computes wrong results")
     assert {(*event.hosts, *event.devices) for event in run.events(HostsLent)} == {("n1", "1 x sim"), ("n2", "1 x sim")}
-    assert "ill is excluded from now on: GPU 0 computes wrongly" in run.terminal()
+    assert "ill is excluded from now on: GPU 0 computes wrong results" in run.terminal()
     assert {event.hosts[0] for event in run.events(ReplicaStarted)} == {"n1", "n2"}
 
 

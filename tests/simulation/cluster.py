@@ -38,7 +38,7 @@ class Here:
     async def lost(self) -> str:
         return await asyncio.Future()
 
-    async def runs_out(self) -> None:
+    async def near_time_limit(self) -> None:
         await asyncio.Future()
 
     async def release(self, *, bad: bool = False) -> None:

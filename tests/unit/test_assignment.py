@@ -49,12 +49,12 @@ def test_spare_waits_for_its_place_and_is_known_to_wait():
     assert place.awaited.wait(10)
     assert not place.given and not got
     deadline = time.monotonic() + 10
-    while place.progress.sign().doing is not Phase.PEERS:
+    while place.progress.heartbeat().phase is not Phase.PEERS:
         assert time.monotonic() < deadline
     place.give(given := context(2))
     spare.join(10)
     assert got == [given] and place.given
-    assert place.progress.sign().doing is not Phase.PEERS, "from here on a hang is its own"
+    assert place.progress.heartbeat().phase is not Phase.PEERS, "from here on a hang is its own"
 
 
 def test_each_replica_is_one_run_of_wandb_through_all_its_lives(tmp_path):
@@ -167,17 +167,17 @@ def test_trainer_says_that_it_lives_while_it_lets_go_of_a_peer():
     def gone(name: str) -> None:
         told.append((name, let_go.wait(5)))
 
-    place = SimpleNamespace(progress=SimpleNamespace(sign=lambda: "lives"))
+    place = SimpleNamespace(progress=SimpleNamespace(heartbeat=lambda: "lives"))
     actor: Any = SimpleNamespace(
         context=SimpleNamespace(members=SimpleNamespace(gone=gone)), assignment=place, log=None
     )
 
-    tell, sign = (inspect.unwrap(endpoint._method) for endpoint in (TrainerActor.tell, TrainerActor.sign))
+    tell, heartbeat = (inspect.unwrap(endpoint._method) for endpoint in (TrainerActor.tell, TrainerActor.heartbeat))
 
     async def ask_meanwhile() -> None:
         telling = asyncio.create_task(tell(actor, PeerGone(1, 0)))
         await asyncio.sleep(0)
-        assert await sign(actor) == "lives"
+        assert await heartbeat(actor) == "lives"
         let_go.set()
         await telling
 

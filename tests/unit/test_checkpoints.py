@@ -22,10 +22,10 @@ from monarch_titan.control.checkpoints import (
     ResumePoint,
     is_model,
     ledger,
+    manifest_path,
     newest,
     newest_worth_keeping,
     positions_path,
-    seal_path,
     set_aside,
     step_folder,
 )
@@ -77,7 +77,7 @@ def test_step_that_was_asked_for_is_the_only_one_looked_at(folders):
 
 def test_what_was_written_before_a_run_began_can_be_left_out(folders):
     for step, written in ((10, 100.0), (20, 50.0)):
-        os.utime(seal_path(save(folders[0], step), 0), (written, written))
+        os.utime(manifest_path(save(folders[0], step), 0), (written, written))
     assert newest(folders).step == 20
     assert newest(folders, since=75.0).step == 10
     assert newest(folders, since=200.0).step == 0
@@ -131,7 +131,7 @@ def test_checkpoint_that_a_rank_was_writing_is_never_loaded(folders, rank):
         save(folder, 10)
         save(folder, 20)
     part = folders[1] / "step-20"
-    seal_path(part, rank).rename(seal_path(part, rank).with_suffix(".partial"))
+    manifest_path(part, rank).rename(manifest_path(part, rank).with_suffix(".partial"))
     found = newest(folders)
     assert (found.step, found.replicas) == (10, [0, 1])
     assert found.ignored == [f"replica_1/checkpoint/step-20: rank {rank} had not finished writing a full state"]
@@ -163,7 +163,7 @@ def test_damaged_file_makes_an_older_step_the_newest(folders, name, damage):
 def test_damaged_seal_is_no_seal(folders, content):
     save(folders[0], 10)
     part = save(folders[0], 20)
-    seal_path(part, 0).write_text(content)
+    manifest_path(part, 0).write_text(content)
     found = newest(folders[:1])
     assert (found.step, found.ignored) == (10, ["replica_0/checkpoint/step-20: seal-0.json cannot be read"])
 

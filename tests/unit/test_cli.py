@@ -286,7 +286,7 @@ def test_chaos_has_other_failures_each_time_and_says_how_to_repeat_them(monkeypa
 
 def test_chaos_does_not_go_on_from_the_checkpoints_of_a_run(outcome, file, tmp_path, capfd):
     runs = outcome()
-    seal = checkpoints.seal_path(tmp_path / "run/replica_0/checkpoint/step-20", 0)
+    seal = checkpoints.manifest_path(tmp_path / "run/replica_0/checkpoint/step-20", 0)
     seal.parent.mkdir(parents=True)
     seal.touch()
     chaos = ["chaos", file, f"dump_folder={tmp_path / 'run'}"]

@@ -106,7 +106,7 @@ def test_all_ranks_hear_of_one_that_cannot_write(tmp_path, monkeypatch):
     )
     with pytest.raises(CheckpointException) as failure:
         model.on_all_ranks()
-    assert upstream.root_of(failure.value).errno == errno.ENOSPC
+    assert upstream.root_cause(failure.value).errno == errno.ENOSPC
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 from monarch_titan import titan
 from monarch_titan.control.events import ReplicaFailed, Scaled, Step
-from monarch_titan.monitor.observers import reacting
+from monarch_titan.monitor.observers import callback_observer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.training.callbacks import Callback, CallbackFailed
 from monarch_titan.training.global_request import GlobalRequest
@@ -52,9 +52,9 @@ class Watching(Callback):
 
 
 def test_controller_tells_those_that_want_to_know():
-    assert reacting(Monarch(callbacks=["monarch_titan.Callback"])) is None
+    assert callback_observer(Monarch(callbacks=["monarch_titan.Callback"])) is None
     config = Monarch(callbacks=[f"{__name__}.Watching"], callback_options={"Watching": {"fails_at": 9}})
-    react = reacting(config)
+    react = callback_observer(config)
     each = {"from_replicas": 1, "reason": "test"}
     failed = ReplicaFailed(replica=2, attempt=0, rank=0, step=3, cause="", log="", action="respawn")
     for event in (Step(replica=0, step=1, loss=1, tokens=1, seconds=1), failed, Scaled(to_replicas=4, **each)):

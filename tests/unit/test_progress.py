@@ -51,12 +51,12 @@ def warm(clock):
 def test_nothing_is_usual_before_a_step_after_the_first_has_ended(clock):
     made = Progress(POLICY)
     clock.now += 5
-    assert made.sign() == Heartbeat(seconds=5, limit=600, silence=30, doing=Phase.PAUSE, longest=None)
+    assert made.heartbeat() == Heartbeat(seconds=5, limit=600, silence=30, phase=Phase.PAUSE, longest=None)
     for _ in range(2):
         with made.step():
             clock.now += 7
-            assert made.sign() == Heartbeat(seconds=7, limit=600, silence=30, doing=Phase.STEP, longest=None)
-    assert made.sign().longest == 7
+            assert made.heartbeat() == Heartbeat(seconds=7, limit=600, silence=30, phase=Phase.STEP, longest=None)
+    assert made.heartbeat().longest == 7
 
 
 @pytest.mark.parametrize(("steps", "limit"), [([0.1, 0.4, 0.2], 10), ([0.1, 2.0, 0.2], 40), ([50], 600)])
@@ -65,8 +65,8 @@ def test_a_step_is_measured_by_the_longest_recent_one(clock, steps, limit):
     take_steps(made, clock, *steps)
     with made.step():
         clock.now += 3
-        assert made.sign() == Heartbeat(
-            seconds=3, limit=limit, silence=limit, doing=Phase.STEP, longest=pytest.approx(max(steps))
+        assert made.heartbeat() == Heartbeat(
+            seconds=3, limit=limit, silence=limit, phase=Phase.STEP, longest=pytest.approx(max(steps))
         )
 
 
@@ -74,7 +74,7 @@ def test_between_steps_a_checkpoint_may_take_long(clock):
     made = warm(clock)
     take_steps(made, clock, 0.1)
     clock.now += 100
-    assert made.sign().limit == 600
+    assert made.heartbeat().limit == 600
 
 
 def test_waits_for_peers_are_not_of_the_steps_length(clock):
@@ -83,11 +83,11 @@ def test_waits_for_peers_are_not_of_the_steps_length(clock):
         clock.now += 2
         with made.waiting():
             clock.now += 300
-            assert made.sign().doing is Phase.PEERS
+            assert made.heartbeat().phase is Phase.PEERS
         clock.now += 1
-        assert made.sign().doing is Phase.STEP
-        assert made.sign().seconds == 1
-    assert made.sign().longest == 3
+        assert made.heartbeat().phase is Phase.STEP
+        assert made.heartbeat().seconds == 1
+    assert made.heartbeat().longest == 3
 
 
 def test_a_batch_may_be_late_and_counts_as_training(clock):
@@ -97,27 +97,27 @@ def test_a_batch_may_be_late_and_counts_as_training(clock):
 
     def batches():
         clock.now += 7
-        assert made.sign().doing is Phase.DATA
-        assert (made.sign().limit, made.sign().silence) == (600, 20)
+        assert made.heartbeat().phase is Phase.DATA
+        assert (made.heartbeat().limit, made.heartbeat().silence) == (600, 20)
         yield "batch"
 
     with made.step():
         assert list(made.loading(batches())) == ["batch"]
-        assert made.sign().limit == 20
+        assert made.heartbeat().limit == 20
     assert made.trained == before + 7
 
 
 def test_a_step_that_was_held_up_is_no_measure(clock):
     made = warm(clock)
     take_steps(made, clock, 0.5, 100)
-    assert made.sign().longest == 0.5
+    assert made.heartbeat().longest == 0.5
 
 
 def test_one_that_waits_has_to_answer_all_the_same(clock):
     made = warm(clock)
     take_steps(made, clock, 0.1)
     with made.waiting():
-        assert made.sign().limit == 10
+        assert made.heartbeat().limit == 10
 
 
 def test_a_step_that_failed_is_no_measure(clock):
@@ -125,13 +125,13 @@ def test_a_step_that_failed_is_no_measure(clock):
     with pytest.raises(ValueError), made.step():
         clock.now += 50
         raise ValueError
-    assert made.sign().longest is None
+    assert made.heartbeat().longest is None
 
 
 def test_an_old_long_step_is_forgotten(clock):
     made = warm(clock)
     take_steps(made, clock, 5.0, *[0.1] * RECENT_STEPS)
-    assert made.sign().longest == pytest.approx(0.1)
+    assert made.heartbeat().longest == pytest.approx(0.1)
 
 
 # Which rank
@@ -157,17 +157,17 @@ class Trainers:
             if given == "loading" or (given == "silence" and not first):
                 await asyncio.Event().wait()
             if given == "silence":
-                return sign(limit=0.05)
+                return heartbeat(limit=0.05)
             if given == "slow":
                 for _ in range(2):
                     await asyncio.sleep(0.01)
-                return sign()
+                return heartbeat()
             if given == "dead":
                 raise RuntimeError("its process is gone")
             return given
 
         endpoint = SimpleNamespace(call_one=answer)
-        return SimpleNamespace(first_sign=endpoint, sign=endpoint)
+        return SimpleNamespace(first_heartbeat=endpoint, heartbeat=endpoint)
 
 
 @pytest.fixture(autouse=True)
@@ -189,16 +189,19 @@ def hung(*answers, then=None, within=30.0, silence=0.05, stands_still=0.0):
     return asyncio.run(wait())
 
 
-def sign(seconds=0.0, limit=10.0, doing=Phase.STEP, longest=0.5):
-    return Heartbeat(seconds=seconds, limit=limit, silence=limit, doing=doing, longest=longest)
+def heartbeat(seconds=0.0, limit=10.0, phase=Phase.STEP, longest=0.5):
+    return Heartbeat(seconds=seconds, limit=limit, silence=limit, phase=phase, longest=longest)
 
 
 def test_ranks_that_get_on_are_left_alone():
-    assert hung(sign(3), sign(0), "loading", sign(500, limit=10, doing=Phase.PEERS), within=0.2, silence=5) is None
+    assert (
+        hung(heartbeat(3), heartbeat(0), "loading", heartbeat(500, limit=10, phase=Phase.PEERS), within=0.2, silence=5)
+        is None
+    )
 
 
 def test_a_rank_that_gives_no_sign_of_life_has_hung():
-    assert hung(sign(1), "silence") == (1, "it hung: no heartbeat for 0 s")
+    assert hung(heartbeat(1), "silence") == (1, "it hung: no heartbeat for 0 s")
 
 
 def test_a_rank_may_hang_as_soon_as_its_libraries_are_loaded():
@@ -206,13 +209,13 @@ def test_a_rank_may_hang_as_soon_as_its_libraries_are_loaded():
 
 
 def test_a_step_that_does_not_end_has_hung():
-    assert hung(sign(12), sign(3)) == (None, "it hung: 12 s in a step; the longest recent one took 0.5 s")
+    assert hung(heartbeat(12), heartbeat(3)) == (None, "it hung: 12 s in a step; the longest recent one took 0.5 s")
 
 
-@pytest.mark.parametrize("doing", [Phase.DATA, Phase.PAUSE])
-def test_a_step_that_waits_for_a_rank_that_loads_data_or_saves_has_not_hung(doing):
-    assert hung(sign(12), sign(12, limit=600, doing=doing), within=1.0) is None
-    assert hung(sign(12), sign(601, limit=600, doing=doing)) is not None
+@pytest.mark.parametrize("phase", [Phase.DATA, Phase.PAUSE])
+def test_a_step_that_waits_for_a_rank_that_loads_data_or_saves_has_not_hung(phase):
+    assert hung(heartbeat(12), heartbeat(12, limit=600, phase=phase), within=1.0) is None
+    assert hung(heartbeat(12), heartbeat(601, limit=600, phase=phase)) is not None
 
 
 def test_a_rank_that_does_not_load_its_libraries_has_hung():
@@ -220,17 +223,17 @@ def test_a_rank_that_does_not_load_its_libraries_has_hung():
 
 
 def test_a_silent_rank_is_to_blame_for_the_steps_that_others_cannot_end():
-    assert hung(sign(12), "silence") == (1, "it hung: no heartbeat for 0 s")
+    assert hung(heartbeat(12), "silence") == (1, "it hung: no heartbeat for 0 s")
 
 
 def test_a_machine_that_stood_still_has_not_hung():
     """The rank wakes up when its step has taken long already, and a little later than whoever waits for its answer."""
-    assert hung("slow", then=sign(), within=0.5, stands_still=0.1) is None
-    assert hung(sign(12), then=sign(), within=1.0) is None
+    assert hung("slow", then=heartbeat(), within=0.5, stands_still=0.1) is None
+    assert hung(heartbeat(12), then=heartbeat(), within=1.0) is None
 
 
 def test_a_dead_process_has_not_hung():
-    assert hung("dead", sign(1), within=0.2) is None
+    assert hung("dead", heartbeat(1), within=0.2) is None
 
 
 def test_time_trained_leaves_out_waits_and_what_is_between_steps(clock):
@@ -248,15 +251,15 @@ def test_time_trained_leaves_out_waits_and_what_is_between_steps(clock):
 
 def test_silence_has_a_limit_before_there_is_a_step_to_measure_it_by(clock):
     made = Progress(POLICY)
-    assert (made.sign().limit, made.sign().silence) == (
+    assert (made.heartbeat().limit, made.heartbeat().silence) == (
         POLICY.stall_timeout_seconds,
         SILENCE_FACTOR * POLICY.hang_timeout_seconds,
     )
     take_steps(made, clock, 1, 1)
     with made.step():
-        assert made.sign().silence == made.sign().limit == POLICY.hang_timeout_factor
-    assert made.sign().limit == POLICY.stall_timeout_seconds, "a checkpoint may be written"
-    assert made.sign().silence == SILENCE_FACTOR * POLICY.hang_timeout_seconds, "its thread answers all the same"
+        assert made.heartbeat().silence == made.heartbeat().limit == POLICY.hang_timeout_factor
+    assert made.heartbeat().limit == POLICY.stall_timeout_seconds, "a checkpoint may be written"
+    assert made.heartbeat().silence == SILENCE_FACTOR * POLICY.hang_timeout_seconds, "its thread answers all the same"
 
 
 def test_time_trained_counts_up_to_a_wait(clock):

@@ -6,6 +6,8 @@ import dataclasses
 import importlib
 import json
 import pickle
+import subprocess
+import sys
 import tomllib
 from operator import attrgetter
 
@@ -30,6 +32,12 @@ NAMES = {
     "monarch_titan.control.controller": "RunFailed",
     "monarch_titan.control.events": "from_json",
     "monarch_titan.options.schedulers": "Slurm Hosts Kubernetes SkyPilot Tls",
+    "monarch_titan.control.signals": "Interrupted",
+    "monarch_titan.data.byte_tokenizer": "ByteTokenizer",
+    "monarch_titan.data.local_text": "LocalTextDataLoader LocalTextDataset",
+    "monarch_titan.options.errors": "ConfigError",
+    "monarch_titan.options.watching": "Telemetry Tracker",
+    "monarch_titan.view.summary": "RunSummary",
     "monarch_titan.train": "__name__",
     "monarch_titan.run": "train",
     "monarch_titan.training.data": "LocalTextDataLoader",
@@ -304,3 +312,17 @@ def test_old_flags_of_torchtitan():
 def test_old_command_is_the_new_one(old, new, monkeypatch):
     monkeypatch.setattr(cli, "guarded", lambda verb, options: options)
     assert cli.main(old.split()) == cli.main(new.split())
+
+
+def test_old_module_can_be_the_first_import_of_a_program():
+    code = "from monarch_titan.view.summary import RunSummary; print(RunSummary.__module__)"
+    assert (
+        subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60)
+        == "monarch_titan.monitor.summary\n"
+    )
+
+
+def test_stored_overrides_of_a_moved_module_are_dropped():
+    """A program that trained one configuration twice on a CPU has them in its config.toml."""
+    config = mt.load("llama3_debug", "override.imports=[monarch_titan.training.cpu.sdpa_attention,mine.attention]")
+    assert config.override.imports == ["mine.attention"]

@@ -21,7 +21,7 @@ from torch.distributed.checkpoint import FileSystemReader, HuggingFaceStorageRea
 from torchtitan.components.optimizer import LRSchedulersContainer
 
 from monarch_titan.control.checkpoints import read_options, saved_step, write_options
-from monarch_titan.data.local_text import require_documents
+from monarch_titan.data.text_dataset import require_documents
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan.v3.meta_model import MetaModel

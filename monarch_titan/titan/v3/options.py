@@ -22,6 +22,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue
 from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
+from monarch_titan.released import STALE_OVERRIDES
 from monarch_titan.titan.v3 import schema
 from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER, LOCAL_TEXT, base_config
 from monarch_titan.titan.v3.quantization import check_converters
@@ -66,7 +67,9 @@ def check_keys(base: Base, given: SourcedValue) -> bool:
 
 def apply_options(config: Any, given: SourcedValue) -> Any:
     """Return the configuration with the user's options. Raises ConfigError for a wrong key, type or value."""
-    return _apply(config, given, torchtitan_classes(), None)
+    config = _apply(config, given, torchtitan_classes(), None)
+    config.override.imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
+    return config
 
 
 def _apply(config: Any, given: SourcedValue, classes: Classes, converters: Mapping[str, Any] | None) -> Any:

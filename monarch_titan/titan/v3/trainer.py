@@ -48,13 +48,14 @@ class Checkpointer(CheckpointManager):
         compat.save_full_state(self, folder)
 
 
-class Trainer(torchtitan.trainer.Trainer, Hooks):
+class Trainer(torchtitan.trainer.Trainer):
     """TorchTitan's trainer, which calls the port's hooks."""
 
     DataExhausted = DataloaderExhaustedError
     """Raised by ``train_step`` at the end of the data."""
 
-    def __init__(self, config: Any) -> None:
+    def __init__(self, config: Any, hooks: Hooks) -> None:
+        self._port_hooks, self._joined = hooks, False
         self._replica_parts: tuple[Callable[[BuildShard], Any], type[Checkpointer]] | None = None
         self._micro_batches = 0
         upstream.install_loaded_positions()
@@ -107,7 +108,7 @@ class Trainer(torchtitan.trainer.Trainer, Hooks):
 
     def init_distributed(self) -> ParallelDims:
         dims = super().init_distributed()
-        self.on_meet()
+        self._port_hooks.on_meet()
         spec = self.config.model_spec
         parallelize = spec.parallelize_fn
         spec.parallelize_fn = lambda model, **arguments: self._after_parallelize(parallelize(model, **arguments))
@@ -131,19 +132,14 @@ class Trainer(torchtitan.trainer.Trainer, Hooks):
                 config.checkpoint.last_save_model_only |= config.checkpoint.last_save_in_hf
         return model
 
-    def train(self) -> None:
-        load = self.checkpointer.load
-
-        def first_load(*args: Any, **kwargs: Any) -> bool:
-            self.checkpointer.load = load
-            loaded = load(*args, **kwargs)
+    def should_continue_training(self) -> bool:
+        # This is the first method that every loop calls after loading, including the loop of a derived trainer.
+        if not self._joined:
+            self._joined = True
             if self.step:
                 follow_schedules(self.lr_schedulers.schedulers)
-            self.on_loaded()
-            return loaded
-
-        self.checkpointer.load = first_load
-        super().train()
+            self._port_hooks.on_loaded()
+        return super().should_continue_training()
 
     def train_step(self, data_iterator: Any) -> None:
         self._micro_batches = 0
@@ -153,7 +149,7 @@ class Trainer(torchtitan.trainer.Trainer, Hooks):
         loss = super().forward_backward_step(**kwargs)
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
-            self.on_gradients()
+            self._port_hooks.on_gradients()
         return loss
 
 

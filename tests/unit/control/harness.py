@@ -204,7 +204,7 @@ class FakeHosts:
     async def lost(self) -> str:
         return await asyncio.shield(self.gone)
 
-    async def runs_out(self) -> None:
+    async def near_time_limit(self) -> None:
         await self.old.wait()
 
     async def release(self, *, bad: bool = False) -> None:

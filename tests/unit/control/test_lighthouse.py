@@ -143,11 +143,11 @@ def test_call_that_takes_long_keeps_neither_the_loop_nor_the_process():
     over = threading.Event()
 
     async def interrupted():
-        assert await tasks.on_a_thread(lambda: 3) == 3
+        assert await tasks.run_in_thread(lambda: 3) == 3
         with pytest.raises(ZeroDivisionError):
-            await tasks.on_a_thread(lambda: 1 / 0)
+            await tasks.run_in_thread(lambda: 1 / 0)
         async with asyncio.timeout(0.01):
-            await tasks.on_a_thread(over.wait)
+            await tasks.run_in_thread(over.wait)
 
     with pytest.raises(TimeoutError):
         asyncio.run(interrupted())  # which waits for threads of asyncio's own

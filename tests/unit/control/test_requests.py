@@ -21,7 +21,7 @@ def ask(folder, obey, command=("scale", "3")) -> int:
     asking = threading.Thread(target=lambda: codes.append(main([verb, str(folder), *more])))
 
     async def live() -> None:
-        with requests.occupied(folder):
+        with requests.lock_folder(folder):
             served = asyncio.create_task(requests.serve(folder, obey))
             await asyncio.sleep(0)
             asking.start()
@@ -68,7 +68,7 @@ def test_folder_without_a_run_is_refused(tmp_path, capsys):
 
 
 def test_run_that_is_over_is_refused(tmp_path, capsys):
-    with requests.occupied(tmp_path):
+    with requests.lock_folder(tmp_path):
         (tmp_path / "events.jsonl").touch()
     assert main(["scale", str(tmp_path), "3"]) == 2
     assert "is over." in capsys.readouterr().err
@@ -77,7 +77,7 @@ def test_run_that_is_over_is_refused(tmp_path, capsys):
 def test_run_that_does_not_answer_is_told_so(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(requests, "ANSWER_SECONDS", 0.1)
     (tmp_path / "events.jsonl").touch()
-    with requests.occupied(tmp_path):
+    with requests.lock_folder(tmp_path):
         assert main(["scale", str(tmp_path), "3"]) == 2
     assert "gave no answer within 0.1 s." in capsys.readouterr().err
     assert not list(tmp_path.glob("ask-*")), "the question is withdrawn"
@@ -91,9 +91,13 @@ def test_question_of_an_earlier_run_is_not_answered(tmp_path, impatient):
 
 
 def test_folder_is_one_runs(tmp_path):
-    with requests.occupied(tmp_path), pytest.raises(requests.InUse, match=r"process \d+"), requests.occupied(tmp_path):
+    with (
+        requests.lock_folder(tmp_path),
+        pytest.raises(requests.InUse, match=r"process \d+"),
+        requests.lock_folder(tmp_path),
+    ):
         pass
-    with requests.occupied(tmp_path):
+    with requests.lock_folder(tmp_path):
         pass
 
 
@@ -102,5 +106,5 @@ def test_folder_that_cannot_be_locked_is_written_in_all_the_same(tmp_path, monke
         raise OSError(errno.ENOLCK, "No locks available")
 
     monkeypatch.setattr(fcntl, "flock", refuse)
-    with requests.occupied(tmp_path):
-        assert requests.lives(tmp_path)
+    with requests.lock_folder(tmp_path):
+        assert requests.is_running(tmp_path)

@@ -99,7 +99,7 @@ class LocalTextDataset(IterableDataset):
     ) -> None:
         self._corpus = corpus
         self.left_out = SkippedRows(workers)
-        self.reading_in: Path | None = None
+        self.crash_marker_folder: Path | None = None
         """Folder in which each process records the row that it is tokenizing, so that the record survives a crash."""
         self._crash_marker: CrashMarker | None = None
         self._worker = self._documents = self._broken = 0
@@ -163,8 +163,8 @@ class LocalTextDataset(IterableDataset):
             # Keeps a rank's documents the same whatever the number of workers.
             shard, num_shards = shard + num_shards * worker.id, num_shards * worker.num_workers
             self._worker = worker.id
-        if self.reading_in is not None:
-            self._crash_marker = CrashMarker(self.reading_in / f"{shard}_{self._worker}")
+        if self.crash_marker_folder is not None:
+            self._crash_marker = CrashMarker(self.crash_marker_folder / f"{shard}_{self._worker}")
         if len(self._corpus) >= num_shards:
             yield from self._pack_documents(shard, num_shards)
             return

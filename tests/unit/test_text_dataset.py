@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.local_text import LocalTextDataset
+from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
@@ -131,7 +131,7 @@ def test_unusable_documents_are_left_out_and_counted(write, num_workers):
     path = write([*"abcdef", None, "", *"ghijkl"])
     data = loader(path, num_workers=num_workers, infinite=False, seq_len=1)
     assert sorted(label for *_, labels in lists(data) for ((label,),) in [labels] if label < 256) == [*b"abcdefghijkl"]
-    assert data.texts.left_out.worth_telling()
+    assert data.texts.left_out.should_report()
     rows, more = data.texts.left_out.take()
     assert (sorted(rows), more) == ([6, 7], 0)
     assert data.texts.why(6) == f"'{path}' line 7 has no string in \"text\" but null"
@@ -159,7 +159,7 @@ def test_document_that_has_killed_its_process_twice_is_not_read_a_third_time(wri
 
     def read():
         data = LocalTextDataset(Corpus(path), Picky(), seq_len=3)
-        data.reading_in = tmp_path / "reading"
+        data.crash_marker_folder = tmp_path / "reading"
         return [inputs["input"].tolist()[1:] for inputs, _ in data]
 
     for _ in range(2):
