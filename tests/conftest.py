@@ -16,6 +16,10 @@ def pytest_collection_finish():
     gc.freeze()
 
 
+def pytest_sessionfinish():
+    gc.unfreeze()  # or Triton reports its objects as leaked at exit
+
+
 @pytest.fixture
 def browser():
     """Chromium, as users' machines have it."""

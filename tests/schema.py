@@ -137,7 +137,7 @@ class Writer:
                     arguments.append(f"{each.name}={self.expression(held)}")
             return f"{class_name(type(value))}({', '.join(arguments)})"
         if isinstance(value, list | tuple):
-            inside = ", ".join(map(self.made, value))
+            inside = ", ".join(map(self.expression, value))
             return f"[{inside}]" if isinstance(value, list) else f"({inside}{',' * (len(value) == 1)})"
         if isinstance(value, dict):
             return "{" + ", ".join(f"{key!r}: {self.expression(item)}" for key, item in value.items()) + "}"

@@ -72,7 +72,9 @@ def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, make
     spec.model.layers = spec.model.layers[:2]
     for layer in spec.model.layers:
         if getattr(layer, "moe", None) is not None:
-            layer.moe.routed_experts.inner_experts.hidden_dim = 16
+            experts = layer.moe.routed_experts.inner_experts
+            experts.hidden_dim = 16
+            experts.num_experts = layer.moe.num_experts = layer.moe.router.num_experts = 8
     with torch.device("meta"):
         model = spec.model.build()
     state = {name: torch.rand(tensor.shape) for name, tensor in model.state_dict().items()}

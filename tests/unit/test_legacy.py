@@ -410,8 +410,8 @@ def test_refused(write, text, line, message):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("[float8]\nenable_fsdp_float8_all_gather = true\n", "model.converters does not name the float8"),
-        ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = true\n", "there is no scale of a whole tensor"),
+        ("[float8]\nenable_fsdp_float8_all_gather = true\n", "model.converters does not enable float8"),
+        ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = true\n", "there is no per-tensor scale"),
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = false\n", ASKS_NOTHING),
         ("[parallelism]\ndisable_loss_parallel = true\n", "TorchTitan 0.3.0 decides this automatically"),
         ("[activation_checkpoint]\nselective_ac_option = '2'\n", "no longer whole layers"),
