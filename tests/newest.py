@@ -67,7 +67,7 @@ def broken(folder: Path) -> list[str]:
 
 
 def describe(failures: list[str]) -> str:
-    """``3 tests in tests/unit/test_local_text.py (2), tests/unit/test_checks.py; first: TypeError: ...``."""
+    """``3 tests in tests/unit/test_cli.py (2), tests/unit/test_checks.py; first: TypeError: ...``."""
     files = Counter(re.split(r"::| - ", failure)[0] for failure in failures)
     where = ", ".join(name if count == 1 else f"{name} ({count})" for name, count in files.most_common(5))
     more = " or more" if len(failures) >= MOST_FAILURES else ""

@@ -159,7 +159,7 @@ def test_first_signal_lets_a_run_end_by_itself_and_the_second_stops_it():
 
 def test_a_closed_terminal_does_not_stop_a_run_that_nohup_started(monkeypatch):
     monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_IGN)
-    assert requests._terminations() == [signal.SIGTERM]
+    assert requests._termination_signals() == [signal.SIGTERM]
 
 
 def test_configuration_of_the_last_run_stays_where_there_is_no_room_for_a_new_one(tmp_path, monkeypatch):

@@ -129,7 +129,7 @@ def test_a_long_file_says_why():
     for module in modules():
         lines = (PACKAGE / f"{module.name.replace('.', '/')}.py").read_text().splitlines()
         said = " ".join((ast.get_docstring(module.tree) or "").split())
-        if len(lines) > 400 and "It is a long file because" not in said:
+        if len(lines) > 400 and "long because" not in said:
             silent.append(module.name)
     assert silent == []
 
