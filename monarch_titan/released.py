@@ -50,6 +50,12 @@ RENAMED = {
 
 RENAMED_VALUES = {("monarch.scheduler", "hosts"): "ssh"}
 
+MOVED_CONFIGS = {
+    ("monarch_titan", "llama3_debugmodel"): "llama3",
+    ("monarch_titan", "deepseek_v3_debugmodel"): "deepseek_v3",
+}
+"""``torchtitan.module`` and ``torchtitan.config`` -> the module that has this configuration function."""
+
 RENAMED_COMMANDS = {"host": "join", "render": "manifests"}
 
 

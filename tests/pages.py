@@ -1,6 +1,6 @@
 """Pages that say what docstrings say: ``python -m tests.pages`` writes them, and a test compares them.
 
-All options, of the sections' classes, and all modules, by the first sentence of each.
+They list all options and all rooms.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import ast
 import dataclasses
 import inspect
 import json
-import re
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
@@ -79,28 +78,21 @@ def options() -> str:
     return "\n".join(lines)
 
 
-def modules() -> str:
-    """Every module in a line, the rooms from the roof down."""
-    lines = []
-    for rooms in LAYERS:
-        for room in rooms:
-            folder = PACKAGE / room
-            files = sorted(folder.glob("*.py")) if folder.is_dir() else [PACKAGE / f"{room}.py"]
-            if folder.is_dir():
-                lines.append(f"\n### `{room}/`\n")
-            for file in files:
-                text = ast.get_docstring(ast.parse(file.read_text())) or ""
-                if text and (file.name != "__init__.py" or not folder.is_dir()):
-                    first = re.split(r"(?<=\.)\s", _sentences(text.split("\n\n")[0]), maxsplit=1)[0]
-                    lines.append(f"- `{file.name}` - {first.rstrip('.')}")
-    return "\n".join(lines).strip()
+def rooms() -> str:
+    """A table of the package's folders, from the top down."""
+    lines = ["| room | purpose |", "|---|---|"]
+    for room in (room for layer in LAYERS for room in layer):
+        if (file := PACKAGE / room / "__init__.py").exists():
+            summary = ast.get_docstring(ast.parse(file.read_text())).splitlines()[0]
+            lines.append(f"| `{room}/` | {_sentences(summary)} |")
+    return "\n".join(lines)
 
 
 def architecture() -> str:
-    """``docs/architecture.md``, with the modules of today."""
+    """``docs/architecture.md``, with the current rooms."""
     text = (ROOT / "docs" / "architecture.md").read_text()
     before, mark, rest = text.partition("python -m tests.pages -->\n")
-    return f"{before}{mark}{modules()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+    return f"{before}{mark}{rooms()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
 
 
 PAGES = {"options.md": options, "architecture.md": architecture}

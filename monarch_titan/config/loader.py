@@ -23,6 +23,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
+from monarch_titan.released import MOVED_CONFIGS
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -97,7 +98,8 @@ def check_keys(given: SourcedValue) -> bool:
 
 def base_config(base: Base) -> MonarchTrainer.Config:
     """Return the configuration that ``[torchtitan]`` names, with this package's sections. Raises ConfigError."""
-    config = titan.base_config(base)
+    module = MOVED_CONFIGS.get((base.module, base.config), base.module)
+    config = titan.base_config(dataclasses.replace(base, module=module))
     from monarch_titan.training.trainer import as_monarch
 
     return dataclasses.replace(as_monarch(config), torchtitan=base)

@@ -326,3 +326,9 @@ def test_stored_overrides_of_a_moved_module_are_dropped():
     """A program that trained one configuration twice on a CPU has them in its config.toml."""
     config = mt.load("llama3_debug", "override.imports=[monarch_titan.training.cpu.sdpa_attention,mine.attention]")
     assert config.override.imports == ["mine.attention"]
+
+
+@pytest.mark.parametrize("model", ["llama3", "deepseek_v3"])
+def test_torchtitans_debug_models_under_this_packages_name(model):
+    config = mt.load("llama3_debug", "torchtitan.module=monarch_titan", f"torchtitan.config={model}_debugmodel")
+    assert config.model_spec.name == model

@@ -124,7 +124,7 @@ def test_flex_attention_does_not_train_on_a_cpu():
         flex_attention(x, x, x)
     except NotImplementedError:
         return
-    pytest.fail("FlexAttention has a backward pass on CPU now: training/cpu.py needs no SdpaAttention.")
+    pytest.fail("FlexAttention has a backward pass on CPU now: titan/v3/cpu.py needs no SdpaAttention.")
 
 
 def test_gloo_rejects_pre_multiplied_sums():
@@ -137,7 +137,7 @@ def test_gloo_rejects_pre_multiplied_sums():
     except RuntimeError as error:
         assert "PREMUL_SUM" in str(error) or "ReduceOp" in str(error)
         return
-    pytest.fail("gloo takes PREMUL_SUM now: use_sum_reductions() in training/cpu.py can be deleted.")
+    pytest.fail("gloo takes PREMUL_SUM now: use_sum_reductions() in titan/v3/cpu.py can be deleted.")
 
 
 def in_two_ranks(run):
