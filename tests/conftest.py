@@ -11,9 +11,18 @@ import sys
 import pytest
 
 
-def pytest_collection_finish():
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Hide the imported libraries from the garbage collector: each pass over them takes half a second."""
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.set_threshold(20_000)
+        gc.enable()
+        if (torch := sys.modules.get("torch")) is not None:
+            torch.set_num_threads(1)  # on small tensors, further threads only spin
 
 
 def pytest_sessionfinish():

@@ -13,8 +13,6 @@ from monarch_titan.control import end_of_run, tasks
 def _frozen():
     """Every test collects garbage. Exclude older objects, garbage or not: one pass over them takes half a second."""
     gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 @pytest.fixture(autouse=True)
