@@ -1,12 +1,14 @@
 """The only room that imports TorchTitan or reads its options by name.
 
 Other rooms use the names below, as ``titan.facts(config)``, and the types of ``port.py``. Each name is imported on
-first use, because TorchTitan takes seconds to load. A version of TorchTitan is a folder that provides them: ``v3``.
+first use, because TorchTitan takes seconds to load. A folder per version provides them: ``v3``, ``v4``.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib
+import importlib.metadata
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -63,8 +65,14 @@ MODULES = {
 """The modules of a version's folder, and the names that each provides."""
 
 
+@functools.cache
+def version() -> str:
+    """Return the folder for the installed TorchTitan: ``v3`` or ``v4``."""
+    return "v3" if importlib.metadata.version("torchtitan").startswith("0.3") else "v4"
+
+
 def __getattr__(name: str) -> Any:
     for module, names in MODULES.items():
         if name in names.split():
-            return getattr(importlib.import_module(f"{__name__}.v3.{module}"), name)
+            return getattr(importlib.import_module(f"{__name__}.{version()}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

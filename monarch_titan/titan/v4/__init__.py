@@ -1,0 +1,1 @@
+"""The port's implementation for TorchTitan 0.4."""
