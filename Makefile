@@ -5,6 +5,9 @@ PYTHON ?= $(shell for python in python3 python3.11 python3.12 python3.13 python3
 # Installed before the package, whose own range leaves torch's build to the machine.
 TORCH ?= 2.13.0
 VENV ?= .venv
+# The second environment, with TorchTitan 0.4.
+TORCH4 ?= 2.16.0
+VENV4 ?= $(VENV)-titan4
 # Of soak-simulation.
 MINUTES ?= 10
 # Of a measurement, as in: make bench-soak ARGUMENTS="--minutes 5"
@@ -22,7 +25,7 @@ PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 READY := $(VENV)/.ready
 
 .PHONY: demo test test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
-	types bench case-study soak venv clean
+	test-titan4 types bench case-study soak venv clean
 
 demo: $(READY)
 	$(BIN)/monarch-titan demo
@@ -43,6 +46,10 @@ test-unit: $(READY)
 # The wheel in an empty environment, or another form of the package: make test-installed SOURCE=git+file://localhost$PWD
 test-installed: $(if $(SOURCE),$(READY),wheel)
 	MONARCH_TITAN_SOURCE="$(or $(SOURCE),$$(ls -t $(CURDIR)/dist/*.whl | head -n 1))" $(PYTEST) tests/installed
+
+# Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.
+test-titan4: $(READY) $(VENV4)/.ready
+	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest --numprocesses 2 $(FILES) tests/titan4
 
 test-parallelism: $(READY)
 	MONARCH_TITAN_ALL_PARALLELISM=1 $(PYTEST) tests/integration/test_parallelism.py
@@ -90,9 +97,15 @@ $(READY): pyproject.toml setup.py $(wildcard kernels/*.* kernels/*/*.*)
 		{ echo "monarch_titan needs Python 3.11 or newer: make PYTHON=/path/to/python3" >&2; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --no-compile "torch==$(TORCH)"
-	$(BIN)/python -m pip install --quiet --no-compile --editable ".[dev,test]"
+	$(BIN)/python -m pip install --quiet --no-compile --editable ".[dev,test,titan3]"
+	@touch $@
+
+$(VENV4)/.ready: $(READY)
+	$(PYTHON) -m venv $(VENV4)
+	$(VENV4)/bin/python -m pip install --quiet --no-compile "torch==$(TORCH4)" --editable ".[titan4,cpu,float8,flux]" \
+		pytest pytest-timeout pytest-xdist
 	@touch $@
 
 clean:
-	rm -rf .venv .venv-newest build dist .pytest_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-titan4 .venv-newest build dist .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,4 @@
-"""Builds the FP8 kernels into the package: those for CPUs, and for GPUs on request. All else is in pyproject.toml.
+"""Builds the FP8 kernels into the package, and picks a TorchTitan that fits torch. All else is in pyproject.toml.
 
 The library for CPUs takes a C++ compiler and seconds, and no torch: neither setuptools' own C++ extensions nor torch's
 fit a library that is loaded by ctypes and knows neither Python nor torch, so one wheel serves every version of both.
@@ -8,9 +8,13 @@ first use unless ``kernels/backend.py`` is asked for it.
 
 from __future__ import annotations
 
+import importlib.metadata
 import importlib.util
 import logging
 import os
+import re
+import site
+import sys
 from pathlib import Path
 from types import ModuleType
 
@@ -37,6 +41,18 @@ def has_compiler() -> bool:
     except kernels.NoCompiler:
         return False
     return True
+
+
+def has_old_torch() -> bool:
+    """Return whether the environment that pip installs into has a torch on which TorchTitan 0.4 cannot run.
+
+    TorchTitan does not declare the torch that it needs, and a requirement cannot depend on another package's version.
+    pip builds with the environment's interpreter and only removes its packages from ``sys.path``.
+    """
+    user = [site.getusersitepackages()] if sys.prefix == sys.base_prefix else []
+    for torch in importlib.metadata.distributions(name="torch", path=[*user, *site.getsitepackages()]):
+        return [int(number) for number in re.findall(r"\d+", torch.version)[:2]] < [2, 15]
+    return False
 
 
 class BuildKernels(Command):
@@ -94,6 +110,11 @@ class Wheel(bdist_wheel):
 class Package(Distribution):
     def has_ext_modules(self) -> bool:
         return has_compiler()
+
+    def parse_config_files(self, *arguments: object, **options: object) -> None:
+        super().parse_config_files(*arguments, **options)
+        if has_old_torch():
+            self.install_requires = self.metadata.install_requires = [*self.install_requires, "torchtitan<0.4"]
 
 
 setup(distclass=Package, cmdclass={"build": Build, "build_kernels": BuildKernels, "bdist_wheel": Wheel})

@@ -8,6 +8,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from packaging.requirements import Requirement
+from packaging.version import Version
+
+from monarch_titan.errors import ConfigError
 
 NAME = "monarch-titan"
 
@@ -67,6 +70,22 @@ def _installed(name: str) -> str | None:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
         return None
+
+
+def torchtitan() -> int:
+    """Return 3 or 4, for the supported version of TorchTitan that is nearest to the installed one.
+
+    Raises ConfigError if TorchTitan cannot run on the installed torch.
+    """
+    titan, torch = _installed("torchtitan"), _installed("torch")
+    if titan is None or Version(titan).release < (0, 4):
+        return 3
+    if torch is not None and Version(torch).release < (2, 15):
+        raise ConfigError(
+            f"torchtitan {titan} needs torch 2.15 or newer, got {torch}. To keep this torch: "
+            "pip install 'torchtitan==0.3.*'"
+        )
+    return 4
 
 
 def untried() -> list[Package]:

@@ -53,7 +53,8 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run("python3" if sys.prefix == sys.base_prefix else sys.base_prefix + "/bin/python3", "-m", "venv", folder)
     pip = (folder / "bin" / "python", "-m", "pip", "install", "--no-compile", "--quiet")
     run(*pip, f"torch=={torch.__version__.partition('+')[0]}")
-    run(*pip, f"monarch-titan[cpu] @ {SOURCE}" if SOURCE.startswith("git+") else f"{SOURCE}[cpu]")
+    extras = "[cpu,titan3]" if SOURCE.endswith(".whl") else "[cpu]"  # only a build from source sees the installed torch
+    run(*pip, f"monarch-titan{extras} @ {SOURCE}" if SOURCE.startswith("git+") else f"{SOURCE}{extras}")
     run(folder / "bin" / "python", "-m", "pip", "check")
     return folder / "bin" / "monarch-titan"
 

@@ -92,3 +92,21 @@ def test_command_switches_to_utf8_in_an_ascii_locale():
     code = "import os; from monarch_titan.cli import main; assert main() == 0; print(open(os.devnull).encoding)"
     output = subprocess.check_output([sys.executable, "-c", code, "recipes"], env=environment, text=True, timeout=120)
     assert output.splitlines()[-1] == "utf-8"
+
+
+@pytest.mark.parametrize(
+    ("titan", "torch", "chosen"), [("0.3.0", "2.13.0+cpu", 3), ("0.3.0", "2.16.0", 3), ("0.4.0", "2.15.0a0+git1", 4)]
+)
+def test_port_follows_the_installed_torchtitan(installed, titan, torch, chosen):
+    installed.update(torchtitan=titan, torch=torch)
+    assert versions.torchtitan() == chosen
+
+
+def test_torchtitan_that_cannot_run_on_this_torch_is_one_line(installed, monkeypatch, capsys):
+    installed["torchtitan"] = "0.4.0"
+    monkeypatch.setattr(cli.titan, "version", cli.titan.version.__wrapped__)
+    assert cli.main(["train", "llama3_debug"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.endswith(
+        "needs torch 2.15 or newer, got 2.14.1+rocm7.2. To keep this torch: pip install 'torchtitan==0.3.*'"
+    )
