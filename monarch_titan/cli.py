@@ -170,7 +170,7 @@ def check(options: argparse.Namespace) -> int:
 
 
 def convert(options: argparse.Namespace) -> int:
-    """Convert a TOML file from TorchTitan 0.1 or 0.2 to 0.3."""
+    """Convert a TOML file from an older TorchTitan to the installed one."""
     from monarch_titan.config.convert import convert
 
     write_new(options.output, convert(options.old))

@@ -14,7 +14,8 @@ from monarch_titan import titan
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, load_given
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, located, with_location
+from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, located, nested, with_location
+from monarch_titan.titan.names import dialect_of
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -52,7 +53,7 @@ def validate_options(given: SourcedValue) -> Validation:
 
     If a key or a type is wrong, the remaining checks are skipped, because TorchTitan is slow to import.
     """
-    dialect, rows, errors = "TorchTitan 0.3", [], []
+    dialect, rows, errors = dialect_of(given), [], []
     loaded: Loaded | None = None
     native = given
     try:
@@ -70,7 +71,7 @@ def validate_options(given: SourcedValue) -> Validation:
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
-    config, notes = loaded.config, loaded.notes
+    config, notes, rows = loaded.config, loaded.notes, loaded.rows
     estimate, errors = _check_and_measure(config, rows, given.source)
     host_error = "" if errors else _host_error(config)
     return Validation(
@@ -89,9 +90,7 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
     for row in rows:
         option, reason = values.get(row.new), ""
         if row.status == "applied" and option is not None and not row.new.startswith("torchtitan."):
-            for name in reversed(row.new.split(".")):
-                option = SourcedValue(value={name: option}, source=option.source, line=option.line)
-            single = dataclasses.replace(native, value=base | option.value)
+            single = dataclasses.replace(native, value=base | nested(row.new, option).value)
             reason = _error_of(apply, single).removeprefix(f"{row.where}: ")
         result.append(dataclasses.replace(row, status="refused", reason=reason) if reason else row)
     return result

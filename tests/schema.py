@@ -65,7 +65,7 @@ def configurations() -> Iterator[tuple[str, str, Any]]:
     for module in MODULES:
         registry = base._registry(module)
         for name, function in vars(registry).items():
-            if base._makes_config(function) and name != "default_adamw":
+            if base.makes_config(function) and name != "default_adamw":
                 with contextlib.suppress(ConfigError):  # it needs a package that is not installed
                     yield module, name, base_config(Base(module=module, config=name))
         for flavor in base._flavors(registry.__name__.removesuffix(".config_registry"))[:1]:

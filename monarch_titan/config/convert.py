@@ -1,4 +1,4 @@
-"""Convert a legacy TOML file to TorchTitan 0.3.0's names, keeping its comments and order.
+"""Convert an older TOML file to the names of the installed TorchTitan, keeping its comments and order.
 
 The new file also spells out the legacy defaults. Both files are loaded and compared before anything is written.
 """
@@ -15,6 +15,7 @@ from typing import Any
 import tomlkit
 from tomlkit.items import AoT, Comment, Item, Key, Table, Whitespace
 
+from monarch_titan import titan
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import load_given
 from monarch_titan.config.sources import gather, parse, with_overrides
@@ -40,20 +41,20 @@ class _Section:
 
 
 def convert(path: Path) -> str:
-    """Return the converted text of a legacy file.
+    """Return the converted text of a file for an older TorchTitan.
 
-    Raises ConfigError if the file is invalid, already uses 0.3.0's names, or cannot be expressed in them.
+    Raises ConfigError if the file is invalid, already uses the current names, or cannot be expressed in them.
     """
     given = gather(path)
-    if not legacy.is_legacy(given):
-        raise ConfigError(f"{path}: this file is in TorchTitan 0.3.0's names already.")
-    translation = legacy.translate(given)
-    translation.raise_refused()
+    loaded = load_given(given)
+    if not legacy.is_legacy(given) and all(row.old == row.new for row in loaded.rows):
+        raise ConfigError(f"{path}: this file is in {titan.RELEASE}'s names already.")
+    native = legacy.translate(given).native if legacy.is_legacy(given) else given
+    translation = legacy.Translation(native=native, rows=loaded.rows)
     text = _Converter(tomlkit.parse(path.read_bytes().decode("utf-8-sig")), translation).text()
-    before = load_given(given).config
     after = load_given(with_overrides(parse(text, f"{path} converted"), ())).config
-    if _comparable(before) != _comparable(after):
-        raise ConfigError(f"{path}: this file cannot be expressed in TorchTitan 0.3.0's names.")
+    if _comparable(loaded.config) != _comparable(after):
+        raise ConfigError(f"{path}: this file cannot be expressed in {titan.RELEASE}'s names.")
     return text
 
 
@@ -107,7 +108,9 @@ class _Converter:
         for row in rows:
             if not row.new:
                 self._comments(section, above)
-                self._sections[section].lines.append(f"# {old} = {item.as_string()}: {row.reason}")
+                self._sections[section].lines.append(
+                    f"# {old} = {item.as_string()}: {row.reason}".replace("\n", "\n# ")
+                )
                 continue
             section = _split(row.new)[0]
             self._comments(section, above)

@@ -20,7 +20,7 @@ from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, did_you_mean
-from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, merge
+from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, merge, nested
 
 LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
 """The source that messages name for a legacy default."""
@@ -54,7 +54,8 @@ def is_legacy(given: SourcedValue) -> bool:
     """Return whether the options come from a legacy file. Raises ConfigError if the model is named in both ways."""
     chosen = given.value.get("torchtitan")
     if chosen is not None:
-        if model := given.value.get("model"):
+        model = given.value.get("model")  # TorchTitan 0.4 has a table of this name, too
+        if model and (not isinstance(model.value, dict) or any(f"model.{key}" in TABLE for key in model.value)):
             rule = "[model] is how TorchTitan 0.2 names a model and [torchtitan] how 0.3 does; keep one of them"
             raise ConfigError(f"{model.where}: {rule}.")
         return False
@@ -78,7 +79,7 @@ class _Translator:
 
     def run(self) -> Translation:
         for path, value in self._defaults().items():
-            self._put(path, give(value, LEGACY_SOURCE))
+            self._put(path, give(value, LEGACY_SOURCE, layer=-1))
             self._rows.append(
                 OptionStatus(old="", new=path, value=value, status="default", reason=f"default of {LEGACY_SOURCE}")
             )
@@ -118,9 +119,7 @@ class _Translator:
         return not compiled and self._plain("parallelism.tensor_parallel_degree", 1) == 1
 
     def _put(self, path: str, item: SourcedValue) -> None:
-        for name in reversed(path.split(".")):
-            item = SourcedValue(value={name: item}, source=item.source, line=item.line)
-        self._layer = merge(self._layer, item)
+        self._layer = merge(self._layer, nested(path, item))
 
     # One key ---------------------------------------------------------------------------------------------------------
 
@@ -158,7 +157,7 @@ class _Translator:
             except ValueError as error:
                 return self._refuse(key, item, str(error))
             if changed != value:
-                item = dataclasses.replace(give(changed, item.source), line=item.line)
+                item = dataclasses.replace(give(changed, item.source, layer=item.layer), line=item.line)
                 return self._apply(key, rule.to, item, rule.reason)
         return self._apply(key, rule.to, item)
 

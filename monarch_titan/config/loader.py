@@ -83,8 +83,9 @@ def load_given(given: SourcedValue) -> Loaded:
         rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
         _check_sections(given)
     check_keys(given)
-    config = build(given)
-    return Loaded(config=config, rows=rows, notes=notes(config))
+    base = _base_of(given)
+    config = build(given, base)
+    return Loaded(config=config, rows=titan.renamed_rows(base, given, rows), notes=notes(config))
 
 
 def check_keys(given: SourcedValue) -> bool:
@@ -105,9 +106,15 @@ def base_config(base: Base) -> MonarchTrainer.Config:
     return dataclasses.replace(as_monarch(config), torchtitan=base)
 
 
-def build(given: SourcedValue) -> MonarchTrainer.Config:
-    """Apply the options to the base configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
+def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> MonarchTrainer.Config:
+    """Apply the options to ``base``, the configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
     given = _expand_home(given)
+    config = titan.apply_options(base or _base_of(given), given)
+    _adjust_defaults(config, given)
+    return _with_ranks(config, given)
+
+
+def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
     base_table = given.value.get("torchtitan")
     base = apply(Base(), base_table, "torchtitan") if base_table else Base()
     if not (base.module and (base.config or base.flavor)):
@@ -123,9 +130,7 @@ def build(given: SourcedValue) -> MonarchTrainer.Config:
         FaultTolerance(),
     ):
         config.fault_tolerance = FaultTolerance(enable=False)  # no replica option is set: plain TorchTitan
-    config = titan.apply_options(config, given)
-    _adjust_defaults(config, given)
-    return _with_ranks(config, given)
+    return config
 
 
 def _expand_home(given: SourcedValue) -> SourcedValue:

@@ -17,7 +17,7 @@ from typing import Any
 import tomli
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, give, merge
+from monarch_titan.options.given import SourcedValue, give, stack
 from monarch_titan.released import new_value, renamed_keys
 
 COMMAND_LINE = "command line"
@@ -35,7 +35,7 @@ def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Sourc
 def with_overrides(given: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
     """Apply ``key=value`` arguments in order and expand environment variables."""
     for override in overrides:
-        given = merge(given, with_new_names(parse_override(override)))
+        given = stack(given, with_new_names(parse_override(override)))
     return with_new_names(_with_environment(given))  # a variable may hold an old name, too
 
 
@@ -74,10 +74,10 @@ def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
         if not base.is_file():
             raise ConfigError(f"{item.where}: extends must name a file next to this one, got {item.value!r}.")
         layer = _extended(base, above)
-        under = layer if under is None else merge(under, layer)
+        under = layer if under is None else stack(under, layer)
     if under is None:
         return given
-    return dataclasses.replace(merge(under, given), source=given.source)
+    return dataclasses.replace(stack(under, given), source=given.source)
 
 
 # Files ---------------------------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ def _with_environment(given: SourcedValue) -> SourcedValue:
             text = re.sub(r"\$\{([^}]*)\}", lambda match: _variable(match[1], given), given.value)
             whole = re.fullmatch(r"\$\{[^}]*\}", given.value)
             value = _parse_value("value", text, f"{given.where}: {text!r}") if whole and text else text
-            typed = give(value, given.source).value if isinstance(value, list | dict) else value
+            typed = give(value, given.source, layer=given.layer).value if isinstance(value, list | dict) else value
             return dataclasses.replace(given, value=typed, text=text)
     return given
 

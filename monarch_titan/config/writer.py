@@ -27,11 +27,8 @@ def to_toml(config: Any) -> str:
     if base is not None:
         titan.match_components(base, config)
         if titan.facts(config).model_name != titan.facts(base).model_name:
-            replaced.append("model_spec")
-    content = _table(config, base, "", replaced)
-    for section, keys in titan.extra_keys(config).items():
-        if not isinstance(content.get(section), str):
-            content[section] = keys | content.get(section, {})
+            replaced.append(titan.facts(config).model_option)
+    content = _with_keys(_table(config, base, "", replaced), titan.extra_keys(config))
     document = tomlkit.document()
     if base is None:
         document.add(tomlkit.comment(NO_BASE))
@@ -43,12 +40,25 @@ def to_toml(config: Any) -> str:
     return tomlkit.dumps(document)
 
 
+def _with_keys(table: dict[str, Any], keys: dict[str, Any]) -> dict[str, Any]:
+    """Add or replace keys in nested tables. New values come first, new tables last, and a null table stays null."""
+    result = {name: value for name, value in keys.items() if not isinstance(value, dict)} | table
+    for name, value in keys.items():
+        if not isinstance(value, dict):
+            result[name] = _value(value)
+        elif isinstance(inner := table.get(name, {}), dict):
+            result[name] = _with_keys(inner, value)
+    return result
+
+
 def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str, Any]:
     """Convert a dataclass to a table, with subtables last. ``base`` holds the values of omitted options."""
     hints = typing.get_type_hints(type(config))
     table = {}
     for f in dataclasses.fields(config):
         if f.name.startswith("_") or not expressible(hints[f.name]):
+            continue
+        if not option and f.name == titan.facts(config).model_option:
             continue
         path = f"{option}.{f.name}" if option else f.name
         value, old = getattr(config, f.name), getattr(base, f.name, None)

@@ -257,10 +257,10 @@ def _continue_overrides(config: dict[str, Any], run: Path, saved: int, summary: 
     if saved >= summary.steps:
         more = 2 * saved
         options.append(f"training.steps={more}")
-        planned = config.get("lr_scheduler", {}).get("total_steps", "null")
+        planned = config.get("optim", config).get("lr_scheduler", {}).get("total_steps", "null")
         if planned != "null" and planned < more:
             options.append(f"lr_scheduler.total_steps={more}")
-    checkpoint = config.get("checkpoint", {})
+    checkpoint = config.get("checkpoint") or config.get("checkpointer", {})
     if not checkpoint.get("enable", True):
         options.append("checkpoint.enable=true")
     if checkpoint.get("load_step", -1) != -1:

@@ -35,6 +35,9 @@ class SourcedValue:
     legacy_name: str = ""
     """The option's name in a legacy file, if it differs from the current one."""
 
+    layer: int = dataclasses.field(default=0, compare=False)
+    """The precedence of the source. If an option is set under two names, the higher layer wins."""
+
     @property
     def where(self) -> str:
         return self.source if self.line is None else f"{self.source}:{self.line}"
@@ -55,7 +58,7 @@ class SourcedValue:
         return list(dict.fromkeys(inner)) or [self.source]
 
 
-def give(content: Any, source: str, lines: dict[str, int] | None = None) -> SourcedValue:
+def give(content: Any, source: str, lines: dict[str, int] | None = None, *, layer: int = 0) -> SourcedValue:
     """Attach a source to plain tables, lists and values; ``lines`` maps dotted paths to line numbers."""
 
     def walk(value: Any, option: str, line: int | None) -> SourcedValue:
@@ -66,7 +69,7 @@ def give(content: Any, source: str, lines: dict[str, int] | None = None) -> Sour
             }
         elif isinstance(value, list):
             value = [walk(item, f"{option}.{index}", line) for index, item in enumerate(value)]
-        return SourcedValue(value=value, source=source, line=line)
+        return SourcedValue(value=value, source=source, line=line, layer=layer)
 
     return walk(content, "", None)
 
@@ -85,6 +88,32 @@ def merge(under: SourcedValue, over: SourcedValue) -> SourcedValue:
     if added := [key for key in merged.value if key not in indexed]:
         raise ConfigError(f"{over.where}: there is no item {added[0]!r} in a list of {len(indexed)}.")
     return dataclasses.replace(under, value=list(merged.value.values()))
+
+
+def stack(under: SourcedValue, over: SourcedValue) -> SourcedValue:
+    """Merge the trees of two sources, and give the values of ``over`` higher layers than all those of ``under``."""
+    return merge(under, _raised(over, _top_layer(under) + 1))
+
+
+def _top_layer(given: SourcedValue) -> int:
+    items = list(given.value.values()) if isinstance(given.value, dict) else given.value
+    return max([given.layer, *map(_top_layer, items)]) if isinstance(items, list) else given.layer
+
+
+def _raised(given: SourcedValue, by: int) -> SourcedValue:
+    value = given.value
+    if isinstance(value, dict):
+        value = {key: _raised(item, by) for key, item in value.items()}
+    elif isinstance(value, list):
+        value = [_raised(item, by) for item in value]
+    return dataclasses.replace(given, value=value, layer=given.layer + by)
+
+
+def nested(path: str, item: SourcedValue) -> SourcedValue:
+    """Return the tables that hold a value at a dotted path."""
+    for name in reversed(path.split(".")):
+        item = SourcedValue(value={name: item}, source=item.source, line=item.line)
+    return item
 
 
 def require(holds: bool, option: str, rule: str, value: Any) -> None:
@@ -113,7 +142,7 @@ class OptionStatus:
     """The key in the file's dialect; empty for a default."""
 
     new: str
-    """The path in 0.3.0's configuration; empty if there is none."""
+    """The path in the installed TorchTitan's configuration; empty if there is none."""
 
     value: Any
     status: Literal["applied", "default", "not applied", "refused"]
@@ -154,4 +183,6 @@ def with_location(message: str, rows: Sequence[OptionStatus], source: str) -> st
             if row.where and row.new and (option == row.new or option.startswith(f"{row.new}.")):
                 written = f"{row.where}: {message}"
                 return written if row.old == row.new else written.replace(option, f"{row.old} ({option} now)", 1)
+            if row.where and row.new and option == row.old:
+                return f"{row.where}: {message}"
     return f"{source}: {message}"

@@ -41,6 +41,13 @@ def apply(config: T, given: SourcedValue, option: str = "") -> T:
     Raises ConfigError for an unknown key, a value of the wrong type, and a ValueError or
     AssertionError of ``__post_init__``, which runs again for every changed dataclass.
     """
+    return _rebuild(
+        functools.partial(dataclasses.replace, config), changed_fields(config, given, option), given, option
+    )
+
+
+def changed_fields(config: Any, given: SourcedValue, option: str = "") -> dict[str, Any]:
+    """Return the new value of each field that a table sets, without running ``config.__post_init__``."""
     hints = _hints(type(config))
     changes = {}
     for name, item in given.value.items():
@@ -49,7 +56,7 @@ def apply(config: T, given: SourcedValue, option: str = "") -> T:
             raise ConfigError(f"{item.where}: {_unknown(config, name, option)}")
         old = getattr(config, name)
         changes[name] = _with_tuples(_convert(item, hints[name], old, path), old)
-    return _rebuild(functools.partial(dataclasses.replace, config), changes, given, option)
+    return changes
 
 
 def derive(config: Any, cls: type[T]) -> T:

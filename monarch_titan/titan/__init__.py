@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import functools
 import importlib
-import importlib.metadata
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan import versions
+
 if TYPE_CHECKING:
-    from monarch_titan.titan.v3.base_config import base_config, debug_config, extend_config
-    from monarch_titan.titan.v3.checkpoint_checks import (
+    from monarch_titan.titan.checkpoint_checks import (
         change_notes,
         check_changes,
         check_continued,
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
         first_weights,
         options_then,
     )
+    from monarch_titan.titan.optimizers import scale_learning_rate
+    from monarch_titan.titan.v3.base_config import base_config, debug_config, extend_config
+    from monarch_titan.titan.v3.checkpoint_format import CheckpointFormat
     from monarch_titan.titan.v3.compat import install_cpu_device, main, start_logging
     from monarch_titan.titan.v3.cpu import adapt_to_device
     from monarch_titan.titan.v3.facts import facts
@@ -32,8 +35,15 @@ if TYPE_CHECKING:
         optimizer_bytes,
         parameter_counts,
     )
-    from monarch_titan.titan.v3.optimizers import scale_learning_rate
-    from monarch_titan.titan.v3.options import apply_options, check_keys, extra_keys, match_components, native_paths
+    from monarch_titan.titan.v3.options import (
+        RELEASE,
+        apply_options,
+        check_keys,
+        extra_keys,
+        match_components,
+        native_paths,
+        renamed_rows,
+    )
     from monarch_titan.titan.v3.parallelism import check_parallelism, check_without_accelerator
     from monarch_titan.titan.v3.rules import (
         check_converters_here,
@@ -42,37 +52,45 @@ if TYPE_CHECKING:
         check_training,
         notes,
     )
+    from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
     from monarch_titan.titan.v3.trainer import Checkpointer, Trainer, canonical_fqn, init_optim_state, prepare
 
 MODULES = {
     # Configurations
     "base_config": "base_config debug_config extend_config",
-    "options": "apply_options check_keys extra_keys match_components native_paths",
+    "options": "RELEASE apply_options check_keys extra_keys match_components native_paths renamed_rows",
     "facts": "facts",
     # Checks before any process starts
     "rules": "check_converters_here check_float8_comm check_tokenizer check_training notes",
     "parallelism": "check_parallelism check_without_accelerator",
-    "checkpoint_checks": "change_notes check_changes check_continued check_weights first_weights options_then",
+    "checkpoint_format": "CheckpointFormat",
     # Estimates
     "meta_model": "MetaModel Part",
     "model_size": "activation_bytes costs logit_bytes optimizer_bytes parameter_counts",
     # Training
     "compat": "install_cpu_device main start_logging",
     "cpu": "adapt_to_device",
+    "text_loader": "LocalTextDataLoader",
     "trainer": "Checkpointer Trainer canonical_fqn init_optim_state prepare",
-    "optimizers": "scale_learning_rate",
 }
 """The modules of a version's folder, and the names that each provides."""
+
+SHARED = {
+    "checkpoint_checks": "change_notes check_changes check_continued check_weights first_weights options_then",
+    "optimizers": "scale_learning_rate",
+}
+"""The same for the modules of this folder, which serve every version."""
 
 
 @functools.cache
 def version() -> str:
     """Return the folder for the installed TorchTitan: ``v3`` or ``v4``."""
-    return "v3" if importlib.metadata.version("torchtitan").startswith("0.3") else "v4"
+    return f"v{versions.torchtitan()}"
 
 
 def __getattr__(name: str) -> Any:
-    for module, names in MODULES.items():
+    for module, names in (MODULES | SHARED).items():
         if name in names.split():
-            return getattr(importlib.import_module(f"{__name__}.{version()}.{module}"), name)
+            package = __name__ if module in SHARED else f"{__name__}.{version()}"
+            return getattr(importlib.import_module(f"{package}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

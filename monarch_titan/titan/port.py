@@ -53,7 +53,9 @@ class Facts:
     validation_interval: int
 
     model_name: str
-    is_language_model: bool
+    model: Any  # the model's configuration
+    model_option: str  # the field of the configuration that holds the model
+    schedule: Any  # the learning-rate scheduler's configuration
     tokenizer_folder: str | None
     data: Dataset
     validation_data: Dataset | None
@@ -64,6 +66,8 @@ class Facts:
     microbatch: int  # sequences that pass through the model at once
     local_batch: int  # sequences per data-parallel rank and forward-backward call
     global_batch: int  # sequences per step of a replica; negative without gradient accumulation
+    batch_option: str = "training.local_batch_size"  # for messages: sets the size of a batch
+    pipeline_batch_option: str = batch_option  # for messages: sets the number of micro-batches in a pipeline
     dp_replicate: int
     dp_shard: int  # -1: all remaining ranks
     cp: int
@@ -75,6 +79,7 @@ class Facts:
     reduce_bytes: int  # per element that FSDP reduces
     reshard_policy: str  # "default", "always" or "never"
     reshards: bool
+    defers_reduction: bool = False  # FSDP reduces gradients only after the last micro-batch of a step
     offloads: bool
     bf16_optimizer_states: bool
     recomputed: float  # share of the forward pass that the backward pass repeats
@@ -99,10 +104,23 @@ class Facts:
     def __init__(self, config: Any) -> None:
         self.config = config
 
+    def option_name(self, name: str) -> str:
+        """Return the installed version's name for an option of TorchTitan 0.3, for messages."""
+        return name
+
+    @property
+    def is_language_model(self) -> bool:
+        return hasattr(self.model, "layers")
+
     @property
     def dp_ranks(self) -> int:
         """Ranks of a replica that read different data."""
         return max(1, self.config.monarch.ranks_per_replica // max(1, self.tp * self.cp * self.pp))
+
+    @property
+    def microbatch_tokens(self) -> int:
+        """Tokens that pass through the model at once. In TorchTitan 0.4 they need not be whole sequences."""
+        return self.microbatch * self.seq_len
 
     @property
     def step_batch(self) -> int:

@@ -23,9 +23,9 @@ from monarch_titan.config.notes import (
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
+from monarch_titan.titan.common_rules import schedule_notes
 from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.v3.cpu import adapt_to_device
-from monarch_titan.titan.v3.rules import schedule_notes
 from monarch_titan.titan.v3.trainer import adapt_float8_comm
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -631,7 +631,7 @@ def test_run_that_saves_nothing_is_told(resolve, options, told):
 )
 def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told):
     options = ("training.steps=60", f"lr_scheduler.warmup_steps={warmup}", f"lr_scheduler.decay_ratio={decay}")
-    lines = schedule_notes(resolve(*options))
+    lines = schedule_notes(titan.facts(resolve(*options)))
     assert len(lines) == bool(told)
     assert all(line.startswith(told) for line in lines)
 

@@ -19,13 +19,18 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue
+from monarch_titan.options.given import OptionStatus, SourcedValue
 from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
+from monarch_titan.titan.names import refuse_names_of_0_4
+from monarch_titan.titan.registry import BYTE_TOKENIZER, LOCAL_TEXT
 from monarch_titan.titan.v3 import schema
-from monarch_titan.titan.v3.base_config import BYTE_TOKENIZER, LOCAL_TEXT, base_config
+from monarch_titan.titan.v3.base_config import base_config
 from monarch_titan.titan.v3.quantization import check_converters
+
+RELEASE = "TorchTitan 0.3.0"
+"""The release whose names ``convert`` writes."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -60,6 +65,11 @@ CLASSES = Classes(
 
 def check_keys(base: Base, given: SourcedValue) -> bool:
     """Raise ConfigError for a wrong key or type, without loading TorchTitan. Return whether the options are known."""
+    if base.module.partition(".")[0] == "torchtitan_recipes":
+        raise ConfigError(
+            f"{given.value['torchtitan'].value['module'].where}: torchtitan.module: {base.module} is part of "
+            'TorchTitan 0.4, but 0.3 is installed; install 0.4, or name a model of 0.3, such as "llama3".'
+        )
     if (config := schema_config(base)) is not None:
         _apply(config, given, CLASSES, vars(schema))
     return config is not None
@@ -72,7 +82,13 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
     return config
 
 
+def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> list[OptionStatus]:
+    """Return the status of each key under this version's names, which ``rows`` has already."""
+    return rows
+
+
 def _apply(config: Any, given: SourcedValue, classes: Classes, converters: Mapping[str, Any] | None) -> Any:
+    refuse_names_of_0_4(config, given)
     content = given.plain()
     if (mode := _lookup(content, "activation_checkpoint.mode")) not in (None, *classes.checkpointing):
         where = given.value["activation_checkpoint"].value["mode"].where

@@ -6,12 +6,24 @@ TorchTitan checks most of these rules only in the trainers, minutes after the la
 from __future__ import annotations
 
 import copy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import at_least, require
+from monarch_titan.options.given import require
+from monarch_titan.titan.common_parallelism import (
+    check_chunked_loss,
+    check_degrees,
+    check_expert_count,
+    check_heads,
+    check_on_cpu,
+    check_stage_count,
+    flat_message,
+    module_configs,
+    require_whole_backward,
+)
 from monarch_titan.titan.v3 import compat
+from monarch_titan.titan.v3.facts import facts
 
 if TYPE_CHECKING:
     from torchtitan.distributed import ParallelDims
@@ -23,32 +35,11 @@ def check_parallelism(config: MonarchTrainer.Config) -> None:
     """Raise ConfigError for invalid parallelism. The world size is the number of ranks of one replica."""
     from torchtitan.distributed import ParallelDims
 
-    degrees, monarch = config.parallelism, config.monarch
-    path, world = "parallelism", config.monarch.ranks_per_replica
-    names = ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel", "expert_parallel")
-    at_least(1, degrees, path, *(f"{name}_degree" for name in names))
-    shard = degrees.data_parallel_shard_degree
-    rule = "be at least 1, or -1 for the remaining ranks"
-    require(shard == -1 or shard >= 1, f"{path}.data_parallel_shard_degree", rule, shard)
-    try:
-        dims = ParallelDims.from_config(degrees, world)
-    except AssertionError as error:
-        hosts, procs = monarch.hosts_per_replica, monarch.procs_per_host
-        factors = {name: getattr(degrees, f"{name}_degree") for name in names[:-1]}
-        factors = {name: degree for name, degree in factors.items() if degree > 1}
-        if shard != -1:
-            factors["data_parallel_shard"] = shard
-        product = " * ".join(f"{path}.{name}_degree ({degree})" for name, degree in factors.items())
-        raise ConfigError(
-            f"{product} must {'divide' if shard == -1 else 'be'} the ranks of one replica, which are "
-            f"monarch.hosts_per_replica ({hosts}) * monarch.procs_per_host ({procs}) = {world}."
-        ) from error
-    inner = dims.dp_shard * dims.cp * dims.tp
-    rule = f"divide the ranks that share a pipeline stage's weights, dp_shard * cp * tp = {inner}"
-    require(inner % dims.ep == 0, f"{path}.expert_parallel_degree", rule, dims.ep)
-
+    view = facts(config)
+    check_degrees(view)
+    dims = ParallelDims.from_config(config.parallelism, config.monarch.ranks_per_replica)
     _check_shapes(config, dims)
-    _check_heads(config)
+    check_heads(view)
     _check_model(config)
     _check_experts(config)
     if dims.cp > 1:
@@ -72,22 +63,6 @@ def _check_shapes(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
     require(size < 0 or (size > 0 and size % (batch * ranks) == 0), "training.global_batch_size", rule, size)
 
 
-def _module_configs(config: MonarchTrainer.Config, *kinds: Any) -> list[Any]:
-    """Return the configurations of all modules of these classes, or of their subclasses, in the model."""
-    return [part for kind in kinds for _, part, *_ in config.model_spec.model.traverse(kind.Config)]
-
-
-def _check_heads(config: MonarchTrainer.Config) -> None:
-    layers, degree = getattr(config.model_spec.model, "layers", []), config.parallelism.tensor_parallel_degree
-    attentions = [layer.attention for layer in layers if getattr(layer, "attention", None) is not None]
-    heads = {attention.n_heads for attention in attentions}
-    kv_heads = {getattr(attention, "n_kv_heads", None) or attention.n_heads for attention in attentions}
-    for name, numbers in (("attention heads", heads), ("key and value heads", kv_heads - heads)):
-        for number in sorted(numbers):
-            rule = f"divide the {number} {name} of the model"
-            require(number % degree == 0, "parallelism.tensor_parallel_degree", rule, degree)
-
-
 def _check_model(config: MonarchTrainer.Config) -> None:
     """Run the model's checks, such as the maximum sequence length and tied weights in a pipeline."""
     spec, backend = config.model_spec, config.parallelism.spmd_backend
@@ -97,26 +72,16 @@ def _check_model(config: MonarchTrainer.Config) -> None:
     try:
         copy.deepcopy(spec.model).update_from_config(config=config)
     except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {_flat_message(error)}") from error
-
-
-def _flat_message(error: Exception) -> str:
-    return " ".join(str(error).split())
+        raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {flat_message(error)}") from error
 
 
 def _check_experts(config: MonarchTrainer.Config) -> None:
     from torchtitan.models.common.token_dispatcher import LocalTokenDispatcher
 
-    degrees, path, spec = config.parallelism, "parallelism", config.model_spec
+    degrees, path = config.parallelism, "parallelism"
     if degrees.expert_parallel_degree == 1:
         return
-    experts = {dispatcher.num_experts for dispatcher in _module_configs(config, LocalTokenDispatcher)}
-    rule = f"be 1 for {spec.name} {spec.flavor}, which has no experts"
-    require(bool(experts), f"{path}.expert_parallel_degree", rule, degrees.expert_parallel_degree)
-    for number in experts:
-        rule = f"divide the {number} experts of the model"
-        divides = number % degrees.expert_parallel_degree == 0
-        require(divides, f"{path}.expert_parallel_degree", rule, degrees.expert_parallel_degree)
+    check_expert_count(facts(config), LocalTokenDispatcher)
     works = degrees.enable_sequence_parallel or degrees.spmd_backend != "partial_dtensor"
     rule = (
         f"be true with both tensor_parallel_degree ({degrees.tensor_parallel_degree}) and expert_parallel_degree "
@@ -131,7 +96,7 @@ def _check_context_parallel(config: MonarchTrainer.Config) -> None:
 
     degrees, path, spec = config.parallelism, "parallelism", config.model_spec
     degree, balancer = degrees.context_parallel_degree, degrees.context_parallel_load_balancer
-    unsupported = spec.name in ("kimi_k2_5", "qwen3_5") or bool(_module_configs(config, VarlenAttention))
+    unsupported = spec.name in ("kimi_k2_5", "qwen3_5") or bool(module_configs(facts(config), VarlenAttention))
     rule = f"be 1 for {spec.name} {spec.flavor}, whose attention TorchTitan cannot divide along the sequence"
     require(not unsupported, f"{path}.context_parallel_degree", rule, degree)
     rule = 'be "headtail", "ptrr" or null'
@@ -142,12 +107,11 @@ def _check_context_parallel(config: MonarchTrainer.Config) -> None:
     require(valid, f"{path}.context_parallel_ptrr_mask_key", rule, key)
     block = degree * upstream.CONTEXT_PARALLEL_BLOCK
     rule = f"be divisible by {block} for context_parallel_degree ({degree}) with flex attention, which masks by blocks"
-    fits = config.training.seq_len % block == 0 or not _module_configs(config, FlexAttention)
+    fits = config.training.seq_len % block == 0 or not module_configs(facts(config), FlexAttention)
     require(fits, "training.seq_len", rule, config.training.seq_len)
 
 
 def _check_pipeline_parallel(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
-    from torchtitan.components.loss import ChunkedLossWrapper
     from torchtitan.distributed.activation_checkpoint import SelectiveAC
 
     path, spec, schedule = "parallelism", config.model_spec, config.parallelism.pipeline_parallel_schedule
@@ -160,21 +124,16 @@ def _check_pipeline_parallel(config: MonarchTrainer.Config, dims: ParallelDims) 
         raise ConfigError(
             f'{path}.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({dims.pp}), '
             f"{spec.name} {spec.flavor} and training.local_batch_size ({config.training.local_batch_size}): "
-            f"{_flat_message(error)}"
+            f"{flat_message(error)}"
         ) from error
-    unsplit = schedule.lower() not in ("dualpipev", "interleavedzerobubble", "zbvzerobubble")
-    rule = 'be one of "1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split the backward pass, with '
-    reason = "selective activation checkpointing, which forbids a second pass"
-    selective = isinstance(config.activation_checkpoint, SelectiveAC.Config)
-    require(unsplit or not selective, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
-    reason = "a ChunkedLossWrapper, through which the last norm would get no gradient"
-    chunked = isinstance(config.loss, ChunkedLossWrapper.Config)
-    require(unsplit or not chunked, f"{path}.pipeline_parallel_schedule", rule + reason, schedule)
+    if isinstance(config.activation_checkpoint, SelectiveAC.Config):
+        require_whole_backward(schedule, "selective activation checkpointing, which forbids a second pass")
+    check_chunked_loss(config)
 
 
 def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
     """Check the pipeline rules for which torch's messages are unclear."""
-    from torch.distributed.pipelining.schedules import PipelineScheduleSingle, Schedule1F1B, get_schedule_class
+    from torch.distributed.pipelining.schedules import Schedule1F1B, get_schedule_class
 
     degrees, path, batch = config.parallelism, "parallelism", config.training.local_batch_size
     micro, schedule = degrees.pipeline_parallel_microbatch_size, degrees.pipeline_parallel_schedule
@@ -190,26 +149,12 @@ def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
     size = f"micro-batches of {path}.pipeline_parallel_microbatch_size ({micro})"
     rule = f'make at least {pp} {size} for {pp} stages with "{schedule}"'
     require(kind is not Schedule1F1B or batch // micro >= pp, "training.local_batch_size", rule, batch)
-    if (parts := degrees.module_fqns_per_model_part) is not None:
-        rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
-        require(len(parts) % pp == 0, f"{path}.module_fqns_per_model_part", rule, len(parts))
-    elif degrees.pipeline_parallel_layers_per_stage is None:
-        layers = len(config.model_spec.model.layers)
-        stages = pp if issubclass(kind, PipelineScheduleSingle) else 2 * pp
-        rule = f'make at most as many stages as the model has layers ({layers}); with "{schedule}" it makes {stages}'
-        require(stages <= layers, f"{path}.pipeline_parallel_degree", rule, pp)
+    check_stage_count(facts(config), degrees.module_fqns_per_model_part)
 
 
 def check_without_accelerator(config: MonarchTrainer.Config) -> None:
     from torchtitan.models.common import dist_gemm, token_dispatcher
 
-    offload = config.training.enable_cpu_offload
-    require(not offload, "training.enable_cpu_offload", "be false without a GPU to offload from", offload)
-    mode, pinned = getattr(config.checkpoint, "async_mode", None), "async_with_pinned_mem"
-    require(mode != pinned, "checkpoint.async_mode", 'be "async" or "disabled" without a GPU', mode)
     dispatchers = [getattr(token_dispatcher, f"{name}EPTokenDispatcher") for name in ("Deep", "Hybrid", "MinimalAsync")]
     gemms = [dist_gemm.AllGatherFusedFeedForward, dist_gemm.AllGatherFusedQKVLinear, dist_gemm.RowParallelLinear]
-    for part in _module_configs(config, *dispatchers, *gemms):
-        kind = type(part).__qualname__.removesuffix(".Config")
-        rule = f"give a model without {kind}, which needs a GPU"
-        require(False, "torchtitan.config", rule, config.torchtitan.config)
+    check_on_cpu(facts(config), config.checkpoint, [*dispatchers, *gemms])

@@ -1,0 +1,106 @@
+"""Rules of parallelism that hold for every version of TorchTitan. Each check raises ConfigError."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import at_least, require
+from monarch_titan.titan.port import Facts
+
+
+def check_degrees(facts: Facts) -> None:
+    """Check the degrees against the ranks of one replica."""
+    degrees, monarch = facts.config.parallelism, facts.config.monarch
+    path, world = "parallelism", monarch.ranks_per_replica
+    names = ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel", "expert_parallel")
+    at_least(1, degrees, path, *(f"{name}_degree" for name in names))
+    shard = degrees.data_parallel_shard_degree
+    rule = "be at least 1, or -1 for the remaining ranks"
+    require(shard == -1 or shard >= 1, f"{path}.data_parallel_shard_degree", rule, shard)
+    others = facts.dp_replicate * facts.cp * facts.tp * facts.pp
+    shards = world // others if shard == -1 else shard
+    if others * shards != world:
+        hosts, procs = monarch.hosts_per_replica, monarch.procs_per_host
+        factors = {name: getattr(degrees, f"{name}_degree") for name in names[:-1]}
+        factors = {name: degree for name, degree in factors.items() if degree > 1}
+        if shard != -1:
+            factors["data_parallel_shard"] = shard
+        product = " * ".join(f"{path}.{name}_degree ({degree})" for name, degree in factors.items())
+        raise ConfigError(
+            f"{product} must {'divide' if shard == -1 else 'be'} the ranks of one replica, which are "
+            f"monarch.hosts_per_replica ({hosts}) * monarch.procs_per_host ({procs}) = {world}."
+        )
+    inner = shards * facts.cp * facts.tp
+    rule = f"divide the ranks that share a pipeline stage's weights, dp_shard * cp * tp = {inner}"
+    require(inner % facts.ep == 0, f"{path}.expert_parallel_degree", rule, facts.ep)
+
+
+def module_configs(facts: Facts, *kinds: Any) -> list[Any]:
+    """Return the configurations of all modules of these classes, or of their subclasses, in the model."""
+    return [part for kind in kinds for _, part, *_ in facts.model.traverse(kind.Config)]
+
+
+def check_heads(facts: Facts) -> None:
+    layers, degree = getattr(facts.model, "layers", []), facts.tp
+    attentions = [layer.attention for layer in layers if getattr(layer, "attention", None) is not None]
+    heads = {attention.n_heads for attention in attentions}
+    kv_heads = {getattr(attention, "n_kv_heads", None) or attention.n_heads for attention in attentions}
+    for name, numbers in (("attention heads", heads), ("key and value heads", kv_heads - heads)):
+        for number in sorted(numbers):
+            rule = f"divide the {number} {name} of the model"
+            require(number % degree == 0, "parallelism.tensor_parallel_degree", rule, degree)
+
+
+def flat_message(error: Exception) -> str:
+    return " ".join(str(error).split())
+
+
+def check_expert_count(facts: Facts, kind: type) -> None:
+    """Check a degree of expert parallelism above 1. ``kind`` is a class of modules that have ``num_experts``."""
+    option = "parallelism.expert_parallel_degree"
+    experts = {part.num_experts for part in module_configs(facts, kind)}
+    require(bool(experts), option, f"be 1 for {facts.model_name}, which has no experts", facts.ep)
+    for number in experts:
+        require(number % facts.ep == 0, option, f"divide the {number} experts of the model", facts.ep)
+
+
+def check_stage_count(facts: Facts, parts: list[list[str]] | None) -> None:
+    """Check the number of pipeline stages. ``parts`` lists the modules of each stage, if the user chose them."""
+    from torch.distributed.pipelining.schedules import PipelineScheduleSingle, get_schedule_class
+
+    degrees, pp = facts.config.parallelism, facts.pp
+    if parts is not None:
+        rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
+        require(len(parts) % pp == 0, facts.option_name("parallelism.module_fqns_per_model_part"), rule, len(parts))
+    elif degrees.pipeline_parallel_layers_per_stage is None:
+        layers, schedule = len(facts.model.layers), degrees.pipeline_parallel_schedule
+        stages = pp if issubclass(get_schedule_class(schedule), PipelineScheduleSingle) else 2 * pp
+        rule = f'make at most as many stages as the model has layers ({layers}); with "{schedule}" it makes {stages}'
+        require(stages <= layers, "parallelism.pipeline_parallel_degree", rule, pp)
+
+
+def require_whole_backward(schedule: str, reason: str) -> None:
+    """Refuse a pipeline schedule that splits the backward pass."""
+    unsplit = schedule.lower() not in ("dualpipev", "interleavedzerobubble", "zbvzerobubble")
+    rule = 'be one of "1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split the backward pass, with '
+    require(unsplit, "parallelism.pipeline_parallel_schedule", rule + reason, schedule)
+
+
+def check_chunked_loss(config: Any) -> None:
+    from torchtitan.components.loss import ChunkedLossWrapper
+
+    if isinstance(config.loss, ChunkedLossWrapper.Config):
+        reason = "a ChunkedLossWrapper, through which the last norm would get no gradient"
+        require_whole_backward(config.parallelism.pipeline_parallel_schedule, reason)
+
+
+def check_on_cpu(facts: Facts, checkpointer: Any, gpu_modules: list[Any]) -> None:
+    """Refuse options that need a GPU, and models with one of the classes ``gpu_modules``."""
+    require(not facts.offloads, "training.enable_cpu_offload", "be false without a GPU to offload from", True)
+    mode, rule = getattr(checkpointer, "async_mode", None), 'be "async" or "disabled" without a GPU'
+    require(mode != "async_with_pinned_mem", facts.option_name("checkpoint.async_mode"), rule, mode)
+    for part in module_configs(facts, *gpu_modules):
+        kind = type(part).__qualname__.removesuffix(".Config")
+        rule = f"give a model without {kind}, which needs a GPU"
+        require(False, "torchtitan.config", rule, facts.config.torchtitan.config)

@@ -1,0 +1,132 @@
+"""Find and call configuration functions, and add this package's sections to their results, in every version."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+import inspect
+import pkgutil
+from collections.abc import Callable, Iterable
+from types import ModuleType
+from typing import Any
+
+from monarch_titan.errors import ConfigError, did_you_mean
+from monarch_titan.options.sections import FaultTolerance, Float8Comm
+
+BYTE_TOKENIZER = "byte_tokenizer"
+"""The value of ``hf_assets_path`` that selects the byte tokenizer."""
+
+LOCAL_TEXT = "local_text"
+"""The dataset name that selects the loader of local text files."""
+
+TORCHFT_TRAINER = "torchtitan.experiments.torchft.trainer"
+
+
+def find_module(module: str, prefixes: Iterable[str]) -> ModuleType:
+    """Import the ``config_registry`` of a module under the first prefix that has one, or else the module itself."""
+    if not all(part.isidentifier() for part in module.split(".")):
+        raise ConfigError(f"torchtitan.module must be the name of a module, got {module!r}.")
+    for candidate in [f"{prefix}{module}.config_registry" for prefix in prefixes] + [module]:
+        try:
+            return importlib.import_module(candidate)
+        except ModuleNotFoundError as error:
+            if error.name is None or not f"{candidate}.".startswith(f"{error.name}."):
+                raise ConfigError(f"torchtitan.module: {module} needs {error.name}, which is not installed.") from error
+        except ImportError as error:
+            raise ConfigError(f"torchtitan.module: {module} cannot be imported: {error}") from error
+    import torchtitan.models
+
+    models = [member.name for member in pkgutil.iter_modules(torchtitan.models.__path__)]
+    hint = nearest(module, [*models, "monarch_titan"])
+    raise ConfigError(f"torchtitan.module: there is no module {module!r} on the Python path{hint}")
+
+
+def call_function(registry: ModuleType, name: str, **offered: Any) -> Any:
+    """Call a configuration function with those of the offered arguments that it accepts."""
+    functions = {name: member for name, member in vars(registry).items() if makes_config(member)}
+    if name not in functions:
+        raise ConfigError(f"torchtitan.config: {registry.__name__} has no function {name!r}{nearest(name, functions)}")
+    accepted = inspect.signature(functions[name]).parameters
+    try:
+        return functions[name](**{key: value for key, value in offered.items() if key in accepted})
+    except (ImportError, NotImplementedError, ValueError) as error:
+        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {error}") from error
+
+
+def makes_config(member: Any) -> bool:
+    """Return whether a member of a registry is a public function that can be called without arguments."""
+    if not inspect.isroutine(member) or member.__name__.startswith("_"):
+        return False
+    parameters = inspect.signature(member).parameters.values()
+    return all(p.default is not p.empty or p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters)
+
+
+def require_trainer_config(config: object) -> None:
+    from torchtitan.trainer import Trainer
+
+    if not isinstance(config, Trainer.Config):
+        kind = f"{type(config).__module__}.{type(config).__qualname__}"
+        raise ConfigError(f"torchtitan.config must give the Config of TorchTitan's Trainer or one derived, got {kind}.")
+
+
+def extended(
+    config: Any,
+    extend: Callable[[type, type], Any],
+    owner: Callable[[type], Any],
+    without_torchft: Callable[[Any], dict[str, Any]],
+) -> Any:
+    """Convert a trainer's configuration to the ``Config`` of the class ``extend(trainer class, config class)``.
+
+    Args:
+        owner: returns the trainer class of a configuration class.
+        without_torchft: returns the sections to replace in a configuration of TorchTitan's TorchFT trainer.
+    """
+    from torchtitan.config.override import derive
+    from torchtitan.trainer import Trainer
+
+    require_trainer_config(config)
+    trainer = owner(type(config))
+    if trainer.__module__ != TORCHFT_TRAINER:
+        cls = extend(trainer, type(config)).Config
+        if isinstance(config, cls):
+            return config
+        return cls(**{f.name: getattr(config, f.name) for f in dataclasses.fields(config)})
+    torchft = config.fault_tolerance
+    shared = {each.name for each in dataclasses.fields(FaultTolerance)} & {f.name for f in dataclasses.fields(torchft)}
+    return derive(
+        config,
+        extend(Trainer, Trainer.Config).Config,
+        **without_torchft(config),
+        fault_tolerance=FaultTolerance(**{name: getattr(torchft, name) for name in shared - {"process_group"}}),
+        float8_comm=Float8Comm(between_replicas=torchft.should_quantize),
+    )
+
+
+def for_debugging(config: Any) -> Any:
+    """Set the options that all debug configurations share, in place, and return the configuration."""
+    from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+
+    config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), BYTE_TOKENIZER
+    config.training.steps = 100
+    config.metrics.log_freq = 1
+    config.debug.seed = 0
+    # The flight recorder's buffer costs memory in each of many processes on one host.
+    config.comm.trace_buf_size = 0
+    return config
+
+
+def loss_for(loss: Any, model: Any) -> Any:
+    """Adapt a loss configuration to the model's vocabulary size."""
+    from torchtitan.components.loss import ChunkedLossWrapper
+    from torchtitan.models.common.decoder import Decoder
+
+    if isinstance(loss, ChunkedLossWrapper.Config):
+        return dataclasses.replace(loss, loss_fn=loss_for(loss.loss_fn, model))
+    if hasattr(loss, "global_vocab_size") and isinstance(model, Decoder.Config):
+        return dataclasses.replace(loss, global_vocab_size=model.vocab_size)
+    return loss
+
+
+def nearest(name: str, names: Iterable[str]) -> str:
+    """Return the end of a message about an unknown name."""
+    return f"; {did_you_mean(name, sorted(names), cutoff=0.5)}"

@@ -1,0 +1,171 @@
+"""The configuration that ``[torchtitan]`` names: a function of 0.3, a recipe of 0.4, a user's function or a model.
+
+TorchTitan 0.4 builds a model for one context length and one kind of sharding. If a file changes these, the function
+is called again, and every flavor that it builds gets the file's choices.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import importlib
+import importlib.util
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
+from torchtitan.components.optim import AdamW, Optim, OptimizersContainer
+from torchtitan.config.configs import TrainingConfig
+from torchtitan.config.override import derive
+from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.trainer import Trainer
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.sections import Base
+from monarch_titan.titan.registry import (
+    TORCHFT_TRAINER,
+    call_function,
+    extended,
+    find_module,
+    for_debugging,
+    loss_for,
+    nearest,
+    require_trainer_config,
+)
+from monarch_titan.titan.v4 import compat, datasets, models
+from monarch_titan.titan.v4.components import BALANCERS, REMAT
+from monarch_titan.titan.v4.functions import FUNCTIONS, Function, function_of_0_3, short_name
+from monarch_titan.titan.v4.migration import as_in_0_3
+from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
+
+
+def base_config(base: Base, **choices: Any) -> Any:
+    """Return the configuration that ``base`` names.
+
+    Args:
+        choices: the ``seq_len`` and the ``parallelism`` to build the model for, by default the function's.
+
+    Raises ConfigError if there is no such module, function or model, or if it needs a package that is not installed.
+    """
+    if base.attn_backend:
+        choices["attn_backend"] = base.attn_backend
+    if (function := function_of_0_3(base)) is not None:
+        return _as_in_0_3(short_name(base.module), function, choices)
+    _refuse_short_name(base.module)
+    registry = find_module(base.module, [""])
+    package = registry.__name__.removesuffix(".config_registry")
+    if not base.config:
+        if package.startswith("torchtitan_recipes."):
+            raise ConfigError(f"torchtitan.config must name a function of {base.module}, got none.")
+        model = _model(package, base.flavor, {"seq_len": Function().seq_len} | choices)
+        return _from_numbers(Function(), model)
+    with compat.flavors_built_with(choices):
+        config = copy.copy(call_function(registry, base.config, **choices))  # it may return the same object again
+    require_trainer_config(config)
+    if compat.owner(type(config)).__module__ == TORCHFT_TRAINER:
+        for name, section in _without_torchft(config).items():
+            setattr(config, name, section)
+    if base.flavor:
+        own = {"seq_len": config.training.max_context_length, "parallelism": config.parallelism}
+        config.model = _model(models.package_of(config.model), base.flavor, own | choices)
+    config.loss = loss_for(config.loss, config.model)
+    disable_cuda_graphs(config)
+    return config
+
+
+def debug_config(module: str) -> Any:
+    """Return the debug model of a module, set up to train on a CPU in seconds and to download nothing."""
+    function = dataclasses.replace(FUNCTIONS[module][f"{module}_debugmodel"], seq_len=128, batch=2)
+    config = _as_in_0_3(module, function, {})
+    config.dataloader = LocalTextDataLoader.Config()
+    return for_debugging(config)
+
+
+def extend_config(config: Any, extend: Callable[[type, type], Any]) -> Any:
+    """Convert a trainer's configuration to the ``Config`` of the class ``extend(trainer class, config class)``."""
+    config = extended(config, extend, compat.owner, _without_torchft)
+    disable_cuda_graphs(config)
+    return config
+
+
+def disable_cuda_graphs(config: Any) -> None:
+    """Switch CUDA graphs off in place. Healing, outer steps and FP8 collectives are untested with captured steps."""
+    config.training = copy.copy(config.training)
+    config.training.disable_cuda_graphs, config.training.cuda_graph_per_microbatch_group = True, False
+    config.optim = dataclasses.replace(config.optim, enable_cuda_graph=False)
+
+
+def _without_torchft(config: Any) -> dict[str, Any]:
+    """Return plain counterparts of the sections that TorchTitan's TorchFT trainer replaces."""
+    optimizer = derive(config.optim.optimizer, OptimizersContainer.Config)
+    return {
+        "optim": derive(config.optim, Optim.Config, optimizer=optimizer),
+        "checkpointer": config.checkpointer and derive(config.checkpointer, CheckpointManager.Config),
+    }
+
+
+def _refuse_short_name(module: str) -> None:
+    """Refuse 0.3's name of a model whose numbers of 0.3 are not known here, and name 0.4's recipes for it."""
+    name = short_name(module)
+    for package in ("torchtitan_recipes.models", "torchtitan_recipes.tests.models", "torchtitan_recipes.tests"):
+        searched = name == "torchft.llama3" if package.endswith("tests") else name.isidentifier()
+        if searched and name != "multimodal" and importlib.util.find_spec(f"{package}.{name}"):
+            raise ConfigError(
+                f'torchtitan.module must be "{package}.{name}", with one of its functions as torchtitan.config, got '
+                f'"{module}": on TorchTitan 0.4 only files for {", ".join(FUNCTIONS)} keep their meaning.'
+            )
+
+
+def _model(package: str, flavor: str, choices: dict[str, Any]) -> Any:
+    """Return the model that the package's ``build_model_config`` builds for the flavor."""
+    module, name = package and importlib.import_module(package), short_name(package)
+    if (build := getattr(module, "build_model_config", None)) is None:
+        raise ConfigError(f"torchtitan.flavor: {name} has no build_model_config, so it has no flavors.")
+    offered, accepted = {"parallelism": ParallelismConfig()} | choices, inspect.signature(build).parameters
+    try:
+        return build(flavor, **{key: value for key, value in offered.items() if key in accepted})
+    except KeyError as error:
+        hint = nearest(flavor, getattr(module, "MODEL_FLAVORS", ()))
+        raise ConfigError(f"torchtitan.flavor: {name} has no {flavor!r}{hint}") from error
+    except (ImportError, ValueError, NotImplementedError) as error:
+        raise ConfigError(f"torchtitan.flavor: {name} {flavor} cannot be made: {error}") from error
+
+
+def _as_in_0_3(module: str, function: Function, choices: dict[str, Any]) -> Any:
+    own = {
+        "seq_len": function.seq_len,
+        "parallelism": ParallelismConfig(**function.parallelism),
+        "attn_backend": function.attn_backend or ("varlen" if module == "gpt_oss" else "flex"),
+    }
+    model = _model(f"torchtitan.models.{module}", function.flavor, own | choices)
+    as_in_0_3(model, module, function.flavor)
+    model.local_compile_regions = models.compile_regions(model, function.compiled)
+    return _from_numbers(function, model)
+
+
+def _from_numbers(function: Function, model: Any) -> Any:
+    length = getattr(model, "max_context_length", function.seq_len)
+    config = Trainer.Config(
+        model=model,
+        training=TrainingConfig(
+            num_tokens_per_microbatch_per_dp_rank=function.batch * length,
+            max_context_length=length,
+            steps=function.steps,
+            disable_cuda_graphs=True,
+        ),
+        dataloader=datasets.in_stored_order(function.dataset),
+        activation_remat=REMAT[function.remat](),
+        loss=loss_for(ChunkedLossWrapper.Config() if function.chunked_loss else CrossEntropyLoss.Config(), model),
+    )
+    config.parallelism = ParallelismConfig(
+        context_parallel_load_balancer=BALANCERS["headtail"](), **function.parallelism
+    )
+    config.optim.optimizer.optimizers = [AdamW.Config(pattern=".*", lr=function.lr)]
+    config.optim.lr_scheduler = dataclasses.replace(config.optim.lr_scheduler, **function.schedule)
+    config.metrics = dataclasses.replace(config.metrics, **function.metrics)
+    config.profiler = dataclasses.replace(config.profiler, **function.profiler)
+    if function.assets:
+        config.hf_assets_path = f"./assets/hf/{function.assets}"
+    return config

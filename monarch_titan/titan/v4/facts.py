@@ -1,0 +1,93 @@
+"""The port's ``Facts``, read from the options of TorchTitan 0.4."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from monarch_titan.titan.common_facts import CommonFacts, derived, option
+from monarch_titan.titan.names import name_in_0_4
+from monarch_titan.titan.port import Dataset, Facts
+from monarch_titan.titan.v4 import datasets, models
+from monarch_titan.titan.v4.quantization import compiles_model, enabled_converters
+from monarch_titan.titan.v4.remat import recomputed_share
+
+
+def _optional(path: str, default: Any) -> Any:
+    """Return a property for an option of a section that is None while it is off."""
+    section, name = path.split(".")
+    return option(path).getter(lambda self: getattr(getattr(self.config, section), name, default))
+
+
+def _dataset(section: str, loader: Any) -> Dataset:
+    name, path = datasets.name_and_path(loader)
+    encoding, repeat = getattr(loader, "encoding", ""), getattr(loader, "repeat", True)
+    return Dataset(section=section, name=name, path=path, encoding=encoding, infinite=repeat)
+
+
+def _microbatch(config: Any) -> int:
+    """Return the sequences of a micro-batch. TorchTitan 0.4 counts tokens; a partial sequence counts as one."""
+    return -(-config.training.num_tokens_per_microbatch_per_dp_rank // config.training.max_context_length)
+
+
+def _local_batch(config: Any) -> int:
+    degrees = config.parallelism
+    return _microbatch(config) * (degrees.num_pp_microbatches if degrees.pipeline_parallel_degree > 1 else 1)
+
+
+def _global_batch(config: Any) -> int:
+    step, tokens = config.training.num_tokens_per_train_step, config.training.num_tokens_per_microbatch_per_dp_rank
+    return step * _microbatch(config) // tokens if step > 0 else -1
+
+
+def _bf16_optimizer_states(config: Any) -> bool:
+    return all(getattr(each, "moment_dtype", "") == "bfloat16" for each in config.optim.optimizer.optimizers)
+
+
+class _Facts(CommonFacts):
+    model = derived(lambda config: config.model)
+    model_option = "model"
+    model_name = derived(lambda config: models.model_name(config.model))
+    schedule = option("optim.lr_scheduler")
+    schedule_steps = option("optim.lr_scheduler.total_steps")
+
+    data = derived(lambda config: _dataset("dataloader", config.dataloader))
+    validation_data = derived(
+        lambda config: config.validator and _dataset("validator.dataloader", config.validator.dataloader)
+    )
+    validates = derived(lambda config: config.validator is not None)
+    validation_interval = _optional("validator.freq", 10)
+    validation_steps = _optional("validator.steps", -1)
+
+    seq_len = option("training.max_context_length")
+    microbatch = derived(_microbatch)
+    batch_option = "training.num_tokens_per_microbatch_per_dp_rank"
+    pipeline_batch_option = "parallelism.num_pp_microbatches"
+    microbatch_tokens = option(batch_option)
+    local_batch = derived(_local_batch)
+    global_batch = derived(_global_batch)
+
+    defers_reduction = option("parallelism.fsdp_defer_gradient_reduction")
+    bf16_optimizer_states = derived(_bf16_optimizer_states)
+    recomputed = derived(recomputed_share)
+    quantized = derived(lambda config: bool(enabled_converters(config)))
+    compiled = derived(compiles_model)
+    async_tp = derived(lambda config: models.has_async_tp(config.model))
+    dispatches_per_host = derived(lambda config: bool(models.parts(config.model, *models.BUFFERED)))
+
+    checkpoints = derived(lambda config: config.checkpointer is not None)
+    load_only = _optional("checkpointer.load_only", False)
+    checkpoint_interval = _optional("checkpointer.interval", 500)
+    checkpoint_folder = _optional("checkpointer.folder", "checkpoint")
+    load_step = _optional("checkpointer.load_step", -1)
+    loads_data_position = derived(
+        lambda config: "dataloader" not in getattr(config.checkpointer, "exclude_from_loading", ())
+    )
+    exports = _optional("checkpointer.last_save_in_hf", False)
+
+    def option_name(self, name: str) -> str:
+        return name_in_0_4(name)
+
+
+def facts(config: Any) -> Facts:
+    """Return a view of a ``MonarchTrainer.Config``."""
+    return _Facts(config)

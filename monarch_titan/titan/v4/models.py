@@ -1,0 +1,150 @@
+"""Name the models of TorchTitan 0.4, and adapt their configurations to options that the model depends on."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+from collections.abc import Collection
+from typing import Any
+
+from torchtitan.config.configurable import Configurable
+from torchtitan.config.override import derive
+from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.config.transform import AsyncTensorParallelTransform, ContextParallelTransform, TokenDispatcherTransform
+from torchtitan.models.common.attention import attention, cp_attention, cp_mla, mla
+from torchtitan.models.common.linear.async_linear import AsyncColumnParallelLinear
+from torchtitan.models.common.moe import token_dispatcher
+from torchtitan.models.common.moe.moe import MoE, RoundRobinTokenChoiceTopKRouter
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import require
+from monarch_titan.titan.names import ASYNC_TP, BALANCED
+
+DISPATCHERS = {
+    "standard": token_dispatcher.AllToAllTokenDispatcher,
+    "deepep": token_dispatcher.DeepEPTokenDispatcher,
+    "hybridep": token_dispatcher.HybridEPTokenDispatcher,
+}
+"""The class for each ``torchtitan.moe_comm_backend``."""
+
+BUFFERED = (DISPATCHERS["deepep"], DISPATCHERS["hybridep"])
+"""The dispatchers that allocate buffers for a fixed number of tokens."""
+
+
+def parts(model: Any, *kinds: Any) -> list[Any]:
+    """Return the configurations of all modules of these classes, nested ones included."""
+    return [part for kind in kinds for _, part, *_ in model.traverse(kind.Config, recurse=True)]
+
+
+def package_of(model: Any) -> str:
+    return type(model).__module__.rpartition(".")[0]
+
+
+def model_name(model: Any) -> str:
+    """Return a name such as ``llama3 8B``. A model does not know its flavor, so its size is compared with each."""
+    package, size = package_of(model), _size(model)
+    name = type(model).__qualname__.removesuffix(".Config")
+    if package.startswith("torchtitan.models."):
+        name = package.removeprefix("torchtitan.models.")
+        for flavor in getattr(importlib.import_module(package), "MODEL_FLAVORS", ()):
+            if size[0] and _flavor_size(package, flavor) == size:
+                return f"{name} {flavor}"
+    return f"{name} (depth {size[0]}, width {size[1]})" if size[0] else name
+
+
+def _size(model: Any) -> tuple[int, int, int, bool]:
+    layers, width, words = getattr(model, "layers", ()), getattr(model, "dim", 0), getattr(model, "vocab_size", 0)
+    return (
+        len(layers),
+        width,
+        words,
+        any(isinstance(getattr(each, "feed_forward", None), MoE.Config) for each in layers),
+    )
+
+
+@functools.cache
+def _flavor_size(package: str, flavor: str) -> tuple[int, int, int, bool] | None:
+    try:
+        return _size(importlib.import_module(package).build_model_config(flavor, parallelism=ParallelismConfig()))
+    except (ImportError, NotImplementedError, ValueError):
+        return None  # this host cannot build the flavor, so the model at hand is another one
+
+
+def compile_regions(model: Any, components: Collection[str]) -> list[str]:
+    """Return the model's default regions that belong to 0.3's ``compile.components``."""
+    field: Any = next(each for each in dataclasses.fields(model) if each.name == "local_compile_regions")
+    return [region for region in field.default_factory() if ("loss" if region == "loss" else "model") in components]
+
+
+def set_context_length(model: Any, length: int) -> None:
+    """Set the context length of a model and of its RoPE caches."""
+    before = getattr(model, "max_context_length", length)
+    for part in parts(model, Configurable) if before != length else ():
+        if (own := getattr(part, "max_context_length", None)) is not None and (own == before or own < length):
+            part.max_context_length = length
+
+
+def use_context_parallelism(model: Any, degree: int) -> None:
+    """Divide attention along the sequence, unless the configuration function did. Flex attention gathers keys."""
+    if degree <= 1 or parts(model, cp_attention.CPInnerAttention):
+        return
+    varlen = bool(parts(model, attention.VarlenInnerAttention))
+    replacements = {
+        attention.FlexInnerAttention: cp_attention.AllGatherKVFlexInnerAttention,
+        attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
+        attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
+        mla.MLAAttention: cp_mla.UlyssesMLAAttention if varlen else cp_mla.AllGatherKVMLAFlexAttention,
+    }
+    try:
+        ContextParallelTransform(inner_attention_map=replacements).transform(model)
+    except ValueError as error:
+        raise ConfigError(
+            f"parallelism.context_parallel_degree must be 1 for {model_name(model)}, unless the configuration "
+            f"function prepares its attention, got {degree}: {error}"
+        ) from error
+
+
+def tokens_per_rank(config: Any) -> int:
+    """Return the tokens of a micro-batch that one rank sends to experts."""
+    ranks = config.parallelism.context_parallel_degree * config.parallelism.tensor_parallel_degree
+    return config.training.num_tokens_per_microbatch_per_dp_rank // max(1, ranks)
+
+
+def use_dispatcher(model: Any, backend: str, tokens: int) -> None:
+    """Switch to the dispatcher that ``torchtitan.moe_comm_backend`` names, for ``tokens`` per rank."""
+    option, present = "torchtitan.moe_comm_backend", parts(model, token_dispatcher.LocalTokenDispatcher)
+    require(backend in DISPATCHERS, option, f"be one of {', '.join(DISPATCHERS)} on TorchTitan 0.4", backend)
+    require(bool(present) or backend == "standard", option, "be empty for a model without experts", backend)
+    kind = DISPATCHERS[backend]
+    if kind in BUFFERED and not parts(model, kind):
+        TokenDispatcherTransform(dispatcher=kind, num_max_tokens_per_rank=tokens).transform(model)
+    elif kind not in BUFFERED and parts(model, *BUFFERED):
+        TokenDispatcherTransform(dispatcher=kind).transform(model)
+
+
+def has_async_tp(model: Any) -> bool:
+    return any(model.traverse(AsyncColumnParallelLinear.Config))
+
+
+def use_async_tp(config: Any, *, enable: bool) -> None:
+    if enable == has_async_tp(config.model):
+        return
+    require(enable, ASYNC_TP, "be true with a configuration function that switches it on", enable)
+    rule = "be false without parallelism.enable_sequence_parallel"
+    require(config.parallelism.enable_sequence_parallel, ASYNC_TP, rule, enable)
+    AsyncTensorParallelTransform(enable_sequence_parallel=True, disable_inplace_wgrad_accum=True).transform(
+        config.model
+    )
+
+
+def is_balanced(model: Any) -> bool:
+    return any(model.traverse(RoundRobinTokenChoiceTopKRouter.Config))
+
+
+def use_balanced_routing(config: Any, *, enable: bool) -> None:
+    if enable == is_balanced(config.model):
+        return
+    require(enable, BALANCED, "be true with a configuration function that switches it on", enable)
+    for layer in parts(config.model, MoE):
+        layer.router = derive(layer.router, RoundRobinTokenChoiceTopKRouter.Config)

@@ -1,0 +1,187 @@
+"""Apply a user's options to a configuration of TorchTitan 0.4.
+
+The order is TorchTitan's: parallelism and context length, the model for them, all other options, and last the
+transforms of the model. Conflicts between sections are left to the checks, whose messages name the options.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+from typing import Any
+
+from torchtitan.distributed.activation_remat import ActivationRematConfig
+
+from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, located
+from monarch_titan.options.overlay import changed_fields, paths
+from monarch_titan.options.sections import SECTIONS, Base
+from monarch_titan.released import STALE_OVERRIDES
+from monarch_titan.titan import names
+from monarch_titan.titan.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
+from monarch_titan.titan.v4 import components, datasets, models, param_groups
+from monarch_titan.titan.v4.base_config import base_config
+from monarch_titan.titan.v4.functions import Function, function_of_0_3
+from monarch_titan.titan.v4.quantization import check_converters
+from monarch_titan.titan.v4.settings import Settings
+from monarch_titan.titan.v4.translation import translate
+
+RELEASE = "TorchTitan 0.4.0"
+"""The release whose names ``convert`` writes."""
+
+
+def check_keys(base: Base, given: SourcedValue) -> bool:
+    """Return False: the options of TorchTitan 0.4 are known only once the base configuration is built."""
+    return False
+
+
+def apply_options(base: Any, given: SourcedValue) -> Any:
+    """Return a copy of a configuration with the user's options. Raises ConfigError for a wrong key, type or value."""
+    if (tables := given.value["torchtitan"].value.get("converters")) is not None:
+        check_converters(tables)
+    settings = translate(base, given)
+    places = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
+    parallelism = components.take_parallelism(base.parallelism, settings)
+    with located(places, given.source):
+        config = _built_for(base, settings.value(CONTEXT, base.training.max_context_length), parallelism)
+    config.model.local_compile_regions = settings.take(REGIONS, config.model.local_compile_regions)
+    switches = {path: settings.take(path) for path in (ASYNC_TP, BALANCED)}
+    capacity = models.tokens_per_rank(config)
+    config.parallelism = parallelism
+    _apply_sections(config, settings, given)
+    with located(places, given.source):
+        _transform(config, switches, capacity)
+    return config
+
+
+def _built_for(base: Any, length: int, parallelism: Any) -> Any:
+    """Return a copy of ``base`` with its own model, built for a context length and a parallelism."""
+    config, choices = copy.copy(base), {}
+    if length != base.training.max_context_length:
+        choices["seq_len"] = length
+    # A function validates its result, so it gets only the options that shape a model and that these depend on.
+    shaping = ("enable_sequence_parallel", "expert_parallel_degree", "tensor_parallel_degree")
+    wanted = dataclasses.replace(base.parallelism, **{name: getattr(parallelism, name) for name in shaping})
+    if wanted != base.parallelism and min(wanted.expert_parallel_degree, wanted.tensor_parallel_degree) >= 1:
+        choices["parallelism"] = wanted
+    if choices:
+        rebuilt = base_config(base.torchtitan, **choices)
+        for each in dataclasses.fields(rebuilt):
+            if each.name not in SECTIONS:
+                setattr(config, each.name, getattr(rebuilt, each.name))
+    if not choices or function_of_0_3(base.torchtitan) is None:  # a function may keep the model that it returns
+        config.model = copy.deepcopy(config.model)
+    models.set_context_length(config.model, length)
+    return config
+
+
+def _apply_sections(config: Any, settings: Settings, given: SourcedValue) -> None:
+    components.take_components(config, settings)
+    optimizers = param_groups.take_optimizers(config.optim.optimizer.optimizers, settings)
+    container = dataclasses.replace(config.optim.optimizer, optimizers=optimizers)
+    config.optim = dataclasses.replace(config.optim, optimizer=container)
+    if (documents := config.dataloader.max_num_documents) is not None:  # or a larger batch would be mostly padding
+        scaled = documents * settings.value(MICROBATCH) // config.training.num_tokens_per_microbatch_per_dp_rank
+        settings.default("dataloader.max_num_documents", max(documents, scaled))
+    rest = settings.table().value | {name: item for name, item in given.value.items() if name in SECTIONS}
+    for name, value in changed_fields(config, dataclasses.replace(given, value=rest)).items():
+        setattr(config, name, value)
+    imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
+    config.override = dataclasses.replace(config.override, imports=imports)
+    if config.training.enable_cpu_offload and "dp_shard" not in (axes := config.debug.distinct_seed_mesh_axes):
+        config.debug = dataclasses.replace(config.debug, distinct_seed_mesh_axes=[*axes, "dp_shard"])
+
+
+def _transform(config: Any, switches: dict[str, bool | None], capacity: int) -> None:
+    """Change the model in place for the finished options. Its dispatchers were built for ``capacity`` tokens."""
+    function, tokens = function_of_0_3(config.torchtitan) or Function(), models.tokens_per_rank(config)
+    tables = config.torchtitan.converters
+    implied = {name: copy.deepcopy(table) | tables.get(name, {}) for name, table in function.converters.items()}
+    config.torchtitan = dataclasses.replace(config.torchtitan, converters=tables | implied)
+    for dispatcher in models.parts(config.model, *models.BUFFERED) if tokens != capacity else ():
+        dispatcher.num_max_tokens_per_rank = tokens
+    if backend := config.torchtitan.moe_comm_backend or function.moe_comm_backend:
+        models.use_dispatcher(config.model, backend, tokens)
+    models.use_context_parallelism(config.model, config.parallelism.context_parallel_degree)
+    for path, use in ((ASYNC_TP, models.use_async_tp), (BALANCED, models.use_balanced_routing)):
+        if (enable := switches[path]) is not None:
+            use(config, enable=enable)
+
+
+def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> list[OptionStatus]:
+    """Return the status of each key under 0.4's names. ``rows`` describes ``given`` without them."""
+    settings, result = translate(base, given), []
+    for row in rows:
+        if not row.new or row.new.partition(".")[0] in SECTIONS:
+            result.append(row)
+            continue
+        key = row.new
+        while "." in key and key not in settings.paths and key not in settings.reasons:
+            key = key.rpartition(".")[0]  # an item of a list
+        outcomes, reason = dict(_outcome(settings, path) for path in settings.paths[key]), settings.reasons.get(key, "")
+        result += [
+            dataclasses.replace(row, new=path, value=value, reason=row.reason or reason)
+            for path, value in outcomes.items()
+        ]
+        if not outcomes and row.old:
+            result.append(dataclasses.replace(row, new="", status="not applied", reason=reason or ASKS_NOTHING))
+    for path in ("checkpointer.enable", "validator.enable"):
+        if path in settings.paths[""] and not settings.value(path):
+            reason = "the other options of this table have no effect while it is false"
+            result.append(OptionStatus(old="", new=path, value=False, status="default", reason=reason))
+    return result
+
+
+def _outcome(settings: Settings, path: str) -> tuple[str, Any]:
+    """Return a path with its value, or the whole list of optimizers if the user replaces that."""
+    if names.is_within(path, OPTIMIZERS) and OPTIMIZERS in settings.items:
+        tables = settings.table(OPTIMIZERS).plain()
+        return OPTIMIZERS, [tables[index] for index in sorted(tables, key=int)]
+    return path, settings.value(path)
+
+
+@functools.cache
+def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozenset[str]:
+    """Return the dotted paths of the options of a language model, in the names of both versions."""
+    config = base_config(Base(module="llama3", flavor="debugmodel"))
+    config.checkpointer, config.validator = components.CheckpointManager.Config(), components.Validator.Config()
+    keys, config.model = extra_keys(config), None
+    loaders = {"dataloader": components.LocalTextDataLoader.Config()}
+    sections = {name: section() for name, section in SECTIONS.items()}
+    new = {*paths(config), *paths(keys), *paths(sections | loaders | {"validator": loaders})}
+    old = {
+        old + path.removeprefix(to) for old, to in names.RENAMED.items() for path in new if names.is_within(path, to)
+    }
+    group = [f"optimizer.param_groups.0.{name}" for name in ("optimizer_name", "optimizer_kwargs")]
+    return frozenset([*new, *old, *group, *names.OLD_NAMES])
+
+
+def extra_keys(config: Any) -> dict[str, Any]:
+    """Return the tables of keys that a file needs besides the configuration's fields, or in their place."""
+    keys = components.selecting_keys(config)
+    keys["model"] = {"local_compile_regions": config.model.local_compile_regions}
+    keys["optim"] = {"optimizer": {"optimizers": list(map(param_groups.as_table, config.optim.optimizer.optimizers))}}
+    for path, is_on in ((ASYNC_TP, models.has_async_tp), (BALANCED, models.is_balanced)):
+        if is_on(config.model):
+            section, name = path.split(".")
+            keys[section] = {name: True}
+    return keys
+
+
+def match_components(base: Any, config: Any) -> None:
+    """Give ``base`` the classes that a file written from ``config`` would select."""
+    settings = Settings("configuration")
+    keys = components.selecting_keys(config) | {"hf_assets_path": config.hf_assets_path}
+    if not hasattr(base.model, "layers") and base.validator is None:
+        del keys["validator"]
+    for key, item in leaves(give(keys, settings.source)):
+        settings.put(key, key, item)
+    base.parallelism = components.take_parallelism(base.parallelism, settings)
+    components.take_components(base, settings)
+    if type(config.activation_remat) is ActivationRematConfig:
+        base.activation_remat = config.activation_remat
+    # A table creates these sections.
+    base.sdc_replayer = base.sdc_replayer or config.sdc_replayer
+    base.optim = dataclasses.replace(base.optim, ema=base.optim.ema or config.optim.ema)
+    if datasets.name_and_path(base.dataloader)[0] and not datasets.name_and_path(config.dataloader)[0]:
+        base.dataloader = None  # the dataset was replaced in Python, and no file selects it

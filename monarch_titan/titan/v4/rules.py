@@ -1,0 +1,96 @@
+"""Checks of TorchTitan 0.4's options other than parallelism, before any process starts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from torchtitan.models.common.moe import token_dispatcher
+
+from monarch_titan.options.given import at_least, positive, require
+from monarch_titan.titan import common_rules
+from monarch_titan.titan.names import MICROBATCHES, OPTIMIZERS, REGIONS
+from monarch_titan.titan.registry import LOCAL_TEXT
+from monarch_titan.titan.v4 import compat, datasets, param_groups
+from monarch_titan.titan.v4.facts import facts
+from monarch_titan.titan.v4.quantization import check_convertible, enabled_converters, unmatched_filter_notes
+from monarch_titan.titan.v4.text_loader import samples_per_microbatch
+from monarch_titan.titan.v4.translation import NO_GRAPHS
+
+
+def check_training(config: Any) -> None:
+    """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
+    at_least(1, config.training, "training", "steps", "max_context_length", "num_tokens_per_microbatch_per_dp_rank")
+    at_least(1, config.garbage_collector, "garbage_collector", "gc_freq")
+    positive(config.optim, "optim", "max_norm")
+    common_rules.check_intervals(facts(config))
+    backend = config.comm.backend
+    require(backend == "default", "comm.backend", "be a real backend that can connect replicas", backend)
+    common_rules.check_checkpointer(facts(config), config.checkpointer, seed=config.create_seed_checkpoint)
+    _check_optimizers(config)
+    _check_data(config)
+    check_convertible(config)
+    known, regions = compat.compile_region_names(), config.model.local_compile_regions
+    # An override is imported only in the trainers, and may add regions.
+    valid = set(regions) <= set(known) or any("monarch_titan." not in str(each) for each in config.override.imports)
+    require(valid, REGIONS, f"name only {', '.join(known)}", regions)
+    for entry in config.override.imports:
+        rule = "name TorchTitan 0.4's overrides, which are in torchtitan_recipes.overrides"
+        require(not str(entry).startswith("torchtitan.overrides."), "override.imports", rule, entry)
+
+
+def _check_optimizers(config: Any) -> None:
+    for index, optimizer in enumerate(config.optim.optimizer.optimizers):
+        path = f"{OPTIMIZERS}.{index}"
+        common_rules.check_pattern(f"{path}.pattern", optimizer.pattern)
+        if type(optimizer) in param_groups.CLASSES.values():
+            arguments = {name: getattr(optimizer, name) for name in param_groups.ARGUMENTS}
+            common_rules.check_optimizer_arguments(path, param_groups.name_of(optimizer), arguments)
+            both = optimizer.fused and getattr(optimizer, "foreach", None)
+            require(not both, f"{path}.foreach", f"be false unless {path}.fused is", True)
+
+
+def _check_data(config: Any) -> None:
+    view, tokens = facts(config), config.training.num_tokens_per_microbatch_per_dp_rank
+    if any(each is not None and each.name == LOCAL_TEXT for each in (view.data, view.validation_data)):
+        samples_per_microbatch(tokens, view.seq_len)
+    reason = "with several data-parallel ranks, which TorchTitan 0.4 does not let read to the end of its datasets"
+    if isinstance(config.dataloader, datasets.GrainDataLoader.Config):
+        require(view.data.infinite or view.dp_ranks == 1, "dataloader.repeat", f"be true {reason}", False)
+    if isinstance(getattr(config.validator, "dataloader", None), datasets.GrainDataLoader.Config):
+        readers = view.dp_ranks * (config.monarch.shards if config.monarch.shard_validation else 1)
+        require(view.validation_steps > 0 or readers == 1, "validator.steps", f"be at least 1 {reason}", -1)
+
+
+def check_converters_here(config: Any) -> None:
+    """Raise ConfigError if this host cannot run the converters."""
+    common_rules.check_buildable(lambda: enabled_converters(config))
+
+
+def check_float8_comm(config: Any, paths: Iterable[str]) -> None:
+    """Raise ConfigError if TorchTitan's options or the model rule out one of these options of ``[float8_comm]``."""
+    scope = config.parallelism.fsdp_symm_mem_scope
+    for path in paths:
+        if path == "expert_dispatch":
+            common_rules.check_dispatch(facts(config), token_dispatcher)
+        elif path != "between_replicas":
+            rule = f"be null with float8_comm.{path}, which uses its own buffers"
+            require(scope is None, "parallelism.fsdp_symm_mem_scope", rule, scope)
+
+
+def check_tokenizer(config: Any) -> None:
+    """Raise ConfigError if the tokenizer is missing or has more tokens than the model's vocabulary."""
+    common_rules.check_vocabulary(facts(config))
+
+
+def notes(config: Any) -> list[str]:
+    """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
+    lines, view = [f"training.disable_cuda_graphs = true: {NO_GRAPHS}"], facts(config)
+    if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:
+        lines.append(f"{MICROBATCHES} = {count} has no effect without a pipeline: the local batch is one micro-batch")
+    return (
+        lines
+        + unmatched_filter_notes(config)
+        + common_rules.schedule_notes(view)
+        + common_rules.missing_eos_notes(config)
+    )
