@@ -98,10 +98,11 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
     def _load_from(self, folder: Path, extra: _ExtraState) -> None:
         membership, manifest = self.trainer.membership, read_manifest(folder, 0)
-        names = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
+        reader = titan.CheckpointFormat.reader(folder, self.trainer.model_parts)
+        names = reader.read_metadata().state_dict_metadata
         extra.expect(manifest, self.loads_data_position, names)
         with torch.no_grad():
-            dcp.load({REPLICA: extra}, checkpoint_id=str(folder))
+            dcp.load({REPLICA: extra}, storage_reader=reader)
         self._random = extra.random
         if membership is not None and self.loads_data_position:
             # A replica that fails before its next outer step continues from here.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,10 +19,19 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class QuorumShardedConfig:
-    """A dataloader configuration that splits the data across the members of the last quorum."""
+class _WrappedConfig:
+    """A wrapper of a dataloader configuration, whose options remain readable."""
 
     config: Any
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "config"), name)
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumShardedConfig(_WrappedConfig):
+    """A dataloader configuration that splits the data across the members of the last quorum."""
+
     manager: ReplicaManager
 
     def build(self, *, dp_world_size: int, dp_rank: int, **runtime: Any) -> Any:
@@ -44,7 +53,7 @@ def open_shard(build: BuildShard, context: ReplicaContext, shard: int) -> Any:
 class LockstepBatches:
     """Batches that end as soon as any rank runs out. A rank that continued alone would hang in a collective."""
 
-    batches: Iterable[Any]
+    batches: Any
     device: torch.device
 
     def __iter__(self) -> Iterator[Any]:
@@ -54,12 +63,15 @@ class LockstepBatches:
             yield batch
         on_all_ranks(False, self.device)
 
+    def close(self) -> None:
+        """Close the dataloader. Only a validator whose dataloaders have this method calls it."""
+        self.batches.close()
+
 
 @dataclass(frozen=True, slots=True)
-class LockstepConfig:
+class LockstepConfig(_WrappedConfig):
     """A dataloader configuration that wraps its dataloader in ``LockstepBatches``."""
 
-    config: Any
     device: torch.device
 
     def build(self, **runtime: Any) -> LockstepBatches:

@@ -6,6 +6,7 @@ the replica.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -28,6 +29,19 @@ def register(manager: torchft.Manager, trainer: titan.Trainer) -> None:
     schedulers = trainer.lr_schedulers
     manager.register_state_dict_fn("lr_scheduler", schedulers.load_state_dict, schedulers.state_dict)
     manager.register_state_dict_fn("trainer", trainer.load_state_dict, trainer.state_dict)
+    for name, holder in trainer.other_tensor_states().items():
+        manager.register_state_dict_fn(name, partial(_load_tensors, holder), partial(_save_tensors, holder))
+
+
+def _save_tensors(holder: Any) -> State:
+    return {name: host_copy(value) for name, value in holder.state_dict().items() if isinstance(value, torch.Tensor)}
+
+
+def _load_tensors(holder: Any, state: State) -> None:
+    own = holder.state_dict()
+    for name, tensor in state.items():
+        local(own[name]).copy_(tensor)
+    holder.load_state_dict(own)  # its state_dict may consist of copies
 
 
 def _model_tensors(trainer: titan.Trainer) -> dict[str, torch.Tensor]:

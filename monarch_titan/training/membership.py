@@ -95,7 +95,7 @@ class Membership:
         if self.manager.must_heal and isinstance(self.sync, OuterSync):
             with self.until_peers_finished():
                 self.sync.join()
-            if self.committed:  # as its peers do at this step
+            if self.committed and self.trainer.checkpointer is not None:  # as its peers do at this step
                 step = self.trainer.step
                 self.trainer.checkpointer.save(step, last_step=step == self._facts.steps)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -35,11 +35,13 @@ def wandb_names(context: ReplicaContext, environment: Mapping[str, str]) -> dict
 
 
 class StepReporter:
-    """A wrapper for TorchTitan's logger that also reports the metrics to the controller."""
+    """A wrapper for TorchTitan's logger that also reports the metrics to the controller.
 
-    def __init__(self, logger: Any, context: ReplicaContext, log_freq: int, world_size: int) -> None:
-        self._logger, self._context = logger, context
-        self._log_freq, self._world_size = log_freq, world_size
+    ``window`` returns the tokens and the seconds that a step's metrics cover.
+    """
+
+    def __init__(self, logger: Any, context: ReplicaContext, window: Callable[[Any], tuple[int, float]]) -> None:
+        self._logger, self._context, self._window = logger, context, window
         self._write_failed = False
         self._float8 = Traffic()
 
@@ -57,13 +59,13 @@ class StepReporter:
             values = {name: float(value) for name, value in metrics.items()}
             self._context.report(Metrics(replica=self._context.replica, step=step, values=values))
             return
-        seconds = metrics["time_metrics/end_to_end(s)"] * self._log_freq
+        tokens, seconds = self._window(metrics)
         self._context.report(
             Step(
                 replica=self._context.replica,
                 step=step,
                 loss=float(metrics["loss_metrics/global_avg_loss"]),
-                tokens=round(metrics["throughput(tps)"] * seconds * self._world_size),
+                tokens=tokens,
                 seconds=round(seconds, 4),
                 memory=round(metrics["memory/max_active(GiB)"], 3),
                 float8=self._float8.since(),

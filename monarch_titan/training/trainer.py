@@ -78,9 +78,9 @@ class MonarchTrainer(titan.Trainer):
         if facts.validates and facts.validation_steps == -1:
             self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
         self.callbacks = Callbacks(self)
-        metrics, ranks = self.metrics_processor, self.parallel_dims.world_size
+        metrics = self.metrics_processor
         if self.context is not None and self.reports_loss():
-            metrics.logger = StepReporter(metrics.logger, self.context, facts.log_interval, ranks)
+            metrics.logger = StepReporter(metrics.logger, self.context, self.logged_window)
         if config.monarch.callbacks and self.reports_loss():
             metrics.logger = CallbackLogger(metrics.logger, self.callbacks)
 
@@ -166,7 +166,8 @@ class MonarchTrainer(titan.Trainer):
             self.context.end_requested = True
             return True
         self._facts.steps = self.step
-        self.checkpointer.save(self.step, last_step=True)
+        if self.checkpointer is not None:
+            self.checkpointer.save(self.step, last_step=True)
         return False
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:

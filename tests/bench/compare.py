@@ -3,12 +3,18 @@
 Overhead: one replica of two ranks, the same TorchTitan configuration, median seconds of a step as TorchTitan's own
 metrics give them (TensorBoard for torchrun, ``step`` events here: both are written from the same dictionary).
 
+Replicas: two replicas of one rank against TorchTitan's own trainer class under torchrun, with the same model, data and
+tokens per process. Wall time of 40 steps, which include two outer steps. torchrun runs once as one job of two ranks,
+which communicate at every step, and once as two unrelated jobs, which never do: an upper bound.
+
 Recovery: one rank is killed with SIGKILL at the same step. Under Monarch, until the healed replica's next committed
 outer step. Under ``torchrun --max-restarts``, the whole job restarts from its last checkpoint, until the step at which
 it was killed is reached again. Both have the same six ranks, the same model and state that is 20 steps old at worst:
 outer steps every 20 steps here, checkpoints every 20 steps there. torchrun's own detection is made as quick as it
 goes (``--monitor-interval 0.1``), and its workers make their own store: with the agent's, which is the default, gloo
 finds the addresses of the dead workers after a restart and torch 2.13 never comes back.
+
+Arguments select measurements, as in ``python -m tests.bench.compare replicas``.
 """
 
 from __future__ import annotations
@@ -21,7 +27,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import fields
+from datetime import datetime
+from importlib.metadata import version
 from pathlib import Path
+from typing import Any
 
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -88,6 +99,74 @@ def overhead(folder: Path, tables: Tables) -> None:
     for way, values in found.items():
         ratios = [value / base for value, base in zip(values, found["torchrun"], strict=True)]
         tables.row(way, spread(values, 0), spread(ratios, 3))
+
+
+# Replicas ------------------------------------------------------------------------------------------------------------
+
+FIRST, LAST = 5, 45
+TIMED = flags({**SAME, "training.steps": str(LAST + 1), "metrics.log_freq": "1", "debug.seed": "0"})
+
+
+def plain_config() -> Any:
+    """The same file as a configuration of TorchTitan's own trainer. Only the data and the CPU kernels are ours."""
+    from torchtitan.trainer import Trainer
+
+    from monarch_titan import load, titan
+    from monarch_titan.titan.cpu import use_sum_reductions
+
+    class OnGloo(Trainer.Config):
+        def build(self) -> Trainer:
+            trainer = Trainer(self)
+            for model in getattr(trainer, "engine", trainer).model_parts:
+                use_sum_reductions(model)
+            return trainer
+
+    config = load(LOCAL, *TIMED, f"dump_folder={os.environ['DUMP_FOLDER']}")
+    titan.adapt_to_device(config)
+    return OnGloo(**{each.name: getattr(config, each.name) for each in fields(Trainer.Config)})
+
+
+def tokens_per_second(log: str) -> float:
+    """Tokens/s of one process, from the times of TorchTitan's log lines."""
+    lines = re.findall(r"\[titan\] (\S+ \S+) - .* - step: +(\d+)", re.sub(r"\x1b\[[\d;]*m", "", log))
+    times = {int(step): datetime.fromisoformat(when) for when, step in lines}
+    return (LAST - FIRST) * 2 * 128 / (times[LAST] - times[FIRST]).total_seconds()
+
+
+def plain_job(folder: Path, ranks: int) -> float:
+    """Tokens/s of one job under torchrun."""
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(ranks)]
+    train = ["-m", "monarch_titan.train", "--module", __spec__.name, "--config", "plain_config"]
+    return ranks * tokens_per_second(run(["env", f"DUMP_FOLDER={folder}", *launch, *train], 300))
+
+
+def unrelated_jobs(folder: Path) -> float:
+    """Tokens/s of two jobs of one rank that run at the same time."""
+    with ThreadPoolExecutor() as pool:
+        return sum(pool.map(plain_job, (folder / "first", folder / "second"), (1, 1)))
+
+
+def two_replicas(folder: Path) -> float:
+    """Tokens/s of two replicas of one rank."""
+    monarch(LOCAL, folder, [*TIMED, "monarch.num_replicas=2", "monarch.procs_per_host=1"])
+    return sum(tokens_per_second(log.read_text()) for log in folder.glob("replica_*/rank_0.log"))
+
+
+def replicas(folder: Path, tables: Tables) -> None:
+    """Tokens/s of two processes, each way. Each round starts with another way."""
+    ours = "Monarch, 2 replicas x 1, DiLoCo(20)"
+    ways = [
+        (ours, two_replicas),
+        ("torchrun, 1 job x 2 ranks", lambda path: plain_job(path, 2)),
+        ("torchrun, 2 unrelated jobs x 1", unrelated_jobs),
+    ]
+    found: dict[str, list[float]] = {way: [] for way, _ in ways}
+    for round_ in range(ROUNDS):
+        for index, (way, measure) in enumerate(ways[round_:] + ways[:round_]):
+            found[way].append(measure(folder / f"replicas_{round_}_{index}"))
+    tables.begin(f"TorchTitan {version('torchtitan')}, {ROUNDS} rounds", "tokens/s", "first row / this row")
+    for way, values in found.items():
+        tables.row(way, spread(values, 0), spread([a / b for a, b in zip(found[ours], values, strict=True)], 3))
 
 
 # Recovery ------------------------------------------------------------------------------------------------------------
@@ -174,10 +253,11 @@ def recovery(folder: Path, tables: Tables) -> None:
 
 
 def main() -> int:
+    measurements = {"overhead": overhead, "replicas": replicas, "recovery": recovery}
     tables = Tables(__spec__.name)
     with tempfile.TemporaryDirectory() as name:
-        overhead(Path(name), tables)
-        recovery(Path(name), tables)
+        for chosen in sys.argv[1:] or measurements:
+            measurements[chosen](Path(name), tables)
     return 0
 
 

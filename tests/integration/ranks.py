@@ -17,6 +17,7 @@ import traceback
 from pathlib import Path
 from typing import Any
 
+from monarch_titan import titan
 from monarch_titan.launch.contracts import reserved_port
 from tests.integration.warm import ROOT, warmed
 
@@ -27,7 +28,8 @@ SECONDS = 120
 class Ranks:
     """The process that forks, seen from the tests."""
 
-    def __init__(self) -> None:
+    def __init__(self, module: str = "tests.integration.small") -> None:
+        self._module = module
         self._process = subprocess.Popen(
             warmed([sys.executable, "-m", __name__]),
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)},
@@ -39,7 +41,7 @@ class Ranks:
 
     def train(self, folder: Path, base: str, ranks: int, *overrides: str) -> Any:
         """``[[loss, gradient norm], ...]``, one pair a step; asserts that all ranks succeeded."""
-        case = {"folder": str(folder), "base": base, "ranks": ranks, "overrides": overrides}
+        case = {"folder": str(folder), "module": self._module, "base": base, "ranks": ranks, "overrides": overrides}
         assert self._process.stdin is not None and self._process.stdout is not None
         print(json.dumps(case), file=self._process.stdin, flush=True)
         line = self._process.stdout.readline()
@@ -68,16 +70,15 @@ def main() -> None:
 def _train(case: dict[str, Any]) -> dict[str, Any]:
     from monarch_titan.config.checks import check
     from monarch_titan.config.loader import load
-    from monarch_titan.titan.v3.cpu import adapt_to_device
 
     folder, ranks = Path(case["folder"]), case["ranks"]
     folder.mkdir(parents=True)
-    (folder / "base.toml").write_text(f'[torchtitan]\nmodule = "tests.integration.small"\nconfig = "{case["base"]}"\n')
+    (folder / "base.toml").write_text(f'[torchtitan]\nmodule = "{case["module"]}"\nconfig = "{case["base"]}"\n')
     overrides = [f"dump_folder={folder}", f"monarch.procs_per_host={ranks}", *case["overrides"]]
     config = load(folder / "base.toml", *overrides)
-    seed = config.checkpoint.create_seed_checkpoint
+    seed = getattr(config, "checkpoint", config).create_seed_checkpoint  # TorchTitan 0.3 or 0.4
     if not seed:
-        adapt_to_device(config)
+        titan.adapt_to_device(config)
         check(config)
     port, reserved = reserved_port("localhost")
     pids = {}
@@ -105,10 +106,9 @@ def _run_rank(config: Any, folder: Path, rank: int, seed: bool) -> None:
     code = 1
     try:
         import torch
-        from torchtitan.tools.logging import init_logger
 
         torch.set_num_threads(1)
-        init_logger()
+        titan.start_logging()
         trainer = config.build()
         if seed:
             trainer.checkpointer.save(0, last_step=True)

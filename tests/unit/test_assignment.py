@@ -22,7 +22,7 @@ from monarch_titan.control.events import Event, Step, WriteFailed
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.titan.v3.trainer import sharded_loader
+from monarch_titan.titan.trainer import sharded_loader
 from monarch_titan.training.context import Assignment, Phase, Progress, ReplicaContext
 from monarch_titan.training.data_shards import QuorumShardedConfig
 from monarch_titan.training.metrics import StepReporter, wandb_names
@@ -132,7 +132,7 @@ def test_full_disk_is_told_once_and_the_steps_go_on():
         raise OSError(errno.ENOSPC, "No space left on device")
 
     logger: Any = SimpleNamespace(log=refuse)
-    reporter = StepReporter(logger, replace(context(1), report=told.append), log_freq=1, world_size=1)
+    reporter = StepReporter(logger, replace(context(1), report=told.append), lambda _: (64, 1.0))
     metrics = {"loss_metrics/global_avg_loss": 2.0, "throughput(tps)": 64.0, "time_metrics/end_to_end(s)": 1.0}
     for step in (1, 2):
         reporter.log({**metrics, "memory/max_active(GiB)": 30.5}, step)

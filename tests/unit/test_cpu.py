@@ -20,6 +20,7 @@ from torchtitan.models.common.attention import (
 from torchtitan.models.gpt_oss.moe import GptOssGroupedExperts
 
 from monarch_titan import upstream
+from monarch_titan.titan.cpu import use_sum_reductions
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.cpu import GptOssExperts, SdpaAttention, SdpaVarlenAttention, adapt_to_device
 
@@ -387,5 +388,5 @@ def test_fsdp_modules_reduce_by_a_sum(monkeypatch):
     monkeypatch.setattr("torch.distributed.fsdp.FSDPModule", Sharded)
     inner, outer = Sharded(), Sharded()
     outer.layers = torch.nn.Sequential(torch.nn.Linear(1, 1), inner)
-    cpu.use_sum_reductions(outer)
+    use_sum_reductions(outer)
     assert inner.forced and outer.forced

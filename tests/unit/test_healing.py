@@ -10,6 +10,7 @@ from torchtitan.components.optimizer.lr_scheduler import LRSchedulersContainer
 from torchtitan.components.optimizer.optimizer import ParamGroupConfig
 from torchtitan.trainer import Trainer
 
+from monarch_titan.titan.trainer import ReplicaServices
 from monarch_titan.training import healing
 from monarch_titan.training.tensors import digest
 
@@ -32,7 +33,7 @@ class Model(torch.nn.Module):
         return self.rare(self.layer(x)) if rare else self.layer(x)
 
 
-class FakeTrainer:
+class FakeTrainer(ReplicaServices):
     """The parts of TorchTitan's trainer that healing moves, with TorchTitan's own optimizers and schedule."""
 
     state_dict, load_state_dict = Trainer.state_dict, Trainer.load_state_dict

@@ -246,7 +246,7 @@ def made_by(node: ast.AST) -> Iterator[str]:
 
 def test_only_upstream_touches_private_names():
     for module in modules():
-        if module.name not in ("upstream", "titan.v3.compat"):
+        if module.name not in ("upstream", "titan.compat", "titan.v3.compat", "titan.v4.compat"):
             assert sorted({*private_imports(module), *foreign_attributes(module)}) == [], module.name
 
 

@@ -39,6 +39,7 @@ from torchtitan.tools.utils import get_device_info
 
 from monarch_titan import upstream
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.compat import _all_to_all
 from monarch_titan.titan.v3 import compat
 
 TORCH = Version(torch.__version__)
@@ -171,7 +172,7 @@ def test_all_to_all_exchanges_parts_of_unequal_size(monkeypatch):
     def exchange(group, rank):
         sent = [torch.full((rank + 1, peer + 1), 10.0 * rank + peer) for peer in range(2)]
         received = [torch.empty(peer + 1, rank + 1) for peer in range(2)]
-        compat._all_to_all(received, sent, group=group)
+        _all_to_all(received, sent, group=group)
         return received
 
     monkeypatch.setattr(dist, "all_to_all_single", single)

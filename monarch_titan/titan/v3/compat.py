@@ -8,105 +8,25 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import logging
-import os
-import sys
 import types
 from collections.abc import Callable, Generator
-from datetime import timedelta
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import upstream
+from monarch_titan.titan.compat import (
+    fake_ranks,
+    install_cpu_device,
+    main,
+    owner,
+    save_full_state,
+    start_structured_log,
+)
 
 if TYPE_CHECKING:
     import torch
-    from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.distributed import ParallelDims
     from torchtitan.trainer import Trainer
 
-
-class _CpuDevice(types.ModuleType):
-    """``torch.cpu`` with the calls that TorchTitan makes on ``torch.cuda``."""
-
-    def __getattr__(self, name: str) -> Any:
-        import torch
-
-        return getattr(torch.cpu, name)
-
-    def get_device_name(self, device: object = None) -> str:
-        return "CPU"
-
-    def get_device_properties(self, device: object = None) -> types.SimpleNamespace:
-        import psutil
-
-        return types.SimpleNamespace(total_memory=psutil.virtual_memory().total, name="CPU")
-
-    def memory_stats(self, device: object = None) -> dict[str, int]:
-        import psutil
-
-        resident = psutil.Process().memory_info().rss
-        return {
-            "active_bytes.all.peak": resident,
-            "reserved_bytes.all.peak": resident,
-            "num_alloc_retries": 0,
-            "num_ooms": 0,
-        }
-
-    def reset_peak_memory_stats(self, device: object = None) -> None:
-        return
-
-    def empty_cache(self) -> None:
-        return
-
-    def set_device(self, device: object) -> None:
-        return
-
-    def current_device(self) -> int:
-        return 0
-
-    def device_count(self) -> int:
-        return int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-
-
-def _all_to_all(outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: Any = None) -> None:
-    """``torch.distributed.all_to_all`` for parts of any size, over ``all_to_all_single``."""
-    import torch
-    import torch.distributed as dist
-
-    sizes = [tensor.numel() for tensor in outputs]
-    received = torch.empty(sum(sizes), dtype=outputs[0].dtype, device=outputs[0].device)
-    sent = torch.cat([tensor.reshape(-1) for tensor in inputs])
-    dist.all_to_all_single(received, sent, sizes, [tensor.numel() for tensor in inputs], group=group)
-    for output, part in zip(outputs, received.split(sizes), strict=True):
-        output.copy_(part.view_as(output))
-
-
-def install_cpu_device() -> None:
-    """Make TorchTitan run on torch 2.13, and on the CPU if there is no GPU.
-
-    TorchTitan 0.3 selects its device at import and supports only GPUs. Its modules copy the result, so call this before
-    importing any of them. On every device, it also calls ``torch.distributed.set_timeout`` after the first step, which
-    is new in torch 2.14.
-    """
-    import torch.distributed as dist
-
-    if not hasattr(dist, "set_timeout"):
-        from torch.distributed.distributed_c10d import _set_pg_timeout
-
-        def set_timeout(timeout: timedelta, group: Any = None) -> None:
-            _set_pg_timeout(timeout, group)
-
-        dist.set_timeout = set_timeout  # type: ignore[attr-defined]
-    if upstream.accelerator() is not None:
-        return
-    dist.all_to_all = _all_to_all  # type: ignore[assignment]
-    if "torchtitan.trainer" in sys.modules:
-        return  # too late to train here; a process that only launches replicas does not need it
-    import torchtitan.tools.utils as tools
-
-    if tools.device_type != "cpu":
-        tools.device_type, tools.device_module = "cpu", _CpuDevice("monarch_titan_cpu")
+__all__ = ["install_cpu_device", "main", "owner", "save_full_state"]
 
 
 def spmd_backend_needs_dtensor() -> bool:
@@ -117,40 +37,18 @@ def spmd_backend_needs_dtensor() -> bool:
     return Version(torch.__version__) < Version("2.14.0.dev0")
 
 
-def owner(config: type) -> Any:
-    """Return the class that a ``Config`` builds. TorchTitan 0.3 keeps it in a private attribute."""
-    return config._owner  # type: ignore[attr-defined]
-
-
 @contextlib.contextmanager
 def fake_world(rank: int, world_size: int, spmd_backend: str) -> Generator[None]:
-    """Act as one of ``world_size`` CPU ranks with no-op collectives, and restore all global state afterwards.
-
-    TorchTitan 0.3's fake backend shards on the device selected at import. Without a GPU that is "cuda" and fails; with
-    a GPU, FSDP would open a needless CUDA context. It also logs each mesh. DTensor (torch 2.13 and 2.14) caches the
-    meshes of destroyed process groups and returns them for equal meshes, which FSDP then rejects. Raises RuntimeError
-    if the process has joined a real job.
-    """
-    import torch.distributed as dist
-    from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+    """Act as a rank of a fake job with an SPMD backend, which TorchTitan 0.3 keeps in a global variable."""
     from torchtitan.distributed import parallel_dims, utils
 
-    if dist.is_initialized():
-        raise RuntimeError("a process that is a rank of one job cannot pretend to be a rank of another")
-    device, backend, disabled = parallel_dims.device_type, utils.get_spmd_backend(), logging.root.manager.disable
-    _clear_sharding_prop_cache()
-    utils.init_fake_mode(world_size, rank=rank)
-    try:
-        logging.disable(logging.WARNING)
-        parallel_dims.device_type = "cpu"
-        utils.set_spmd_backend(spmd_backend)
-        yield
-    finally:
-        utils.set_spmd_backend(backend)
-        parallel_dims.device_type = device
-        logging.disable(disabled)
-        dist.destroy_process_group()
-        _clear_sharding_prop_cache()
+    backend = utils.get_spmd_backend()
+    with fake_ranks(rank, world_size, parallel_dims):
+        try:
+            utils.set_spmd_backend(spmd_backend)
+            yield
+        finally:
+            utils.set_spmd_backend(backend)
 
 
 def build_block_masks_with(build: Callable[..., Any]) -> None:
@@ -213,14 +111,6 @@ def check_pipeline(config: Trainer.Config, dims: ParallelDims) -> None:
     )
 
 
-def save_full_state(checkpoints: CheckpointManager, folder: Path) -> None:
-    """Write the whole training state synchronously, regardless of the options."""
-    from torchtitan.components.checkpointer.dcp import AsyncMode
-
-    state = checkpoints._flattened_model_states_sd()
-    checkpoints.dcp_save(state, str(folder), AsyncMode.DISABLED, enable_garbage_collection=True)
-
-
 def dispatch_with(dispatcher: Any, exchange: Callable[..., torch.Tensor]) -> None:
     """Make an ``AllToAllTokenDispatcher`` send rows with ``exchange(rows, group, output_sizes, input_sizes)``.
 
@@ -231,18 +121,8 @@ def dispatch_with(dispatcher: Any, exchange: Callable[..., torch.Tensor]) -> Non
 
 def start_logging(config: Trainer.Config | None = None) -> None:
     """Start TorchTitan's log on stdout and, with a configuration, its structured log in ``dump_folder``."""
-    from torchtitan.observability.structured_logger import init_structured_logger
     from torchtitan.tools.logging import init_logger
 
     init_logger()
     if config is not None:
-        enable = config.debug.enable_structured_logging
-        init_structured_logger(source="training", output_dir=config.dump_folder, enable=enable)
-
-
-def main() -> None:
-    """Run TorchTitan's command line, on the CPU if there is no GPU."""
-    install_cpu_device()
-    import torchtitan.train
-
-    torchtitan.train.main()
+        start_structured_log(config)

@@ -6,8 +6,6 @@ loop.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -23,15 +21,16 @@ from torchtitan.distributed.utils import set_pg_timeouts
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
+from monarch_titan.titan.checkpoint_checks import DOCUMENTS, recorded
 from monarch_titan.titan.hugging_face import find_experts
-from monarch_titan.titan.port import BuildShard, Hooks
-from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.port import Hooks
+from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
-from monarch_titan.titan.v3.checkpoint_checks import DOCUMENTS, recorded
 from monarch_titan.titan.v3.facts import facts
 from monarch_titan.titan.v3.old_flags import accept_old_flags
-from monarch_titan.titan.v3.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.v3.quantization import convert_model
+from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
 
 __all__ = ["Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
 
@@ -48,7 +47,7 @@ class Checkpointer(CheckpointManager):
         compat.save_full_state(self, folder)
 
 
-class Trainer(torchtitan.trainer.Trainer):
+class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
     """TorchTitan's trainer, which calls the port's hooks."""
 
     DataExhausted = DataloaderExhaustedError
@@ -56,7 +55,6 @@ class Trainer(torchtitan.trainer.Trainer):
 
     def __init__(self, config: Any, hooks: Hooks) -> None:
         self._port_hooks, self._joined = hooks, False
-        self._replica_parts: tuple[Callable[[BuildShard], Any], type[Checkpointer]] | None = None
         self._micro_batches = 0
         upstream.install_loaded_positions()
         self.recorded_options = recorded(config)
@@ -72,21 +70,10 @@ class Trainer(torchtitan.trainer.Trainer):
 
     # Services for MonarchTrainer -------------------------------------------------------------------------------------
 
-    def build_as_replica(self, open_data: Callable[[BuildShard], Any], checkpointer: type[Checkpointer]) -> None:
-        """Replace the dataloader and the checkpointer, and hold back TensorBoard and W&B. Call it in ``on_meet``.
-
-        Args:
-            open_data: returns the dataloader. It is called after model and optimizers are built, so a spare can wait
-                in it, and before the checkpointer is built, so it can change ``config.dump_folder``.
-            checkpointer: replaces TorchTitan's checkpointer, but not a user's.
-        """
-        self._replica_parts, self._tracked_metrics = (open_data, checkpointer), self.config.metrics
-        self.config.metrics = replace(self.config.metrics, enable_tensorboard=False, enable_wandb=False)
-
     def start_trackers(self) -> None:
         """Start TensorBoard and W&B, which ``build_as_replica`` has held back."""
         config = self.config
-        config.metrics = self._tracked_metrics
+        config.metrics = self.tracked_metrics
         self.metrics_processor.logger = config.metrics.build(
             parallel_dims=self.parallel_dims,
             dump_folder=config.dump_folder,
@@ -94,10 +81,10 @@ class Trainer(torchtitan.trainer.Trainer):
             config_dict=config.to_dict(),
         ).logger
 
-    def reports_loss(self) -> bool:
-        """Return whether this is the first rank that knows the loss. In a pipeline, only the last stage knows it."""
-        dims, rank = self.parallel_dims, torch.distributed.get_rank()
-        return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
+    def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
+        """Return the replica's tokens and the seconds since the last logged step. Call it once per logged step."""
+        seconds = metrics["time_metrics/end_to_end(s)"] * facts(self.config).log_interval
+        return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
 
     def use_training_timeouts(self) -> None:
         """Replace the long startup timeout of the replica's process groups."""
@@ -116,16 +103,11 @@ class Trainer(torchtitan.trainer.Trainer):
 
     def _after_parallelize(self, model: torch.nn.Module) -> torch.nn.Module:
         config = self.config
-        if upstream.accelerator() != "cuda":
-            cpu.use_sum_reductions(model)
-        if config.float8_comm.all_gather or config.float8_comm.reduce_scatter:
-            from monarch_titan.float8 import fsdp
-
-            fsdp.install(model, config.float8_comm)
+        install_collectives(model, config)
         # TorchTitan calls no method between applying the user's overrides and building the dataloader.
-        if self._replica_parts is not None:
-            open_data, checkpointer = self._replica_parts
-            self._replica_parts = None  # a pipeline comes here once per stage
+        if self.replica_parts is not None:
+            open_data, checkpointer = self.replica_parts
+            self.replica_parts = None  # a pipeline comes here once per stage
             config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, open_data)
             if type(config.checkpoint) is CheckpointManager.Config:
                 config.checkpoint = derive(config.checkpoint, checkpointer.Config)
@@ -153,48 +135,11 @@ class Trainer(torchtitan.trainer.Trainer):
         return loss
 
 
-def sharded_loader(loader: Any, shards: int, open_data: Callable[[BuildShard], Any]) -> Any:
-    """Return a dataloader's configuration whose ``build`` lets ``open_data`` choose among ``shards`` shards.
-
-    The result is an instance of the original class, so code that looks for it by type still finds it.
-    """
-    base = type(loader)
-
-    class Sharded(base):  # type: ignore[misc, valid-type]
-        __slots__ = ()
-
-        def build(self, *, dp_world_size: int, dp_rank: int, **kwargs: Any) -> Any:
-            if "snapshot_every_n_steps" in kwargs:
-                # Between two snapshots, a loader with worker processes reports a position that it can only reach by
-                # reading all batches since the last snapshot again.
-                kwargs["snapshot_every_n_steps"] = 1
-
-            def build_shard(shard: int) -> Any:
-                rank = dp_world_size * shard + dp_rank
-                return base.build(self, dp_world_size=dp_world_size * shards, dp_rank=rank, **kwargs)
-
-            return open_data(build_shard)
-
-    return derive(loader, Sharded)
-
-
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)
     convert_model(config)
-
-
-def adapt_float8_comm(config: Any) -> None:
-    """Disable unused paths of ``[float8_comm]`` and replace the token dispatchers. A second call changes nothing."""
-    for path in facts(config).unused_float8_paths:
-        setattr(config.float8_comm, path, False)
-    if config.float8_comm.expert_dispatch:
-        from monarch_titan.titan.v3.float8_dispatch import OVERRIDE
-
-        entry = (OVERRIDE, {"element": config.float8_comm.format})
-        if entry not in config.override.imports:
-            config.override.imports = [*config.override.imports, entry]
 
 
 accept_old_flags()  # at import: TorchTitan parses its command line right after it has imported --module

@@ -1,0 +1,60 @@
+"""The dataloader of the dataset ``local_text`` for TorchTitan 0.3."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from torchtitan.components.dataloader import ParallelAwareDataloader
+from torchtitan.components.tokenizer import BaseTokenizer
+
+from monarch_titan.data.documents import UTF_8
+from monarch_titan.titan.local_text import open_texts
+
+
+class LocalTextDataLoader(ParallelAwareDataloader):
+    """Batches of packed text from local files, for TorchTitan's trainer and validator.
+
+    Yields ``({"input", "positions"}, labels)``, each an int64 tensor of shape ``[local_batch_size, seq_len]``.
+
+    Raises:
+        ConfigError: a ValueError, when ``dataset_path`` cannot be read.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(ParallelAwareDataloader.Config):
+        dataset: str = "local_text"
+        """Always ``local_text``. ``dataset_path`` is a ``.txt``, ``.md`` or ``.py`` file (one document), a ``.jsonl``
+        file (one document per line, in the field "text"), a ``.parquet`` file (one document per row, in the column
+        "text") or a folder of such files. It defaults to the sources of Python's standard library.
+        """
+
+        encoding: str = UTF_8
+        """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
+
+        infinite: bool = True
+        """Restart in a different order after all documents have been read."""
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        dp_world_size: int,
+        dp_rank: int,
+        tokenizer: BaseTokenizer,
+        seq_len: int,
+        local_batch_size: int,
+        snapshot_every_n_steps: int | None = 1,
+        **kwargs,
+    ) -> None:
+        self.texts = open_texts(config, tokenizer, seq_len, dp_rank, dp_world_size, infinite=config.infinite)
+        super().__init__(
+            self.texts,
+            dp_rank=dp_rank,
+            dp_world_size=dp_world_size,
+            batch_size=local_batch_size,
+            num_workers=config.num_workers,
+            persistent_workers=config.persistent_workers,
+            pin_memory=config.pin_memory,
+            prefetch_factor=config.prefetch_factor,
+            snapshot_every_n_steps=snapshot_every_n_steps,
+        )

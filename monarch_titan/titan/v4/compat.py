@@ -1,0 +1,174 @@
+"""Private and version-specific APIs of TorchTitan 0.4, each with its reason.
+
+The tests in ``tests/titan4`` fail when one of them changes. Importing this module does not load TorchTitan.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable, Generator
+from types import SimpleNamespace
+from typing import Any
+
+from monarch_titan.titan.compat import (
+    fake_ranks,
+    install_cpu_device,
+    main,
+    owner,
+    save_full_state,
+    start_structured_log,
+)
+
+__all__ = ["install_cpu_device", "main", "owner", "save_full_state"]
+
+
+def start_logging(config: Any = None) -> None:
+    """Start TorchTitan's log on stdout and, with a configuration, its structured log in ``dump_folder``."""
+    from torchtitan.observability.logging import init_logger
+
+    init_logger()
+    if config is not None:
+        start_structured_log(config)
+
+
+def replace_kernels(
+    *, block_mask: Callable[..., Any], flex: Callable[..., Any], varlen: Callable[..., Any], experts: Callable[..., Any]
+) -> None:
+    """Replace the GPU kernels of attention and experts in this process.
+
+    TorchTitan 0.4 derives a class for each window, kind of context parallelism and bias, and looks up masks by class.
+    Its overrides would need a twin of each class, but all of them end in these four functions.
+    """
+    from torchtitan.models.common.attention import attention
+    from torchtitan.models.common.linear import GroupedLinear
+
+    attention._compiled_create_block_mask = block_mask
+    attention.FlexInnerAttention._compiled_flex_attn = flex
+    attention.VarlenInnerAttention.forward = varlen  # the method itself rounds to bfloat16
+    GroupedLinear._grouped_mm = experts
+
+
+def before_checkpointer(engine: Any, prepare: Callable[[], dict[str, Any]]) -> None:
+    """Call ``prepare`` once an engine has built model and optimizers, and add the states it returns to checkpoints.
+
+    ``TrainingEngine.initialize`` builds all three, and calls no public method in between.
+    """
+    build = engine._initialize_checkpointer
+
+    def prepare_and_build(*, extra_states: dict[str, Any], **arguments: Any) -> None:
+        build(extra_states=extra_states | prepare(), **arguments)
+
+    engine._initialize_checkpointer = prepare_and_build
+
+
+@contextlib.contextmanager
+def fake_world(rank: int, world_size: int) -> Generator[None]:
+    """Act as a rank of a fake job. TorchTitan 0.4 would keep its meshes, and check the next model against them."""
+    from torchtitan.distributed import parallelism_context
+    from torchtitan.distributed.spmd_types import set_spmd_meshes
+
+    with fake_ranks(rank, world_size, parallelism_context):
+        try:
+            yield
+        finally:
+            set_spmd_meshes(dense_mesh=None, sparse_mesh=None, dense_sp_enabled=False)
+
+
+@contextlib.contextmanager
+def uncounted_aux_losses() -> Generator[None]:
+    """Build a model that does not train. TorchTitan divides logged auxiliary losses by all that a process has built."""
+    from torchtitan.models.common.aux_loss import AuxLoss
+
+    counts = AuxLoss._group_counts.copy()
+    try:
+        yield
+    finally:
+        AuxLoss._group_counts = counts
+
+
+def is_quantizable(layer: Any) -> bool:
+    """Return whether a ``Linear.Config`` can be converted. TorchTitan's converters check this only on a GPU."""
+    from torchtitan.config.transform.quantization import _QUANTIZABLE_LINEAR_CLASSES
+
+    return owner(type(layer)) in _QUANTIZABLE_LINEAR_CLASSES
+
+
+def gains_from_float8(layer: Any) -> bool:
+    """Return whether a ``Linear.Config`` is large enough for rowwise FP8. torchao's private filter needs a module."""
+    import torch
+    from torchao.float8 import _auto_filter_for_recipe
+
+    module = torch.nn.Linear(layer.in_features, layer.num_linears * layer.out_features, device="meta")
+    return _auto_filter_for_recipe("rowwise", filter_fqns=[])(module, "")
+
+
+def float8_grouped_mm() -> Callable[..., Any]:
+    """Return torchao's differentiable FP8 version of ``torch._grouped_mm(rows, weights, offs=...)``.
+
+    torchao's public way is a tensor subclass, which would end up in checkpoints and outer steps. TorchTitan's MXFP8
+    experts call the same function.
+
+    torchao 0.18 benchmarks 36 variants of one kernel for each new number of rows, which takes seconds. With expert
+    parallelism that number changes in every layer and step, so the kernel is tuned per shape of the weights instead.
+    """
+    from torchao.prototype.moe_training.config import Float8TrainingOpConfig
+    from torchao.prototype.moe_training.kernels import jagged_float8_scales
+    from torchao.prototype.moe_training.utils import _quantize_then_scaled_grouped_mm
+
+    kernel: Any = getattr(jagged_float8_scales, "_triton_fp8_per_group_colwise_scales_dual_kernel", None)
+    if getattr(kernel, "keys", None) == ["K", "N_GROUPS"]:
+        kernel.keys = ["N1", "N2", "N_GROUPS"]
+    return functools.partial(_quantize_then_scaled_grouped_mm, config=Float8TrainingOpConfig())
+
+
+@contextlib.contextmanager
+def flavors_built_with(choices: dict[str, Any]) -> Generator[None]:
+    """Replace arguments of each ``build_model_config`` call, such as ``parallelism``, in the imported models.
+
+    Most recipes build their model for a fixed parallelism and attention, and then convert it. Their table of flavors
+    is the only place where a file's choices can enter before that.
+    """
+
+    def build(flavor: Callable[..., Any], *values: Any, **arguments: Any) -> Any:
+        return flavor(*values, **{name: choices.get(name, value) for name, value in arguments.items()})
+
+    modules = [module for name, module in list(sys.modules.items()) if name.startswith("torchtitan.models.")]
+    tables = [vars(module).get("MODEL_FLAVORS", {}) for module in modules]
+    entries = [(table, name, entry) for table in tables for name, entry in table.items() if isinstance(entry, tuple)]
+    for table, name, (flavor, *rest) in entries:
+        table[name] = (functools.partial(build, flavor), *rest)
+    try:
+        yield
+    finally:
+        for table, name, entry in entries:
+            table[name] = entry
+
+
+def compile_region_names() -> list[str]:
+    """Return the valid entries of ``local_compile_regions``. The public check also compiles them."""
+    from torchtitan.distributed.local_compile import _LOCAL_COMPILE_CALLBACKS
+
+    return sorted(_LOCAL_COMPILE_CALLBACKS)
+
+
+def check_pipeline(config: Any) -> None:
+    """Cut the model into stages and build the schedule of rank 0, which raises if they do not fit.
+
+    TorchTitan's public function needs a process group and a model.
+    """
+    from torchtitan.distributed import pipeline_parallel as pipeline
+
+    options, pp = config.parallelism, config.parallelism.pipeline_parallel_degree
+    sizes = pipeline._get_pipeline_metadata(SimpleNamespace(pp=pp), options, config.model)
+    parts = options.pipeline_parallel_module_fqns_per_model_part or pipeline._generate_llm_fqn_per_model_part(*sizes)
+    stages = [
+        SimpleNamespace(num_stages=len(parts), stage_index=index, group_size=pp, group_rank=0, submod=None)
+        for index in pipeline._get_pp_rank_to_stage_indices_mapping(
+            0, pp, options.pipeline_parallel_schedule, len(parts)
+        )
+    ]
+    pipeline._build_pipeline_schedule(
+        parallelism=options, num_microbatches=options.num_pp_microbatches, stages=stages, loss_fn=lambda: None
+    )

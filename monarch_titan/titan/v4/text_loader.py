@@ -1,0 +1,115 @@
+"""The dataloader of the dataset ``local_text`` for TorchTitan 0.4.
+
+Its samples and its stored state are those of 0.3, so a run keeps its place in the data when it changes versions.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+from torchtitan.components.data.loader import BaseDataLoader
+from torchtitan.components.data.types import TokenizedTrainingMicrobatch
+from torchtitan.models.deepseek_v3.mtp import get_mtp_token_counts
+
+from monarch_titan.data.documents import UTF_8
+from monarch_titan.data.text_dataset import Sample, Tokenizer
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.local_text import open_texts
+
+
+class LocalTextDataLoader(BaseDataLoader):
+    """Micro-batches from local files: samples of ``max_context_length`` tokens, laid end to end without padding.
+
+    Raises:
+        ConfigError: a ValueError, when ``dataset_path`` cannot be read or whole samples do not fill a micro-batch.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseDataLoader.Config):
+        dataset: str = "local_text"
+        """Always ``local_text``."""
+        dataset_path: str | None = None
+        """A ``.txt``, ``.md``, ``.py``, ``.jsonl`` or ``.parquet`` file, or a folder of such files. It defaults to the
+        sources of Python's standard library."""
+        encoding: str = UTF_8
+        """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
+        repeat: bool = True
+        """Restart in a different order after all documents have been read."""
+        num_workers: int = 0
+        """Processes per rank that read and tokenize. With 0, the trainer does so itself."""
+        persistent_workers: bool = False
+        """Keep the workers when an iteration ends."""
+        pin_memory: bool = False
+        """Put batches into page-locked memory."""
+        prefetch_factor: int | None = None
+        """Batches that each worker reads ahead, by default 2."""
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        dp_world_size: int,
+        dp_rank: int,
+        tokenizer: Tokenizer,
+        max_context_length: int,
+        num_tokens_per_microbatch: int,
+        **_: object,
+    ) -> None:
+        self.dp_rank, self.dp_world_size = dp_rank, dp_world_size
+        self.max_num_documents, self._mtp_layers = config.max_num_documents, config.num_mtp_layers
+        self.texts = open_texts(config, tokenizer, max_context_length, dp_rank, dp_world_size, infinite=config.repeat)
+        self._batches = StatefulDataLoader(
+            self.texts,
+            batch_size=samples_per_microbatch(num_tokens_per_microbatch, max_context_length),
+            num_workers=config.num_workers,
+            persistent_workers=config.persistent_workers and config.num_workers > 0,
+            prefetch_factor=config.prefetch_factor if config.num_workers else None,
+            pin_memory=config.pin_memory,
+        )
+
+    def __iter__(self) -> Iterator[TokenizedTrainingMicrobatch]:
+        # Not a generator: torch's iterator draws a random number, which must happen in this call.
+        return map(self._microbatch, self._batches)
+
+    def _microbatch(self, batch: Sample) -> TokenizedTrainingMicrobatch:
+        inputs, labels = batch
+        positions = inputs["positions"].flatten()
+        padding = torch.zeros_like(positions, dtype=torch.bool)
+        targets, routed = get_mtp_token_counts(
+            target_mask=~padding, positions=positions, padding_mask=padding, num_mtp_layers=self._mtp_layers
+        )
+        return TokenizedTrainingMicrobatch(
+            input=inputs["input"].flatten(),
+            labels=labels.flatten(),
+            positions=positions,
+            padding_mask=padding,
+            loss_token_counts=targets.squeeze(0),  # a scalar without multi-token prediction
+            routing_token_counts=routed,
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position of the next micro-batch."""
+        return {f"dp_rank_{self.dp_rank}": pickle.dumps(self._batches.state_dict()), "world_size": self.dp_world_size}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Make the next iterator start at a position. Raises ConfigError if the data was split differently."""
+        if not state_dict:
+            return
+        if (stored := state_dict["world_size"]) != self.dp_world_size:
+            raise ConfigError(f"the data must be split over the checkpoint's {stored} ranks, got {self.dp_world_size}.")
+        self._batches.load_state_dict(pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"]))
+
+
+def samples_per_microbatch(tokens: int, context_length: int) -> int:
+    """Return the number of samples in a micro-batch. Raises ConfigError if it is not a whole number."""
+    if tokens % context_length:
+        raise ConfigError(
+            "training.num_tokens_per_microbatch_per_dp_rank must be a multiple of training.max_context_length "
+            f"({context_length}) for the dataset local_text, got {tokens}."
+        )
+    return tokens // context_length

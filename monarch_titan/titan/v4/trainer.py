@@ -1,0 +1,270 @@
+"""The port's trainer over that of TorchTitan 0.4.
+
+TorchTitan's loop stays the loop. Model, optimizers and checkpointer belong to its engine, and the trainer offers them
+under the names of 0.3. As in 0.3, ``step`` includes the step in progress, which the engine counts after the update.
+"""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, fields, replace
+from datetime import timedelta
+from operator import attrgetter
+from typing import Any
+
+import torch
+import torchtitan.trainer
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.checkpointer.base import DATALOADER, EMA, TRAIN_STATE
+from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.components.data.loader import DataloaderExhaustedError
+from torchtitan.components.optim.utils import init_optim_state
+from torchtitan.components.validator import Validator
+from torchtitan.distributed.utils import set_pg_timeouts
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.overlay import derive
+from monarch_titan.titan.checkpoint_checks import DOCUMENTS, recorded
+from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.port import Hooks
+from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
+from monarch_titan.titan.v4 import compat, cpu
+from monarch_titan.titan.v4.checkpointer import Checkpointer
+from monarch_titan.titan.v4.migration import names_in_0_3
+from monarch_titan.titan.v4.quantization import convert_model, enabled_converters
+from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
+
+__all__ = ["Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
+
+MOVED_METHODS = {
+    "init_distributed": "__init__ of its engine_cls",
+    "forward_backward_step": "forward_backward of its engine_cls",
+    "pp_forward_backward_step": "forward_backward of its engine_cls",
+    "post_dataloading_process": "the model's preprocess_inputs",
+}
+"""Methods of the trainer of 0.3 that nothing calls on 0.4, and their successors."""
+
+PORT_METHODS = {
+    "batch_generator": "microbatch_generator",
+    "state_dict": "state_dict of its engine_cls",
+    "load_state_dict": "load_state_dict of its engine_cls",
+}
+"""Further such methods, which are still called in a subclass of MonarchTrainer."""
+
+MOVED_SECTIONS = {
+    "model_spec": "model",
+    "optimizer": "optim.optimizer",
+    "lr_scheduler": "optim.lr_scheduler",
+    "checkpoint": "checkpointer",
+    "activation_checkpoint": "activation_remat",
+}
+"""Fields of the configuration of 0.3 that nothing reads on 0.4, and their successors."""
+
+
+def _forwarded(path: str) -> Any:
+    """Return a property that reads and sets the attribute at a dotted path."""
+    owner, _, name = path.rpartition(".")
+    return property(attrgetter(path), lambda self, value: setattr(attrgetter(owner)(self), name, value))
+
+
+class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
+    """TorchTitan's trainer, which calls the port's hooks. A subclass may have its own ``engine_cls``."""
+
+    DataExhausted = DataloaderExhaustedError
+    """Raised by ``train_step`` at the end of the data."""
+
+    device = _forwarded("engine.device")
+    parallel_dims = _forwarded("engine.parallelism_context")
+    model_config = _forwarded("engine.model_config")
+    model_parts = _forwarded("engine.model_parts")
+    loss_fn = _forwarded("engine.loss_fn")
+    optimizers = _forwarded("engine.optim.optimizers")
+    lr_schedulers = _forwarded("engine.optim.lr_schedulers")
+    ntokens_seen = _forwarded("engine.ntokens_seen")
+    pp_schedule = _forwarded("engine.pp_schedule")
+    pp_has_first_stage = _forwarded("engine.pp_has_first_stage")
+    pp_has_last_stage = _forwarded("engine.pp_has_last_stage")
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        _refuse_unused_overrides(cls)
+
+    def __init__(self, config: Any, hooks: Hooks) -> None:
+        self._port_hooks, self._joined = hooks, False
+        self._uncounted = 0
+        """1 from the start of a step until the engine has counted it."""
+        self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
+        self.recorded_options = recorded(config)
+        """The options to store with checkpoints. ``config`` itself changes during training."""
+        # Attributes of the instance, so that they enclose the methods of every subclass.
+        self.engine_cls = functools.partial(self._build_engine, self.engine_cls)
+        self.train_step = functools.partial(self._counted_step, self.train_step)
+        self.microbatch_generator = self.batch_generator
+        self._validates_all = False
+        super().__init__(config)
+        if self._validates_all:
+            config.validator.steps = self.validator.config.steps = -1
+            self.validator.dl_config.repeat = False
+        if isinstance(self.dataloader, LocalTextDataLoader):
+            self.recorded_options[DOCUMENTS] = self.dataloader.texts.documents
+        self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
+
+    def _build_engine(self, engine_cls: type, config: Any, **runtime: Any) -> Any:
+        """Build the engine, which forms the process group. The user's overrides are applied by now."""
+        engine = self.engine = engine_cls(config, **runtime)
+        engine.has_quantization |= bool(enabled_converters(config))  # no bfloat16 MFU with FP8 layers
+        engine.optim_step = functools.partial(self._update_parameters, engine.optim_step)
+        compat.before_checkpointer(engine, self._after_optimizers)
+        self._port_hooks.on_meet()
+        if self.replica_parts is not None:
+            # TorchTitan builds the dataloader before the model. It gets a BuildShard, which is called after the model.
+            config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, lambda build: build)
+        return engine
+
+    def _after_optimizers(self) -> dict[str, Any]:
+        """Open the replica's data and choose the checkpointer. Return the trainer's states for checkpoints."""
+        config, engine, checkpointer = self.config, self.engine, Checkpointer
+        for model in self.model_parts:
+            install_collectives(model, config, aliases=names_in_0_3)
+        engine.optim.gradient_clipper = _FiniteClipper(engine.optim.gradient_clipper, self)
+        if self.replica_parts is not None:
+            open_data, checkpointer = self.replica_parts
+            self.dataloader = open_data(self.dataloader)
+            engine.output_dir = config.dump_folder  # a spare has become a replica
+        if type(config.checkpointer) in (CheckpointManager.Config, Checkpointer.Config):
+            config.checkpointer.last_save_model_only |= config.checkpointer.last_save_in_hf
+            config.checkpointer = derive(config.checkpointer, checkpointer.Config)
+        if type(config.validator) is Validator.Config and config.validator.steps == -1:
+            # Its constructor refuses -1 for several ranks, which could hang. MonarchTrainer ends them together.
+            config.validator, self._validates_all = replace(config.validator, steps=1), True
+        return {TRAIN_STATE: self, DATALOADER: self.dataloader}
+
+    # The trainer of 0.3 ----------------------------------------------------------------------------------------------
+
+    @property
+    def checkpointer(self) -> Any:
+        """The engine's checkpointer, or None if checkpoints are off."""
+        return getattr(self.engine, "checkpointer", None)
+
+    @property
+    def step(self) -> int:
+        """The number of the step in progress or, between steps, of the last one."""
+        return self.engine.num_completed_steps + self._uncounted
+
+    @step.setter
+    def step(self, step: int) -> None:
+        if self.metrics_processor.step_last_log is not None:  # or skipped steps would count in TorchTitan's averages
+            self.metrics_processor.step_last_log += step - self.step
+        self.engine.num_completed_steps = step - self._uncounted
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state for checkpoints and healing peers. A subclass may add to it."""
+        return self.engine.state_dict() | {"step": self.step}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore the result of ``state_dict``."""
+        self.step = state_dict["step"]
+        self.engine.load_state_dict(state_dict | {"step": self.engine.num_completed_steps})
+
+    def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
+        """Return the micro-batches of a dataloader."""
+        return type(self).microbatch_generator(self, data_iterable)
+
+    # Services for MonarchTrainer -------------------------------------------------------------------------------------
+
+    def start_trackers(self) -> None:
+        """Start TensorBoard and W&B, which ``build_as_replica`` has held back."""
+        self.config.metrics = self.tracked_metrics
+        self.metrics_processor.logger = self.tracked_metrics.build(
+            parallelism_context=self.parallel_dims,
+            device_memory_monitor=self.engine.device_memory_monitor,
+            dump_folder=self.config.dump_folder,
+            pp_schedule=self.config.parallelism.pipeline_parallel_schedule,
+            config_dict=self.config.to_dict(),
+        ).logger
+
+    def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
+        """Return the replica's tokens and the seconds since the last logged step. Call it once per logged step.
+
+        The times in ``metrics`` omit an outer step or a checkpoint that follows a logged step.
+        """
+        tokens, since = self._unlogged_tokens, self._logged_at
+        self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
+        return tokens, self._logged_at - since
+
+    def other_tensor_states(self) -> dict[str, Any]:
+        """Return the moving averages of the weights, if they are configured."""
+        return {} if (ema := self.engine.optim.ema) is None else {EMA: ema}
+
+    def use_training_timeouts(self) -> None:
+        """Replace the long startup timeout of the replica's process groups."""
+        set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
+
+    # The loop --------------------------------------------------------------------------------------------------------
+
+    def should_continue_training(self) -> bool:
+        if not self._joined:  # the first call after the checkpoint is loaded
+            self._joined = True
+            if self.step:
+                follow_schedules(self.lr_schedulers.schedulers)
+            self._port_hooks.on_loaded()
+            self._logged_at = time.perf_counter()
+        return super().should_continue_training()
+
+    def _counted_step(self, train_step: Any, data_iterator: Iterator[Any]) -> Any:
+        self._uncounted = 1
+        try:
+            return train_step(data_iterator)
+        finally:  # a step ends without an update if the data has ended or the peers have finished
+            self.engine.num_completed_steps, self._uncounted = self.step, 0
+
+    def _update_parameters(self, optim_step: Any) -> torch.Tensor:
+        self._port_hooks.on_gradients()
+        norm, self._uncounted = optim_step(), 0
+        dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
+        micro_batches = self.engine.num_accumulation_steps * self.num_pp_microbatches
+        self._unlogged_tokens += tokens * micro_batches * dims.dp_replicate * dims.dp_shard
+        return norm
+
+
+@dataclass(frozen=True, slots=True)
+class _FiniteClipper:
+    """A gradient clipper that raises FloatingPointError for a loss or a gradient norm that is not finite.
+
+    TorchTitan's own check comes next. On a GPU it is a device-side assertion, which names neither cause nor step.
+    """
+
+    clipper: Any
+    trainer: Trainer
+
+    def clip_grad_norm_(self, *arguments: Any, **keywords: Any) -> torch.Tensor:
+        norm, loss = self.clipper.clip_grad_norm_(*arguments, **keywords), self.trainer.engine.loss
+        if not (norm.isfinite().all() and loss.isfinite().all()):
+            subject = "gradient norm" if loss.isfinite().all() else "loss"
+            raise FloatingPointError(f"the {subject} is not finite at step {self.trainer.step}")
+        return norm
+
+
+def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
+    """Raise ConfigError for a method or a section of 0.3, without which the class would silently train."""
+    bases = trainer.__mro__
+    for index, base in enumerate(bases):
+        for name, successor in (MOVED_METHODS | (PORT_METHODS if index > bases.index(Trainer) else {})).items():
+            if name in vars(base):
+                raise ConfigError(f"TorchTitan 0.4 never calls {base.__name__}.{name}: override {successor} instead.")
+    for each in fields(trainer.Config):
+        if successor := MOVED_SECTIONS.get(each.name):
+            raise ConfigError(
+                f"TorchTitan 0.4 never reads {trainer.__name__}.Config.{each.name}: set {successor} instead."
+            )
+
+
+def prepare(config: Any) -> None:
+    """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
+    cpu.adapt_to_device(config)
+    adapt_float8_comm(config)
+    convert_model(config)
+    if isinstance(config.dataloader, LocalTextDataLoader.Config):
+        config.dataloader.num_mtp_layers = len(getattr(config.model, "mtp_layers", None) or ())

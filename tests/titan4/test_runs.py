@@ -1,0 +1,226 @@
+"""Whole runs on TorchTitan 0.4, in real processes. There are few of them, so each shows several properties."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import zlib
+from pathlib import Path
+
+import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from monarch_titan.control.events import (
+    Metrics,
+    OuterStep,
+    ReplicaFailed,
+    ReplicaLeft,
+    ReplicaStarted,
+    ReplicaState,
+    Resumed,
+    SpareReady,
+    SpareStarted,
+    Step,
+    Validation,
+)
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from tests.integration.harness import TrainingRun, kill
+from tests.integration.test_elasticity import scale
+from tests.integration.warm import warmed
+from tests.titan4.small import grain_loader
+
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("warm_process")]
+
+SMALL = Path(__file__).with_name("small.toml")
+TOKENS = 32
+"""Per rank and step."""
+
+
+def kill_at(step: int) -> str:
+    return f"monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step {step}']"
+
+
+def write_texts(folder: Path, count: int) -> Path:
+    path = folder / "texts.jsonl"
+    path.write_text(
+        "".join(json.dumps({"text": f"{n} squared is {n * n}. " * (1 + n % 4)}) + "\n" for n in range(count))
+    )
+    return path
+
+
+def saved_steps(run: TrainingRun, replica: int) -> set[int]:
+    return {int(path.name.partition("-")[2]) for path in run.folder.glob(f"replica_{replica}/checkpoint/step-*")}
+
+
+def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
+    options = (
+        *("monarch.procs_per_host=2", "monarch.min_replicas=2", "training.steps=1000", "metrics.log_freq=2"),
+        "monarch.callbacks=['tests.integration.own_callback.Plan']",
+        *(f"monarch.callback_options.Plan.{option}" for option in ("slower=1", "saves=4", "ends=6")),
+        *("validator.enable=true", "validator.freq=15", "validator.steps=-1"),
+        *("validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={write_texts(tmp_path, 7)}"),
+        *("dataloader.shard=3", "dataloader.faults=['SIGKILL at batch 12']"),
+    )
+    with TrainingRun(tmp_path, *options, config=SMALL) as run:
+        run.assert_ended_well(survivors=(0,))
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    assert run.verdict().sound
+    assert len(models := run.last_models()) == 2 and len(set(models)) == 1
+    first, second = run.samples(3)
+    assert second[:2] == first[10:], "the lost window is read again"
+
+    counts = [(event.values["count"], event.values["outer_step"]) for event in run.events(Metrics) if event.replica]
+    assert counts == [(step, step) for step in range(1, 8)]
+    rates = {state.outer_step: state.lr for state in run.events(ReplicaState)}
+    assert rates[2] == rates[7] == pytest.approx(rates[1] / 2)
+    assert saved_steps(run, 0) == saved_steps(run, 1) == {25, 35}
+
+    losses = {(event.step, event.replica): event.loss for event in run.events(Validation)}
+    assert losses[30, 0] == losses[30, 1] < losses[1, 0]
+
+    survivor, healed = ([event for event in run.events(Step) if event.replica == replica] for replica in (0, 1))
+    assert [event.tokens / (2 * TOKENS) for event in survivor] == [1, 1] + [2] * 16
+    assert [event.tokens / (2 * TOKENS) for event in healed if event.step > 15] == [1] + [2] * 9
+    assert sum(event.seconds for event in survivor[1:]) == pytest.approx(survivor[-1].time - survivor[0].time, rel=0.1)
+
+
+def test_killed_run_continues_bit_for_bit(tmp_path):
+    options = (
+        *("monarch.procs_per_host=2", "training.steps=20", "checkpoint.interval=10", "checkpoint.async_mode=async"),
+        *(f"float8_comm.{path}=true" for path in ("between_replicas", "all_gather", "reduce_scatter")),
+        *("float8_comm.min_numel=0", "fault_tolerance.fragment_sync_delay=2"),
+    )
+
+    def second_half():
+        with TrainingRun(tmp_path, *options, config=SMALL) as run:
+            assert run.finish() == 0, run.terminal()
+        losses = {(e.replica, e.step, e.loss) for e in run.events(Step) if e.step > 10}
+        states = {
+            (e.global_parameters, e.outer_optimizer, e.optimizer) for e in run.events(ReplicaState) if e.step > 10
+        }
+        assert (len(losses), len(states)) == (20, 8)
+        return run, (losses, states, run.last_models())
+
+    run, uninterrupted = second_half()
+    assert set(run.events(Step)[-1].float8) == {"all_gather", "reduce_scatter"}
+    (run.folder / "events.jsonl").unlink()
+    for last in run.folder.glob("replica_*/*/step-20"):  # leaves the files of a run that was killed before its end
+        shutil.rmtree(last)
+    run, resumed = second_half()
+    assert [event.step for event in run.events(Resumed)] == [10]
+    assert resumed == uninterrupted
+
+
+def test_spare_takes_over_a_folder_and_replicas_join_and_leave(tmp_path):
+    options = (
+        *("monarch.max_replicas=3", "monarch.spares=1", "training.steps=10000", "dataloader.batch_seconds=0.1"),
+        *("metrics.enable_tensorboard=true", "monarch.tracker.replicas=true"),
+        *("profiler.enable_profiling=true", "profiler.profile_freq=10"),
+    )
+    with TrainingRun(tmp_path, *options, config=SMALL) as run:
+        run.wait_for(SpareReady)
+        assert "total parameters" in (run.folder / "spare_0" / "rank_0.log").read_text(), "it waits with its model"
+        spare = run.events(SpareStarted)[-1]
+        run.wait_for_step(1, 3)
+        kill(*run.started(1).pids.values())
+        again = run.wait_for(ReplicaStarted, lambda event: (event.replica, event.attempt) == (1, 1))
+        assert again.pids == spare.pids
+        run.wait_for(Step, lambda event: event.replica == 1 and event.time > again.time)
+        assert scale(run, 3).startswith("0:")
+        run.wait_for(OuterStep, lambda event: event.replica == 2 and event.contributed and event.committed)
+        assert scale(run, 2).startswith("0:")
+        run.wait_for(ReplicaLeft)
+        run.wait_until(lambda: any(p.stat().st_mtime > again.time for p in run.folder.glob("replica_1/prof*/**/rank*")))
+        subprocess.run([sys.executable, "-m", "monarch_titan", "stop", run.folder], check=True, timeout=120)
+        assert run.finish() == 128 + signal.SIGTERM, run.terminal()
+    run.assert_healed_like_peers()
+    assert run.verdict().sound
+    last = run.events(Step)[-1].step
+    assert last in saved_steps(run, 0) & saved_steps(run, 1)
+    curves = EventAccumulator(str(max(run.folder.glob("replica_1/tb/*")))).Reload()
+    assert curves.Scalars("loss_metrics/global_avg_loss")[-1].step == last
+    assert any(run.folder.glob("tb/**/events.*")), "the tracker of the whole run"
+
+
+def test_own_trainer_with_grain_and_ema_heals_and_resumes_when_every_step_is_averaged(tmp_path):
+    texts, file = write_texts(tmp_path, 500), tmp_path / "own.toml"
+    file.write_text('[torchtitan]\nmodule = "tests.titan4.small"\nconfig = "own_trainer"\n')
+    options = ("monarch.num_replicas=2", "monarch.min_replicas=2", "monarch.compare_replicas=outer_step")
+    options += ("fault_tolerance.semi_sync_method=none", "training.steps=100")
+    with TrainingRun(tmp_path, *options, "enough=30", kill_at(7), config=file) as run:
+        run.assert_ended_well(survivors=(0,))
+    with TrainingRun(tmp_path, *options, "enough=35", config=file) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.step for event in run.events(Resumed)] == [31]
+    logged = [{event.step: event.values for event in run.events(Metrics) if event.replica == each} for each in (0, 1)]
+    for replica, steps in enumerate(logged):
+        sizes = {"max_context_length": TOKENS, "num_tokens_per_microbatch": TOKENS}
+        loader = grain_loader(str(texts)).build(dp_world_size=2, dp_rank=replica, tokenizer=ByteTokenizer(), **sizes)
+        batches = [zlib.crc32(batch.labels.numpy()) for batch in itertools.islice(loader, 36)]
+        assert len(steps) >= 34 and max(steps) == 36  # the kill may swallow a report
+        for step, values in steps.items():
+            expected = {"total": step * (step + 1) / 2, "updates": step, "batch": batches[step - 1]}
+            assert values == expected | {"average": logged[0][step]["average"]}
+
+
+OLD_FILE = """
+[job]
+description = "a file of TorchTitan 0.2"
+[model]
+name = "llama3"
+flavor = "debugmodel"
+hf_assets_path = "byte_tokenizer"
+[optimizer]
+name = "AdamW"
+lr = 8e-4
+[lr_scheduler]
+warmup_steps = 2
+[metrics]
+log_freq = 1
+[training]
+local_batch_size = 2
+seq_len = 16
+steps = 6
+dataset = "local_text"
+[activation_checkpoint]
+mode = "selective"
+"""
+
+
+def test_old_file_trains_and_heals_without_checkpoints(tmp_path):
+    (file := tmp_path / "old.toml").write_text(OLD_FILE)
+    options = ("monarch.num_replicas=2", "monarch.compare_replicas=outer_step", "fault_tolerance.sync_steps=2")
+    with TrainingRun(tmp_path, *options, "checkpoint.enable=false", kill_at(3), config=file) as run:
+        run.assert_ended_well(survivors=(0,))
+    first, *_, last = (event for event in run.events(Step) if event.replica == 0)
+    assert (last.step, last.tokens) == (6, TOKENS) and last.loss < first.loss - 1
+    assert saved_steps(run, 0) == set()
+
+
+def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
+    (tmp_path / "text.txt").write_text("x" * (3 * TOKENS + 5))
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]
+    command += warmed([sys.executable, "-m", "monarch_titan", "train", str(SMALL), "dump_folder=run"])
+    command += ["dataloader.dataset_path=text.txt", "dataloader.infinite=false"]
+    with TrainingRun(tmp_path, command=command) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [path.name for path in run.folder.glob("checkpoint/*")] == ["step-3"]
+    assert run.events() == []
+
+
+def test_main_of_torchtitan_starts_replicas(tmp_path):
+    (tmp_path / "mine.py").write_text(
+        "from monarch_titan.config_registry import llama3_debug_diloco\n"
+        "def short():\n"
+        "    config = llama3_debug_diloco()\n"
+        "    config.training.steps, config.monarch.num_replicas, config.monarch.procs_per_host = 1, 2, 1\n"
+        "    return config\n"
+    )
+    command = [sys.executable, "-m", "torchtitan.train", "--module", "mine", "--config", "short", "--output-dir", "run"]
+    with TrainingRun(tmp_path, command=command) as run:
+        assert run.finish() == 0, run.terminal()
+    assert run.committed() == {0: [1], 1: [1]}
