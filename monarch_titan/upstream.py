@@ -363,9 +363,16 @@ class FsdpGroup:
         return getattr(self._group.mesh_info, "shard_mesh_size", 1)
 
     def parameters(self) -> list[tuple[torch.nn.Module, str, torch.nn.Parameter]]:
-        """Return (owning module, name, parameter) for each parameter, in message order."""
+        """Return (owning module, name, parameter) for each parameter, in the order of an all-gather."""
         infos = [(param._module_info, param.sharded_param) for param in self._group.fsdp_params]
         return [(info.module, info.param_name, parameter) for info, parameter in infos]
+
+    def gradient_order(self) -> list[int]:
+        """Return the indices of :meth:`parameters` in the order of a reduce-scatter.
+
+        Torch 2.15 and later group them by the dtype of their gradients, in the first forward pass.
+        """
+        return list(getattr(self._group, "_reduce_scatter_param_indices", range(len(self._group.fsdp_params))))
 
     def shard_numels(self) -> list[int]:
         """Return the current size of each parameter in a rank's part of a message, in elements, including padding.

@@ -177,7 +177,9 @@ def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
     microbatches, pp = facts.local_batch // facts.microbatch, facts.pp
     if microbatches >= pp:
         return []
-    return [f"training.local_batch_size gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."]
+    return [
+        f"{facts.pipeline_batch_option} gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."
+    ]
 
 
 def _padding_notes(part: titan.Part) -> list[str]:
@@ -205,8 +207,8 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
     if facts.pp == 1 and facts.reshard_policy == "never":
         gathered.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
     full = facts.recomputed == 1
-    tokens = ["smaller training.local_batch_size"] if facts.local_batch > 1 else []
-    tokens += ["more parallelism.context_parallel_degree", "smaller training.seq_len"]
+    tokens = [f"smaller {facts.batch_option}"] if facts.local_batch > 1 else []
+    tokens += ["more parallelism.context_parallel_degree", f"smaller {facts.option_name('training.seq_len')}"]
     fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     return {
         "parameters": shards + offload,

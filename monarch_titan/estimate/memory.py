@@ -119,19 +119,21 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
 
     FSDP prefetches one unit, so two are gathered at a time, in addition to units that are not resharded. The backward
     pass holds one unit's gradients in both the compute dtype and the reduce dtype. A pipeline neither reshards nor
-    reduces until its last micro-batch, so it holds the parameters and gradients of all units.
+    reduces until its last micro-batch, so it holds the parameters and gradients of all units. So does gradient
+    accumulation with a deferred reduction.
     """
     facts, units = titan.facts(config), part.gathered_units()
-    policy, pipelined, size, reduced = facts.reshard_policy, facts.pp > 1, facts.param_bytes, facts.reduce_bytes
+    holds_all = facts.pp > 1 or (facts.defers_reduction and facts.step_batch > facts.local_batch * facts.dp_ranks)
+    policy, size, reduced = facts.reshard_policy, facts.param_bytes, facts.reduce_bytes
     numels = sorted((numel for _, numel in units), reverse=True)
-    if pipelined or not facts.reshards:
+    if holds_all or not facts.reshards:
         gathered = sum(numels)
     else:
         resident = [(name, numel) for name, numel in units if policy != "always" and name in ("", "norm", "lm_head")]
         transient = sorted((numel for name, numel in units if (name, numel) not in resident), reverse=True)
         gathered = sum(numel for _, numel in resident) + sum(transient[:2])
     largest = numels[0] if numels else 0
-    accumulated = sum(numels) * reduced if pipelined else 0
+    accumulated = sum(numels) * reduced if holds_all else 0
     return {
         "gathered parameters": gathered * size,
         "unreduced gradients": accumulated + largest * (size + reduced),

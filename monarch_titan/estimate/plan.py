@@ -196,6 +196,7 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
     """Return the throughput model's description of a replica."""
 
     facts, degrees, float8 = titan.facts(config), estimate.degrees, config.float8_comm
+    seq_len = min(facts.seq_len, facts.microbatch_tokens)
     return Layout(
         ranks=estimate.hosts_per_replica * estimate.procs_per_host,
         tensor=degrees["tp"],
@@ -203,8 +204,8 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         pipeline=degrees["pp"],
         stages=estimate.worst.stages,
         expert=degrees["ep"],
-        sequences=facts.microbatch,
-        seq_len=facts.seq_len,
+        sequences=facts.microbatch_tokens / seq_len,
+        seq_len=seq_len,
         passes=max(1, facts.step_batch // (facts.microbatch * facts.dp_ranks)),
         recomputed=facts.recomputed,
         float8=facts.quantized,

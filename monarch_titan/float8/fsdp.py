@@ -21,6 +21,7 @@ per element but keeps a single segment, which takes one kernel to write and one 
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -40,8 +41,11 @@ from monarch_titan.upstream import FsdpGroup
 
 logger = logging.getLogger(__name__)
 
+Aliases = Callable[[str], Sequence[str]]
+"""Returns the other names by which ``float8_comm.skip`` can select a parameter."""
 
-def install(model: nn.Module, config: Float8Comm) -> None:
+
+def install(model: nn.Module, config: Float8Comm, aliases: Aliases = lambda name: ()) -> None:
     """Install FP8 collectives in a model's FSDP modules, and log how many parameters they cover.
 
     Parameters whose name contains an entry of ``config.skip``, or that have fewer than two dimensions, are sent
@@ -53,7 +57,7 @@ def install(model: nn.Module, config: Float8Comm) -> None:
     for module in model.modules():
         for group in FsdpGroup.of(module) if isinstance(module, FSDPModule) else ():
             numels = group.shard_numels()
-            keep = _exact(group, names, config.skip)
+            keep = _exact(group, names, config.skip, aliases)
             kept = sum(numel for numel, kept in zip(numels, keep, strict=True) if kept)
             # An exact element costs a code plus its own bytes (3 instead of 2 in bfloat16), so half is break-even.
             if group.ranks == 1 or sum(numels) * group.ranks < config.min_numel or 2 * kept >= sum(numels):
@@ -61,22 +65,23 @@ def install(model: nn.Module, config: Float8Comm) -> None:
                 continue
             quantized += (sum(numels) - kept) * group.ranks
             exact += kept * group.ranks
-            layout = _GroupLayouts(group, keep, Format(element=config.format))
+            layouts = functools.partial(_GroupLayouts, group, keep, Format(element=config.format))
             if config.all_gather and not group.transforms:
-                group.set_all_gather(Float8AllGather(layout, counter("all_gather")))
+                group.set_all_gather(Float8AllGather(layouts(gradients=False), counter("all_gather")))
             if config.reduce_scatter:
-                group.set_reduce_scatter(Float8ReduceScatter(layout, counter("reduce_scatter")))
+                group.set_reduce_scatter(Float8ReduceScatter(layouts(gradients=True), counter("reduce_scatter")))
     logger.info(
         "Parameters in this rank's FSDP groups: %s sent in FP8, %s unquantized in the same messages, %s by FSDP's "
         "own collectives.", f"{quantized:,}", f"{exact:,}", f"{untouched:,}",
     )  # fmt: skip
 
 
-def _exact(group: FsdpGroup, names: dict[int, str], skip: Sequence[str]) -> list[bool]:
+def _exact(group: FsdpGroup, names: dict[int, str], skip: Sequence[str], aliases: Aliases) -> list[bool]:
     """Return, for each parameter of a group, whether it is sent unquantized."""
+    named = [(f"{names[id(module)]}.{name}", parameter) for module, name, parameter in group.parameters()]
     return [
-        parameter.ndim < 2 or any(part in f"{names[id(module)]}.{name}" for part in skip)
-        for module, name, parameter in group.parameters()
+        parameter.ndim < 2 or any(part in each for each in (name, *aliases(name)) for part in skip)
+        for name, parameter in named
     ]
 
 
@@ -131,14 +136,14 @@ class Message:
 
 
 class _GroupLayouts:
-    """The message layouts of a parameter group, cached by size and dtype.
+    """The message layouts of a group's parameters or of their gradients, cached by size and dtype.
 
     A message is not quantized if its dtype is unsupported (FSDP sends mixed dtypes as bytes), or if it lacks some of
     the group's parameters (FSDP omits parameters without a gradient).
     """
 
-    def __init__(self, group: FsdpGroup, exact: list[bool], format: Format) -> None:
-        self._group, self._exact, self._format = group, exact, format
+    def __init__(self, group: FsdpGroup, exact: list[bool], format: Format, *, gradients: bool) -> None:
+        self._group, self._exact, self._format, self._gradients = group, exact, format, gradients
         self._messages: dict[tuple[int, torch.dtype], Message | None] = {}
 
     def message(self, numel: int, dtype: torch.dtype) -> Message | None:
@@ -157,7 +162,8 @@ class _GroupLayouts:
             )
             return None
         parts, start = [], 0
-        for count, exact in zip(numels, self._exact, strict=True):
+        for index in self._group.gradient_order() if self._gradients else range(len(numels)):
+            count, exact = numels[index], self._exact[index]
             if exact and parts and sum(parts[-1]) == start:
                 parts[-1] = (parts[-1][0], parts[-1][1] + count)
             elif exact and count:

@@ -1,17 +1,12 @@
-"""``[torchtitan.converters.NAME]``: TorchTitan's low-precision versions of a model's layers.
-
-TorchTitan converts a model inside its configuration function, which then needs torchao and a GPU. This module checks
-the tables when the file is read, and converts the model only in the trainers.
-"""
+"""The converters of TorchTitan 0.3 that ``[torchtitan.converters]`` selects; see ``titan/converters.py``."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, give
-from monarch_titan.options.overlay import apply
+from monarch_titan.options.given import SourcedValue
+from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -25,11 +20,6 @@ CONVERTERS = {
 }
 """The tables' names and TorchTitan's classes, in the order in which they are applied."""
 
-ENABLE = "enable"
-"""The only key that this package adds to a converter's table. False disables the converter but keeps its settings."""
-
-OPTION = "torchtitan.converters"
-
 
 def check_converters(given: SourcedValue, classes: Mapping[str, Any] | None = None) -> None:
     """Raise ConfigError for an unknown converter or an invalid option of one.
@@ -37,10 +27,7 @@ def check_converters(given: SourcedValue, classes: Mapping[str, Any] | None = No
     Args:
         classes: the configuration classes by the class names in ``CONVERTERS``, by default TorchTitan's.
     """
-    for name, table in given.value.items():
-        if name not in CONVERTERS:
-            raise ConfigError(f"{table.where}: {OPTION}.{name} must be one of {', '.join(CONVERTERS)}.")
-        _converter_config(name, table, model_compile_enabled=False, classes=classes)
+    check_tables(given, CONVERTERS, lambda name: _defaults(name, False, classes))
 
 
 def compiles_model(config: MonarchTrainer.Config) -> bool:
@@ -49,33 +36,18 @@ def compiles_model(config: MonarchTrainer.Config) -> bool:
 
 def enabled_converters(config: MonarchTrainer.Config) -> list[Any]:
     """Return TorchTitan's configurations of the enabled converters."""
-    tables = config.torchtitan.converters
-    return [
-        _converter_config(name, give(tables[name], "configuration"), model_compile_enabled=compiles_model(config))
-        for name in CONVERTERS
-        if name in tables and tables[name].get(ENABLE, True)
-    ]
+    tables, compiled = config.torchtitan.converters, compiles_model(config)
+    return list(enabled_tables(tables, CONVERTERS, lambda name: _defaults(name, compiled)).values())
 
 
-def _converter_config(
-    name: str, table: SourcedValue, model_compile_enabled: bool, classes: Mapping[str, Any] | None = None
-) -> Any:
-    path = f"{OPTION}.{name}"
-    if not isinstance(table.value, dict):
-        raise ConfigError(f"{table.where}: {path} must be a table, got {table.plain()!r}.")
-    given = dict(table.value)
-    if (enable := given.pop(ENABLE, None)) is not None and not isinstance(enable.value, bool):
-        raise ConfigError(f"{enable.where}: {path}.{ENABLE} must be true or false, got {enable.plain()!r}.")
-    if derived := given.get("model_compile_enabled"):
-        raise ConfigError(f"{derived.where}: {path}.model_compile_enabled is derived from compile.enable.")
+def _defaults(name: str, model_compile_enabled: bool, classes: Mapping[str, Any] | None = None) -> Any:
     if classes is None:
         from torchtitan.components import quantization
 
         kind = getattr(quantization, CONVERTERS[name]).Config
     else:
         kind = classes[CONVERTERS[name]]
-    config = kind(model_compile_enabled=model_compile_enabled)
-    return apply(config, SourcedValue(value=given, source=table.source, line=table.line), path)
+    return kind(model_compile_enabled=model_compile_enabled)
 
 
 def unmatched_filter_notes(config: MonarchTrainer.Config) -> list[str]:
@@ -90,7 +62,7 @@ def unmatched_filter_notes(config: MonarchTrainer.Config) -> list[str]:
         f"{OPTION}.{name}.filter_fqns: {part!r} matches no layer of this model"
         for name, table in config.torchtitan.converters.items()
         for part in table.get("filter_fqns", [])
-        if part != "auto_filter_small_kn" and not any(part in fqn for fqn in layers)
+        if part != AUTO_FILTER and not any(part in fqn for fqn in layers)
     ]
 
 

@@ -1,0 +1,55 @@
+"""``[torchtitan.converters.NAME]``: low-precision versions of a model's layers.
+
+TorchTitan converts a model inside its configuration function, which then needs torchao and a GPU. This package checks
+the tables when the file is read, and converts the model only in the trainers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import SourcedValue, give
+from monarch_titan.options.overlay import apply
+
+AUTO_FILTER = "auto_filter_small_kn"
+"""The entry of ``filter_fqns`` that stands for all layers that are too small to gain from FP8."""
+
+ENABLE = "enable"
+"""The only key that this package adds to a converter's table. False disables the converter but keeps its settings."""
+
+OPTION = "torchtitan.converters"
+
+
+def check_tables(given: SourcedValue, names: Collection[str], defaults: Callable[[str], Any]) -> None:
+    """Raise ConfigError for an unknown converter or an invalid option of one.
+
+    Args:
+        defaults: returns the default configuration of the converter with one of ``names``.
+    """
+    for name, table in given.value.items():
+        if name not in names:
+            raise ConfigError(f"{table.where}: {OPTION}.{name} must be one of {', '.join(names)}.")
+        _converter_config(name, table, defaults)
+
+
+def enabled_tables(tables: Mapping[str, Any], names: Collection[str], defaults: Callable[[str], Any]) -> dict[str, Any]:
+    """Return the configurations of the enabled converters by name, in the order of ``names``."""
+    return {
+        name: _converter_config(name, give(tables[name], "configuration"), defaults)
+        for name in names
+        if name in tables and tables[name].get(ENABLE, True)
+    }
+
+
+def _converter_config(name: str, table: SourcedValue, defaults: Callable[[str], Any]) -> Any:
+    path = f"{OPTION}.{name}"
+    if not isinstance(table.value, dict):
+        raise ConfigError(f"{table.where}: {path} must be a table, got {table.plain()!r}.")
+    given = dict(table.value)
+    if (enable := given.pop(ENABLE, None)) is not None and not isinstance(enable.value, bool):
+        raise ConfigError(f"{enable.where}: {path}.{ENABLE} must be true or false, got {enable.plain()!r}.")
+    if derived := given.get("model_compile_enabled"):
+        raise ConfigError(f"{derived.where}: {path}.model_compile_enabled is derived from compile.enable.")
+    return apply(defaults(name), SourcedValue(value=given, source=table.source, line=table.line), path)

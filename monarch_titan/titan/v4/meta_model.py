@@ -1,0 +1,73 @@
+"""The model of TorchTitan 0.4 on the meta device; see ``titan/model_parts.py``."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator
+from typing import Any
+
+import torch
+from torchtitan.config import TORCH_DTYPE_MAP
+from torchtitan.config.override import apply_overrides
+from torchtitan.distributed.parallelism_context import DistributedTopology, ParallelismContext
+from torchtitan.tools.utils import set_default_dtype
+
+from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors
+from monarch_titan.titan.v4 import compat
+
+AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}
+"""The axes of ``Part.coordinates``, and TorchTitan's names for them."""
+
+
+class MetaModel(BaseMetaModel):
+    """A model that is sharded by its own methods."""
+
+    def __init__(self, config: Any) -> None:
+        super().__init__(config)
+        self.config.parallelism.fsdp_symm_mem_scope = None
+        self.config.parallelism.save_parallelism_folder = None
+        with as_config_errors():
+            self.dims = self._context()
+            if self.config.override.imports:
+                apply_overrides(self.config.override, self.config)
+            self.whole = self._build()
+
+    @contextlib.contextmanager
+    def on_rank(self, rank: int) -> Generator[Part]:
+        """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
+        with compat.fake_world(rank, self.world_size):
+            context = self._context()
+            with as_config_errors():
+                with context.activate_spmd():  # a model checks the degrees of the active mesh while it is built
+                    model = self._build()
+                modules, schedule = self._split(model, context)
+            meshes = {name: context.get_optional_mesh(axis, include_singleton_axes=True) for name, axis in AXES.items()}
+            coordinates = {name: mesh.get_local_rank() for name, mesh in meshes.items()}
+            yield Part(rank=rank, coordinates=coordinates, modules=modules, schedule=schedule)
+
+    def _context(self) -> Any:
+        topology = DistributedTopology(self.world_size)
+        return ParallelismContext.from_config(self.config.parallelism, topology, dump_folder=self.config.dump_folder)
+
+    def _build(self) -> Any:
+        dtype = TORCH_DTYPE_MAP[self.config.training.dtype]
+        with compat.uncounted_aux_losses(), torch.device("meta"), set_default_dtype(dtype):
+            return self.config.model.build()
+
+    def _split(self, model: Any, context: Any) -> tuple[list[Any], Any]:
+        config = self.config
+        arguments = {
+            "parallelism_context": context,
+            "parallelism": config.parallelism,
+            "training": config.training,
+            "local_compile_regions": [],
+            "activation_remat": None,
+            "dump_folder": config.dump_folder,
+        }
+        if not context.pp_enabled:
+            return [model.parallelize(**arguments)], None
+        if not model.supports_pipeline_parallel:
+            raise ValueError(f"parallelism.pipeline_parallel_degree must be 1 for this model, got {context.pp}.")
+        meta = torch.device("meta")
+        schedule, modules, _, _ = model.pipeline(**arguments, device=meta, model_config=config.model, loss_fn=None)
+        return modules, schedule

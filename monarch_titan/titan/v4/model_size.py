@@ -1,0 +1,50 @@
+"""Count the memory that depends on options of TorchTitan 0.4; ``titan/model_size.py`` counts the model."""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Any
+
+import torch
+from torchtitan.config import TORCH_DTYPE_MAP
+
+from monarch_titan.titan.model_parts import Part, local
+from monarch_titan.titan.model_size import OPTIMIZER_STATES, costs, loss_bytes, parameter_counts, peak_elements
+from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4.remat import all_elements, saved_elements
+
+__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts"]
+
+
+def activation_bytes(config: Any, part: Part) -> int:
+    """Return a rank's peak activation bytes under ``activation_remat``."""
+    policy, parallelism = config.activation_remat, config.parallelism
+    sharded = parallelism.enable_sequence_parallel
+    kept = None if policy is None else functools.partial(saved_elements, policy=policy, sequence_parallel=sharded)
+    fused = "fused_binary_activation" in config.model.local_compile_regions
+    everything = functools.partial(all_elements, sequence_parallel=sharded, fused=fused)
+    elements = peak_elements(part, everything, kept, parallelism.num_pp_microbatches)
+    return int(elements * _tokens(config) * TORCH_DTYPE_MAP[config.training.mixed_precision_param].itemsize)
+
+
+def logit_bytes(config: Any, part: Part) -> int:
+    """Return the bytes that the loss of a micro-batch needs."""
+    return loss_bytes(part, config.loss, _tokens(config))
+
+
+def _tokens(config: Any) -> int:
+    return config.training.num_tokens_per_microbatch_per_dp_rank // config.parallelism.context_parallel_degree
+
+
+def optimizer_bytes(config: Any, parameters: list[tuple[str, torch.Tensor]]) -> int:
+    """Return the bytes of a rank's optimizer state and moving averages. The first matching optimizer is used."""
+    ema, total = config.optim.ema, 0
+    averages = 0 if ema is None or ema.offload_to_cpu else len(ema.decays) + len(ema.half_life_fractions)
+    for name, parameter in parameters:
+        optimizer = next((each for each in config.optim.optimizer.optimizers if re.search(each.pattern, name)), None)
+        if optimizer is not None and parameter.requires_grad:
+            states = OPTIMIZER_STATES.get(compat.owner(type(optimizer)).__name__, 2)
+            size = 2 if getattr(optimizer, "moment_dtype", "") == "bfloat16" else parameter.element_size()
+            total += local(parameter).numel() * (states * size + averages * parameter.element_size())
+    return total
