@@ -26,10 +26,11 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
-from monarch_titan import titan, upstream
-from monarch_titan.control.checkpoints import PARTIAL
+from monarch_titan import titan, upstream, versions
+from monarch_titan.control.checkpoints import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.titan.hugging_face import complete, find_experts, for_transformers, write_json
+from monarch_titan.titan.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.hugging_face import complete, for_transformers, write_json
 
 FILE_BYTES = 2 * 10**9
 
@@ -66,17 +67,15 @@ class Export:
             config: the configuration of a built trainer or of a ``MetaModel``, in which the model is complete.
             tokenizer, dtype: default to the configured ones.
         """
-        spec, assets = config.model_spec, config.hf_assets_path
-        adapter = spec.state_dict_adapter(spec.model, assets)
-        find_experts(adapter)
+        view, assets = titan.CheckpointFormat(config), config.hf_assets_path
         return cls(
             checkpoint=checkpoint,
             folder=folder,
-            model=spec.model,
-            adapter=adapter,
+            model=view.model,
+            adapter=view.adapter(),
             tokenizer=config.tokenizer.build(tokenizer_path=assets) if tokenizer is None else tokenizer,
             assets=assets,
-            dtype=dtype or config.checkpoint.export_dtype,
+            dtype=dtype or view.options.export_dtype,
         )
 
     @property
@@ -95,7 +94,7 @@ class Export:
         Args:
             progress: wraps the list of file numbers, for example in a progress bar.
         """
-        reader = _Reader(self.checkpoint)
+        reader = self._reader()
         stored = _weights(reader.read_metadata())
         files = _divide(stored, self._convert)
         names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
@@ -132,6 +131,17 @@ class Export:
         _run_collectively(functools.partial(self.write, rank, ranks))
         _run_collectively(self.finish if rank == 0 else None)
 
+    def _reader(self) -> Reader:
+        """Return a reader of the checkpoint, which an older TorchTitan may have written."""
+        then, now = written_by(read_options(self.checkpoint)), versions.torchtitan()
+        if then > now:
+            raise ConfigError(f"torchtitan must be 0.{then} to export {str(self.checkpoint)!r}, got 0.{now}.")
+        if then == now:
+            return Reader(self.checkpoint)
+        with torch.device("meta"):
+            model = self.model.build()
+        return titan.CheckpointFormat.reader(self.checkpoint, [model])
+
     def _convert(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         dtype = TORCH_DTYPE_MAP[self.dtype]
         cast = {name: tensor.to(dtype) if tensor.is_floating_point() else tensor for name, tensor in tensors.items()}
@@ -155,17 +165,6 @@ def _run_collectively(work: Callable[[], object] | None) -> None:
         raise CheckpointException("export", by_rank)
 
 
-class _Reader(dcp.FileSystemReader):
-    """A reader that caches the metadata, which takes longer to read than a tensor if there are many ranks."""
-
-    _cached_metadata: Metadata | None = None
-
-    def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        if self._cached_metadata is None:
-            self._cached_metadata = super().read_metadata(*args, **kwargs)
-        return self._cached_metadata
-
-
 def _weights(checkpoint: Metadata) -> dict[str, TensorStorageMetadata]:
     """Return the metadata of the model's weights. TorchTitan saves them at the top level and nests all other state."""
     assert checkpoint.planner_data is not None
@@ -182,7 +181,7 @@ def _empty(stored: Mapping[str, TensorStorageMetadata], device: str) -> dict[str
     }
 
 
-def _read(reader: _Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
+def _read(reader: Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
     tensors = _empty(stored, "cpu")
     try:
         with warnings.catch_warnings(action="ignore", category=UserWarning):  # about loading in a single process
@@ -257,8 +256,7 @@ def _convert_independently(
 
 def require_exportable(config: Any) -> None:
     """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
-
-    if config.model_spec.state_dict_adapter is None:
-        name = f"{config.model_spec.name} {config.model_spec.flavor}"
+    if not titan.CheckpointFormat(config).has_adapter:
+        name = titan.facts(config).model_name
         raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
     titan.check_tokenizer(config)

@@ -222,12 +222,13 @@ def _common(model: Any, kind: str, architecture: str) -> dict[str, Any]:
 
 
 def _context_length(rope: Any) -> int:
-    """Return the model's context length. TorchTitan's ``max_seq_len`` only covers the training sequences."""
+    """Return the model's context length. TorchTitan's own only covers the training sequences."""
     scaled = {
         "llama": LLAMA_POSITIONS,
         "yarn": rope.rope_factor * rope.original_seq_len,
     }
-    return max(rope.max_seq_len, int(scaled.get(rope.scaling, 0)))
+    trained = rope.max_seq_len if hasattr(rope, "max_seq_len") else rope.max_context_length
+    return max(trained, int(scaled.get(rope.scaling, 0)))
 
 
 def _rope(rope: Any) -> dict[str, Any]:
@@ -260,24 +261,34 @@ def _grouped_attention(model: Any) -> dict[str, Any]:
     }
 
 
+def _moe(layer: Any) -> Any:
+    """Return a layer's mixture of experts, or None. It is ``moe`` in TorchTitan 0.3 and ``feed_forward`` in 0.4."""
+    return layer.feed_forward if hasattr(layer.feed_forward, "router") else getattr(layer, "moe", None)
+
+
+def _expert_width(moe: Any) -> int:
+    experts = moe.routed_experts
+    return experts.inner_experts.hidden_dim if hasattr(experts, "inner_experts") else experts.w2.in_features
+
+
 def _llama(model: Any) -> dict[str, Any]:
     return {
         **_common(model, "llama", "LlamaForCausalLM"),
         **_grouped_attention(model),
-        "intermediate_size": model.layers[0].feed_forward.w1.out_features,
+        "intermediate_size": model.layers[0].feed_forward.w2.in_features,
     }
 
 
 def _qwen(model: Any) -> dict[str, Any]:
     layer = model.layers[0]
-    if getattr(layer, "moe", None) is None:
-        dense = {"intermediate_size": layer.feed_forward.w1.out_features}
+    if (moe := _moe(layer)) is None:
+        dense = {"intermediate_size": layer.feed_forward.w2.in_features}
         return {**_common(model, "qwen3", "Qwen3ForCausalLM"), **_grouped_attention(model), **dense}
-    router = layer.moe.router
+    router = moe.router
     return {
         **_common(model, "qwen3_moe", "Qwen3MoeForCausalLM"),
         **_grouped_attention(model),
-        "moe_intermediate_size": layer.moe.routed_experts.inner_experts.hidden_dim,
+        "moe_intermediate_size": _expert_width(moe),
         "num_experts": router.num_experts,
         "num_experts_per_tok": router.top_k,
         "norm_topk_prob": router.route_norm,
@@ -285,13 +296,13 @@ def _qwen(model: Any) -> dict[str, Any]:
 
 
 def _deepseek(model: Any) -> dict[str, Any] | None:
-    experts = [layer for layer in model.layers if layer.moe is not None]
-    dense = [layer for layer in model.layers if layer.moe is None]
-    attention, moe = model.layers[0].attention, experts[0].moe
-    if moe.router.score_func != "sigmoid":
+    experts = [layer for layer in model.layers if _moe(layer) is not None]
+    dense = [layer for layer in model.layers if _moe(layer) is None]
+    attention, moe = model.layers[0].attention, _moe(experts[0])
+    if (score := moe.router.score_func) != "sigmoid" and type(score).__qualname__ != "Sigmoid.Config":
         return None  # with softmax it is DeepSeek-V2's router, which has no bias to balance the load
-    width = moe.routed_experts.inner_experts.hidden_dim
-    shared = moe.shared_experts.w1.out_features if moe.shared_experts is not None else 0
+    width = _expert_width(moe)
+    shared = moe.shared_experts.w2.in_features if moe.shared_experts is not None else 0
     return {
         **_common(model, "deepseek_v3", "DeepseekV3ForCausalLM"),
         "num_key_value_heads": attention.n_heads,
@@ -300,7 +311,7 @@ def _deepseek(model: Any) -> dict[str, Any] | None:
         "qk_nope_head_dim": attention.qk_nope_head_dim,
         "qk_rope_head_dim": attention.qk_rope_head_dim,
         "v_head_dim": attention.v_head_dim,
-        "intermediate_size": dense[0].feed_forward.w1.out_features if dense else width,
+        "intermediate_size": dense[0].feed_forward.w2.in_features if dense else width,
         "first_k_dense_replace": len(dense),
         "moe_intermediate_size": width,
         "n_routed_experts": moe.router.num_experts,
@@ -314,15 +325,16 @@ def _deepseek(model: Any) -> dict[str, Any] | None:
 
 
 def _gpt_oss(model: Any) -> dict[str, Any]:
-    attention, moe = model.layers[0].attention, model.layers[0].moe
+    attention, moe = model.layers[0].attention, _moe(model.layers[0])
+    activation = getattr(moe.routed_experts, "inner_experts", None) or moe.routed_experts.activation_fn
     return {
         **_common(model, "gpt_oss", "GptOssForCausalLM"),
         "num_key_value_heads": attention.n_kv_heads,
         "head_dim": attention.head_dim,
-        "intermediate_size": moe.routed_experts.inner_experts.hidden_dim,
+        "intermediate_size": _expert_width(moe),
         "num_local_experts": moe.router.num_experts,
         "num_experts_per_tok": moe.router.top_k,
-        "swiglu_limit": moe.routed_experts.inner_experts.swiglu_limit,
+        "swiglu_limit": activation.swiglu_limit,
     }
 
 

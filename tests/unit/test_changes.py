@@ -11,7 +11,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.resume import resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.checkpoints import ResumePoint, read_options
-from monarch_titan.titan.v3.checkpoint_checks import change_notes, check_changes, options_then, recorded
+from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then, recorded
 from tests.unit.test_checkpoints import save
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
@@ -102,6 +102,11 @@ def test_what_the_checkpoint_has_nothing_for_is_refused(option, rule):
     left_out = config(option, "checkpoint.exclude_from_loading=[dataloader,optimizer]")
     check_changes(then, left_out)
     check_changes(then, config("optimizer.param_groups.0.optimizer_name=Adam"))
+
+
+def test_checkpoint_of_a_newer_torchtitan_is_refused():
+    with pytest.raises(ConfigError, match=r"torchtitan must be 0\.4, as when .* got 0\.3: .*checkpoint\.load_step"):
+        check_changes(recorded(config()) | {"torchtitan_version": 4}, config())
 
 
 def test_another_dataset_is_refused():

@@ -2,7 +2,7 @@
 
 Some options are recorded with each checkpoint, so a restart can tell which ones changed. Most changes are applied
 silently. A change that is ignored or has a surprising effect gets a note. A change for which the checkpoint has no
-state is an error.
+state is an error. Options are recorded by their names in TorchTitan 0.3, so that a run can change its version.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.distributed.checkpoint import FileSystemReader, HuggingFaceStorageReader
-from torchtitan.components.optimizer import LRSchedulersContainer
 
+from monarch_titan import titan
 from monarch_titan.control.checkpoints import read_options, saved_step, write_options
 from monarch_titan.data.text_dataset import require_documents
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.titan.v3.meta_model import MetaModel
+from monarch_titan.titan.checkpoint_reader import Reader, require_version, written_by
 
 if TYPE_CHECKING:
     from monarch_titan.control.checkpoints import ResumePoint
@@ -55,8 +54,6 @@ DATA_PATH = "dataloader.dataset_path"
 
 EXCLUDED = "checkpoint.exclude_from_loading"
 
-FROM_BEGINNING = f"to read the data from its beginning, set {EXCLUDED} = ['dataloader']"
-
 LR_JUMP = 0.05
 """The relative change of the learning rate above which a jump is reported."""
 
@@ -67,8 +64,20 @@ def recorded(config: object) -> dict[str, Any]:
     Args:
         config: a ``MonarchTrainer.Config``, or the content of its ``config.toml``.
     """
+    extra = {}
+    if not isinstance(config, Mapping):
+        view = titan.CheckpointFormat(config)
+        config, extra = view.to_record(), view.extra_records()
     sections = {name: _to_json(_value(config, name)) or {} for name in SECTIONS}
-    return sections | {name: _to_json(_value(config, name)) for name in RECORDED}
+    return sections | {name: _to_json(_value(config, name)) for name in RECORDED} | extra
+
+
+def _name(option: str) -> str:
+    return titan.CheckpointFormat.name(option)
+
+
+def _from_beginning() -> str:
+    return f"to read the data from its beginning, set {_name(EXCLUDED)} = ['dataloader']"
 
 
 def _value(tree: object, path: str) -> Any:
@@ -121,14 +130,19 @@ def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) ->
         previous: the options that the checkpoint was written with, from ``options_then``.
         config: the current configuration.
     """
-    current, excluded = recorded(config), config.checkpoint.exclude_from_loading
-    if previous and "dataloader" not in excluded:
+    if not previous:
+        return
+    require_version(previous)
+    view = titan.CheckpointFormat(config)
+    view.check_changes(previous)
+    current, excluded = recorded(config), view.options.exclude_from_loading
+    if "dataloader" not in excluded:
         for name in ("dataloader.dataset", "dataloader.num_workers"):
-            _require_same(name, previous.get(name), current[name], FROM_BEGINNING)
+            _require_same(name, previous.get(name), current[name], _from_beginning())
         if DOCUMENTS in previous and current[DATA_PATH] != previous[DATA_PATH]:
             require_documents(previous[DOCUMENTS], Corpus(current[DATA_PATH], config.dataloader.encoding))
-    if previous and "optimizer" not in excluded:
-        remedy = f"to reset the optimizer's state, set {EXCLUDED} = ['optimizer']"
+    if "optimizer" not in excluded:
+        remedy = f"to reset the optimizer's state, set {_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
         saved_states = list(_optimizer_states(previous))
         for index, (name, amsgrad) in enumerate(_optimizer_states(current)):
             path = f"optimizer.param_groups.{index}"
@@ -140,7 +154,7 @@ def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) ->
 
 def _require_same(option: str, previous: Any, current: Any, remedy: str) -> None:
     if None not in (previous, current) and previous != current:
-        before, value = json.dumps(previous), json.dumps(current)
+        option, before, value = _name(option), json.dumps(previous), json.dumps(current)
         raise ConfigError(f"{option} must be {before}, as when the checkpoint was written, got {value}: {remedy}.")
 
 
@@ -148,7 +162,7 @@ def _optimizer_states(options: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
     """Yield the kind of optimizer state of each parameter group, and whether it uses AMSGrad. AdamW counts as Adam."""
     for group in options["optimizer"].get("param_groups", []):
         name = group["optimizer_name"]
-        yield "Adam" if name == "AdamW" else name, bool(group["optimizer_kwargs"].get("amsgrad"))
+        yield "Adam" if name == "AdamW" else name, bool(group.get("optimizer_kwargs", {}).get("amsgrad"))
 
 
 def change_notes(previous: Mapping[str, Any], config: MonarchTrainer.Config, resume_point: ResumePoint) -> list[str]:
@@ -156,21 +170,23 @@ def change_notes(previous: Mapping[str, Any], config: MonarchTrainer.Config, res
 
     ``previous`` and ``config`` are as in ``check_changes``.
     """
-    excluded = config.checkpoint.exclude_from_loading
-    notes = [f"{part} is not loaded and is reset; remove it from {EXCLUDED} at the next start" for part in excluded]
+    view = titan.CheckpointFormat(config)
+    excluded, option = view.options.exclude_from_loading, _name(EXCLUDED)
+    notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
     if not previous:
         return notes
     current = recorded(config)
+    notes += view.change_notes(previous)
     notes += [
-        f"{name} = {json.dumps(current[name])} is not applied: {reason}"
+        f"{_name(name)} = {json.dumps(current[name])} is not applied: {reason}"
         for name, reason in NOT_APPLIED.items()
         if name in previous and current[name] not in (None, previous[name])
     ]
     if resume_point.saved_ranks != config.monarch.ranks_per_replica:
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
     if current[DATA_PATH] != previous[DATA_PATH] and "dataloader" not in excluded:
-        notes.append(f"{DATA_PATH} was changed: reading continues at the saved position; {FROM_BEGINNING}")
-    if type(config.lr_scheduler) is LRSchedulersContainer.Config and "lr_scheduler" not in excluded:
+        notes.append(f"{DATA_PATH} was changed: reading continues at the saved position; {_from_beginning()}")
+    if type(_value(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
         notes += _lr_jump_notes(previous, current, resume_point.step)
     return notes
 
@@ -189,15 +205,16 @@ def _lr_jump_notes(previous: Mapping[str, Any], current: Mapping[str, Any], step
         return []
     return [
         f"the learning rate jumps from {before:.2g} to {after:.2g} of its maximum, because its schedule now ends at "
-        f"step {ends[1]}, not {ends[0]}. To avoid this, give every start of a run the same lr_scheduler.total_steps"
+        f"step {ends[1]}, not {ends[0]}. To avoid this, give every start of a run the same "
+        f"{_name('lr_scheduler.total_steps')}"
     ]
 
 
 def _lr_factor(options: Mapping[str, Any], end: int, step: int) -> float:
     """Return the schedule's learning-rate factor for the step after ``step``."""
-    names = {field.name for field in dataclasses.fields(LRSchedulersContainer.Config)}
+    names = {field.name for field in dataclasses.fields(titan.CheckpointFormat.Schedule)}
     arguments = {name: value for name, value in options["lr_scheduler"].items() if name in names}
-    schedule = LRSchedulersContainer.Config(**arguments | {"total_steps": end})
+    schedule = titan.CheckpointFormat.Schedule(**arguments | {"total_steps": end})
     disabled = logging.root.manager.disable
     logging.disable(logging.WARNING)  # the trainers already warn if the warm-up is longer than the schedule
     try:
@@ -212,9 +229,11 @@ def first_weights(config: MonarchTrainer.Config) -> str | None:
 
     Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
     """
-    checkpoint = config.checkpoint
+    if not titan.facts(config).checkpoints:
+        return None
+    checkpoint = titan.CheckpointFormat(config).options
     folder = checkpoint.initial_load_path or (config.hf_assets_path if checkpoint.initial_load_in_hf else None)
-    if not checkpoint.enable or folder is None or "://" in folder or saved_step(Path(config.dump_folder)):
+    if folder is None or "://" in folder or saved_step(Path(config.dump_folder)):
         return None
     return folder
 
@@ -223,40 +242,45 @@ def check_weights(config: MonarchTrainer.Config) -> None:
     """Raise ConfigError if the initial weights cannot be read or belong to a different model."""
     if (folder := first_weights(config)) is None:
         return
-    checkpoint, spec = config.checkpoint, config.model_spec
-    option = "checkpoint.initial_load_path" if checkpoint.initial_load_path else "hf_assets_path"
+    view = titan.CheckpointFormat(config)
+    in_hf = view.options.initial_load_in_hf
+    option = _name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
     try:
-        _check_files(option, Path(folder), in_hf=checkpoint.initial_load_in_hf)
-        reader = HuggingFaceStorageReader(folder) if checkpoint.initial_load_in_hf else FileSystemReader(folder)
-        stored = reader.read_metadata().state_dict_metadata
+        _check_files(option, Path(folder), in_hf=in_hf)
+        (view.published_reader(folder) if in_hf else Reader(folder)).read_metadata()
     except ConfigError:
         raise
     except Exception as error:  # a truncated file can raise any type of error
         raise ConfigError(f"{option} must be readable, got {folder!r}: {one_line(error)}") from error
-    model = f"{spec.name} {spec.flavor}"
-    if difference := _difference(config, stored, in_hf=checkpoint.initial_load_in_hf):
+    model = titan.facts(config).model_name
+    if difference := _difference(config, folder, in_hf=in_hf):
         raise ConfigError(f"{option} must hold the weights of {model}, got {folder!r}, where {difference}.")
 
 
 def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
-    """Raise ConfigError if the model differs from the one in the checkpoint to continue from."""
-    previous, current = read_options(step).get("torchtitan"), recorded(config)["torchtitan"]
-    if not previous or all(previous.get(name) == current.get(name) for name in ("module", "config", "flavor")):
+    """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
+    Reader(step).read_metadata()
+    options, now = read_options(step), recorded(config)
+    previous, current = options.get("torchtitan"), now["torchtitan"]
+    same = not previous or all(previous.get(name) == current.get(name) for name in ("module", "config", "flavor"))
+    if same and written_by(options) == written_by(now):
         return
-    if difference := _difference(config, FileSystemReader(step).read_metadata().state_dict_metadata, in_hf=False):
+    if difference := _difference(config, str(step), in_hf=False):
         rule = f"be that of the checkpoint to continue, {str(step)!r}, where {difference}"
-        model = f"{config.model_spec.name} {config.model_spec.flavor}"
-        raise ConfigError(f"the model must {rule}, got {model}: use another dump_folder to start a new run.")
+        remedy = "use another dump_folder to start a new run"
+        if same:
+            remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
+        raise ConfigError(f"the model must {rule}, got {titan.facts(config).model_name}: {remedy}.")
 
 
-def _difference(config: MonarchTrainer.Config, stored: Mapping[str, Any], *, in_hf: bool) -> str:
-    """Describe the first parameter that is missing from ``stored`` or has a different shape; empty if all match."""
-    spec = config.model_spec
-    if not hasattr(spec.model, "layers"):
+def _difference(config: MonarchTrainer.Config, folder: str, *, in_hf: bool) -> str:
+    """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
+    if not titan.facts(config).is_language_model:
         return ""  # MetaModel can only build language models
-    expected = MetaModel(config).whole.state_dict()
-    if in_hf:
-        expected = spec.state_dict_adapter(spec.model, config.hf_assets_path).to_hf(expected)
+    view, model = titan.CheckpointFormat(config), titan.MetaModel(config).whole
+    expected = view.published(model.state_dict()) if in_hf else model.state_dict()
+    reader = view.published_reader(folder) if in_hf else view.reader(folder, [model])
+    stored = reader.read_metadata().state_dict_metadata
     for name, tensor in expected.items():
         if (shape := getattr(stored.get(name), "size", None)) != tensor.shape:
             problem = "is missing" if shape is None else f"is {list(shape)} and not {list(tensor.shape)}"
@@ -275,7 +299,7 @@ def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
         if missing := sorted({*listed} - files):
             raise ConfigError(f"{option} must have all files of its index, {got} without {missing[0]}.")
     elif not (folder / ".metadata").is_file():
-        hint = ", which has safetensors: set checkpoint.initial_load_in_hf to read them" if files else ""
+        hint = f", which has safetensors: set {_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
         if steps := sorted(folder.glob("step-*")):
             hint = f", which has {steps[-1].name}"
         raise ConfigError(f"{option} must be the folder of a checkpoint's step, {got}{hint}.")

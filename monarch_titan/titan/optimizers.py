@@ -23,7 +23,7 @@ class ChangedOptions:
 
     Args:
         optimizers: the optimizers built from the configuration.
-        section: the configuration's ``[optimizer]`` as JSON values.
+        section: the configuration's ``[optimizer]`` as checkpoints record it.
     """
 
     def __init__(self, optimizers: Iterable[Optimizer], section: Mapping[str, Any]) -> None:

@@ -1,0 +1,51 @@
+"""Read checkpoints in PyTorch's distributed format, and refuse those that newer libraries wrote."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import FileSystemReader
+from torch.distributed.checkpoint.metadata import Metadata
+
+from monarch_titan import versions
+from monarch_titan.errors import ConfigError
+
+VERSION = "torchtitan_version"
+"""The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""
+
+
+class Reader(FileSystemReader):
+    """A reader that caches the metadata, which takes longer to read than a tensor if there are many ranks."""
+
+    _cached_metadata: Metadata | None = None
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
+        """Return the metadata. Raises ConfigError if this torch is too old for it."""
+        if self._cached_metadata is None:
+            try:
+                self._cached_metadata = super().read_metadata(*args, **kwargs)
+            except ValueError as error:
+                # torch 2.15 added a sixth value, the strides, to the pickled properties of a tensor.
+                if "too many values to unpack (expected 5" not in str(error):
+                    raise
+                raise ConfigError(
+                    f"torch must be 2.15 or newer, as when the checkpoint {str(self.path)!r} was written, got "
+                    f"{torch.__version__}: update torch, or use a checkpoint from before the update."
+                ) from error
+        return self._cached_metadata
+
+
+def written_by(options: Mapping[str, Any]) -> int:
+    """Return the minor version of TorchTitan that wrote a checkpoint with these recorded options."""
+    return options.get(VERSION, 3)
+
+
+def require_version(options: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a newer TorchTitan wrote the checkpoint with these recorded options."""
+    if (then := written_by(options)) > (now := versions.torchtitan()):
+        raise ConfigError(
+            f"torchtitan must be 0.{then}, as when the checkpoint was written, got 0.{now}: install 0.{then}, or set "
+            f"checkpoint.load_step to a step that 0.{now} wrote."
+        )

@@ -1,0 +1,109 @@
+"""The options and weight formats of checkpoints in TorchTitan 0.4."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from torch.distributed.checkpoint import HuggingFaceStorageReader
+from torchtitan.components.checkpointer import DATALOADER, EMA, LR_SCHEDULER, OPTIMIZER, CheckpointManager
+from torchtitan.components.data import GrainDataLoader
+from torchtitan.components.optim import LRSchedulersContainer
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.checkpoint_reader import VERSION, written_by
+from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4.facts import facts
+from monarch_titan.titan.v4.migration import LOST_POSITION, MigratingReader, new_in_0_4
+
+NAMES = {
+    r"^checkpoint\.": "checkpointer.",
+    r"^lr_scheduler\.": "optim.lr_scheduler.",
+    r"^optimizer\.param_groups\.(\d+)\.optimizer_(name|kwargs)": r"optim.optimizer.optimizers.\1",
+}
+
+
+class CheckpointFormat:
+    """A view of a configuration for the checks and the export of checkpoints. ``v3`` documents the members."""
+
+    Schedule = LRSchedulersContainer.Config
+    OPTIMIZER_PARTS = (OPTIMIZER, LR_SCHEDULER)  # TorchTitan refuses the first without the second
+    reader = MigratingReader
+
+    def __init__(self, config: Any) -> None:
+        self._config, self.model = config, config.model
+
+    @staticmethod
+    def name(option: str) -> str:
+        for old, new in NAMES.items():
+            option = re.sub(old, new, option)
+        return option
+
+    @property
+    def options(self) -> Any:
+        return self._config.checkpointer or CheckpointManager.Config(initial_load_model_only=False)
+
+    @property
+    def has_adapter(self) -> bool:
+        return compat.owner(type(self.model)).state_dict_adapter_cls is not None
+
+    def adapter(self) -> Any:
+        return compat.owner(type(self.model)).state_dict_adapter_cls(self.model, self._config.hf_assets_path)
+
+    def published_reader(self, folder: str) -> HuggingFaceStorageReader:
+        return self.adapter().get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
+
+    def published(self, weights: dict[str, Any]) -> dict[str, Any]:
+        quantized = self.options.initial_load_in_hf_quantized
+        try:
+            return self.adapter().to_hf(weights, to_quantized_layout=quantized)
+        except ValueError as error:
+            if not quantized:
+                raise
+            raise ConfigError(f"checkpointer.initial_load_in_hf_quantized must be false, got true: {error}") from error
+
+    def to_record(self) -> object:
+        config, data = self._config, facts(self._config).data
+        workers = getattr(config.dataloader, "num_workers", None)
+        return {name: getattr(config, name) for name in ("torchtitan", "training", "fault_tolerance", "debug")} | {
+            "optimizer": {"param_groups": [_param_group(each) for each in config.optim.optimizer.optimizers]},
+            "lr_scheduler": config.optim.lr_scheduler,
+            "dataloader": {"dataset": data.name or None, "dataset_path": data.path, "num_workers": workers},
+            "checkpoint": config.checkpointer,
+        }
+
+    def extra_records(self) -> dict[str, Any]:
+        return {VERSION: 4, EMA: self._config.optim.ema is not None}
+
+    def check_changes(self, previous: Mapping[str, Any]) -> None:
+        excluded, grain = self.options.exclude_from_loading, isinstance(self._config.dataloader, GrainDataLoader.Config)
+        if written_by(previous) == 3 and grain and DATALOADER not in excluded:
+            raise ConfigError(LOST_POSITION)
+        if self._config.optim.ema is not None and not previous.get(EMA) and EMA not in excluded:
+            raise ConfigError(
+                "optim.ema must be unset, as when the checkpoint was written: to start the average from the "
+                "checkpoint's weights, add 'ema' to checkpointer.exclude_from_loading."
+            )
+
+    def change_notes(self, previous: Mapping[str, Any]) -> list[str]:
+        if written_by(previous) != 3:
+            return []
+        notes = [
+            "the checkpoint is migrated from TorchTitan 0.3 to 0.4; those of 0.3 stay on disk, whatever "
+            "checkpointer.keep_latest_k is, because 0.3 cannot read the new ones"
+        ]
+        if feature := new_in_0_4(self.model):
+            notes.append(
+                f"the model has {feature}, unlike those of TorchTitan 0.3, so the loss may jump. To keep the model, "
+                "name it in [torchtitan] as on 0.3"
+            )
+        return notes
+
+
+def _param_group(optimizer: Any) -> dict[str, Any]:
+    """Describe an optimizer's configuration as an entry of 0.3's ``optimizer.param_groups``."""
+    arguments = {field.name: getattr(optimizer, field.name) for field in dataclasses.fields(optimizer)}
+    name = compat.owner(type(optimizer)).__name__
+    return {"pattern": arguments.pop("pattern"), "optimizer_name": name, "optimizer_kwargs": arguments}

@@ -1,0 +1,77 @@
+"""The port's checkpointer over that of TorchTitan 0.4. It also loads checkpoints of 0.3, and never deletes them."""
+
+from __future__ import annotations
+
+import logging
+import pickle
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch.distributed.checkpoint as dcp
+from torchtitan.components.checkpointer import DATALOADER, MODEL, CheckpointManager
+from torchtitan.components.data import GrainDataLoader
+
+from monarch_titan.control.checkpoints import read_options
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.checkpoint_reader import written_by
+from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4.migration import LOST_POSITION, MigratingReader
+
+logger = logging.getLogger(__name__)
+
+
+class Checkpointer(CheckpointManager):
+    """TorchTitan's checkpointer, with the operations that differ between its versions."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):
+        """TorchTitan's options."""
+
+    enable = True
+    """TorchTitan 0.4 builds a checkpointer only if checkpoints are enabled."""
+    _steps_of_0_3: frozenset[int] = frozenset()
+
+    @property
+    def loads_data_position(self) -> bool:
+        return DATALOADER not in self.exclude_from_loading
+
+    def save_full_state(self, folder: Path) -> None:
+        """Write the whole training state synchronously, regardless of the options."""
+        compat.save_full_state(self, folder)
+
+    def load(self, step: int = -1) -> bool:
+        return self._load(step)
+
+    def _load(self, step: int = -1) -> bool:
+        """Load a step, or the newest one. Subclasses extend this method in every version."""
+        return super().load(step)
+
+    def _load_checkpoint(
+        self, states: dict[str, Any], checkpoint_id: str, *, from_hf: bool, from_quantized: bool
+    ) -> None:
+        if from_hf or (reader := self._migration(checkpoint_id)) is None:
+            super()._load_checkpoint(states, checkpoint_id, from_hf=from_hf, from_quantized=from_quantized)
+            return
+        if isinstance(states.get(DATALOADER), GrainDataLoader):
+            raise ConfigError(LOST_POSITION)
+        logger.info("Migrating %s from TorchTitan 0.3. Its files are not changed.", checkpoint_id)
+        state = {name: part for name, part in states.items() if name != MODEL} | states[MODEL].state_dict()
+        dcp.load(state, storage_reader=reader)
+        states[MODEL].load_state_dict(state)
+
+    def _migration(self, folder: str) -> MigratingReader | None:
+        """Return a reader if TorchTitan 0.3 wrote the checkpoint. Without recorded options, its names tell."""
+        options = read_options(Path(folder))
+        if written_by(options) != 3:
+            return None
+        reader = MigratingReader(folder, self.states[MODEL].model)
+        try:
+            return reader if options or reader.migrates() else None
+        except (OSError, EOFError, pickle.UnpicklingError):  # safetensors, or a fault that loading reports
+            return None
+
+    def _is_purge_exempt(self, step: int) -> bool:
+        if step not in self._steps_of_0_3 and self._migration(f"{self.folder}/step-{step}") is not None:
+            self._steps_of_0_3 |= {step}
+        return step in self._steps_of_0_3 or super()._is_purge_exempt(step)

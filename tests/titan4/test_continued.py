@@ -1,0 +1,146 @@
+"""A released run of TorchTitan 0.3 continues on 0.4, and changed options are applied, noted or refused."""
+
+import copy
+import tarfile
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from safetensors.torch import load_file
+from torchtitan.components.optim import EMA
+
+from monarch_titan import titan
+from monarch_titan.cli import main
+from monarch_titan.config.loader import load
+from monarch_titan.control.checkpoints import ResumePoint, read_options
+from monarch_titan.control.events import Resumed, Step
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.checkpoint_reader import VERSION
+from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
+from monarch_titan.titan.v4.migration import MigratingReader
+from tests.integration.harness import TrainingRun
+from tests.integration.warm import ROOT
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+
+SAVED = "replica_0/checkpoint/step-8"
+ADAMW = "optim.optimizer.optimizers.0"
+
+
+@pytest.fixture
+def released(tmp_path):
+    """Two replicas after eight steps, with FP8 between them. Only the function that builds the model is replaced."""
+    with tarfile.open(ROOT / "tests/integration/released_run_2.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    file = (tmp_path / "released").rename(tmp_path / "run") / "config.toml"
+    file.write_text(file.read_text().replace("tests.integration.tiny", "tests.titan4.tiny"))
+    return file.parent
+
+
+def tensors(reader):
+    entries = reader.read_metadata().state_dict_metadata
+    state = {name: torch.empty(entry.size) for name, entry in entries.items() if hasattr(entry, "size")}
+    dcp.load(state, storage_reader=reader)
+    return state
+
+
+def test_released_run_continues_keeps_its_files_and_is_exported(released, warm_process, tmp_path):
+    before = {file: file.read_bytes() for file in released.glob("replica_*/checkpoint/*/*")}
+    options = ("training.steps=20", "checkpoint.keep_latest_k=2", "checkpoint.last_save_in_hf=true")
+    with TrainingRun(tmp_path, *options, config=released / "config.toml") as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.step for event in run.events(Resumed)] == [8]
+    assert run.terminal().count("migrated from TorchTitan 0.3") == 1
+    assert [event.step for event in run.events(Step) if event.replica == 0] == list(range(1, 21))
+    assert run.committed() == {0: [1, 2, 3, 4, 5], 1: [1, 2, 3, 4, 5]}
+    assert {file: file.read_bytes() for file in before} == before
+    assert {step.name for step in released.glob("replica_0/checkpoint/*")} == {"step-8", "step-16", "step-20"}
+    last = released / "replica_0/checkpoint/step-20"
+    assert read_options(last)[VERSION] == 4
+    old, new = (tensors(dcp.FileSystemReader(step)) for step in (released / SAVED, last))
+    assert new["optimizer.state.layers.0.feed_forward.w13.weight.step"] >= 20
+
+    assert main(["export", str(released), "--step", "8"]) == 0
+    up = {8: old["layers.0.feed_forward.w3.weight"], 20: new["layers.0.feed_forward.w13.weight"][1]}
+    for step, weight in up.items():
+        exported = load_file(released / f"replica_0/model/step-{step}/model-00001-of-00001.safetensors")
+        assert torch.equal(exported["model.layers.0.mlp.up_proj.weight"], weight)
+
+
+@pytest.mark.parametrize("kind", ["globals", "momentum", "residual"])
+def test_outer_state_is_fused_like_its_parameters(released, kind):
+    model = load(released / "config.toml").model.build()
+    old, new = tensors(dcp.FileSystemReader(released / SAVED)), tensors(MigratingReader(released / SAVED, [model]))
+    assert {f"replica.sync.{kind}.{name}" for name in model.state_dict()} == {name for name in new if kind in name}
+    key = f"replica.sync.{kind}.layers.0.{{}}.weight".format
+    gate, up = (old[key(f"feed_forward.{name}")] for name in ("w1", "w3"))
+    assert not torch.equal(gate, up) and torch.equal(new[key("feed_forward.w13")], torch.stack([gate, up]))
+    heads = [old[key(f"attention.qkv_linear.w{part}")][row : row + 4] for row in (0, 4) for part in "qkv"]
+    assert torch.equal(new[key("attention.qkv_linear.wqkv")], torch.cat(heads))
+
+
+def test_other_model_is_refused_before_the_start(released):
+    titan.options_then(released, [released / SAVED])
+    with pytest.raises(ConfigError, match=r"w13.weight is \[2, 16, 8\] and not \[2, 24, 8\]"):
+        titan.check_continued(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
+
+
+def named(folder, module, function, *options):
+    (folder / "run.toml").write_text(f'[torchtitan]\nmodule = "{module}"\nconfig = "{function}"\n')
+    return load(folder / "run.toml", "checkpoint.enable=true", *options)
+
+
+def of_0_3(config):
+    return {name: value for name, value in recorded(config).items() if name != VERSION}
+
+
+def test_position_in_a_stream_of_0_3_is_refused_until_it_is_excluded(tmp_path):
+    config = named(tmp_path, "llama3", "llama3_8b")
+    titan.check_changes(recorded(config), config)
+    with pytest.raises(ConfigError, match=r"checkpointer\.exclude_from_loading must contain 'dataloader'"):
+        titan.check_changes(of_0_3(config), config)
+    remedy = "checkpointer.exclude_from_loading=['dataloader']"
+    titan.check_changes(of_0_3(config), named(tmp_path, "llama3", "llama3_8b", remedy))
+
+
+@pytest.mark.parametrize("module", ["deepseek_v3", "torchtitan_recipes.tests.models.deepseek_v3"])
+def test_model_with_the_constants_of_0_4_gets_a_note(tmp_path, module):
+    config, point = named(tmp_path, module, "deepseek_v3_debugmodel"), ResumePoint(step=5)
+    assert ("auxiliary loss" in titan.change_notes(of_0_3(config), config, point)[-1]) == ("." in module)
+    assert titan.change_notes(recorded(config), config, point) == []
+
+
+def test_changes_are_noted_and_refused_in_the_names_of_0_4():
+    then = recorded(load("llama3_debug", "training.steps=20"))
+    config = load("llama3_debug", "training.steps=200", "checkpoint.enable=true")
+    [note] = titan.change_notes(then, config, ResumePoint(step=20))
+    assert "learning rate jumps" in note and note.endswith("optim.lr_scheduler.total_steps")
+    with pytest.raises(ConfigError, match=r"num_workers must be 2, .* set checkpointer\.exclude_from_loading"):
+        titan.check_changes(then | {"dataloader.num_workers": 2}, config)
+    then["optimizer"]["param_groups"][0]["optimizer_name"] = "DistMuon"
+    with pytest.raises(ConfigError, match=rf"{ADAMW} must be .DistMuon.*\['optimizer', 'lr_scheduler'\]"):
+        titan.check_changes(then, config)
+    config.optim.ema = EMA.Config(decays=[0.99])
+    with pytest.raises(ConfigError, match="add 'ema' to"):
+        titan.check_changes(then, config)
+
+
+def test_changed_options_of_the_optimizer_are_applied_and_the_others_loaded():
+    def start(*options):
+        config = load("llama3_debug", "lr_scheduler.warmup_steps=4", *options)
+        optimizers = config.optim.optimizer.build(model_parts=[torch.nn.Linear(2, 2)])
+        schedule = config.optim.lr_scheduler.build(optimizers=optimizers, training_steps=100)
+        return optimizers, schedule, recorded(config)["optimizer"]
+
+    earlier, _, stored = start()
+    earlier.optimizers[0].param_groups[0]["eps"] = 0.25  # as by a callback
+    optimizers, schedule, section = start(f"{ADAMW}.lr=0.2", f"{ADAMW}.weight_decay=0.5")
+    ChangedOptions(optimizers, section).stored = stored
+    optimizers.load_state_dict(copy.deepcopy(earlier.state_dict()))
+    schedule.load_state_dict({"last_epoch": 1})
+    follow_schedules(schedule)
+    group = optimizers.optimizers[0].param_groups[0]
+    assert (group["lr"], group["weight_decay"], group["eps"]) == (0.1, 0.5, 0.25)
+    titan.scale_learning_rate(schedule, 0.5)
+    assert group["lr"] == 0.05
