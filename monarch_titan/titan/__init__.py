@@ -36,12 +36,12 @@ if TYPE_CHECKING:
         parameter_counts,
     )
     from monarch_titan.titan.v3.options import (
-        RELEASE,
         apply_options,
         check_keys,
         extra_keys,
         match_components,
         native_paths,
+        release,
         renamed_rows,
     )
     from monarch_titan.titan.v3.parallelism import check_parallelism, check_without_accelerator
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 MODULES = {
     # Configurations
     "base_config": "base_config debug_config extend_config",
-    "options": "RELEASE apply_options check_keys extra_keys match_components native_paths renamed_rows",
+    "options": "apply_options check_keys extra_keys match_components native_paths release renamed_rows",
     "facts": "facts",
     # Checks before any process starts
     "rules": "check_converters_here check_float8_comm check_tokenizer check_training notes",

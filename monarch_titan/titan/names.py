@@ -65,6 +65,7 @@ IGNORED: dict[str, tuple[Any, str]] = {
         ["moe.router.gate"],
         "recomputes named regions: activation_remat.recompute_regions",
     ),
+    "activation_checkpoint.debug": (False, "records no traces of recomputed operators"),
     "activation_checkpoint.memory_budget": (0.5, "has no memory budget"),
     "activation_checkpoint.visualize_memory_budget_pareto": (False, "has no memory budget"),
 }

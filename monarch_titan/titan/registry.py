@@ -50,7 +50,7 @@ def call_function(registry: ModuleType, name: str, **offered: Any) -> Any:
     try:
         return functions[name](**{key: value for key, value in offered.items() if key in accepted})
     except (ImportError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {error}") from error
+        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {' '.join(str(error).split())}") from error
 
 
 def makes_config(member: Any) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import tarfile
 import tomllib
+import typing
 from operator import attrgetter
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
+from monarch_titan.titan.port import Facts
 from monarch_titan.titan.v4 import models
 from monarch_titan.validate import validate_options
 
@@ -68,6 +70,13 @@ batch = attrgetter(CONTEXT, MICROBATCH, MICROBATCHES, STEP_BATCH)
 @pytest.mark.parametrize("name", [recipe.name for recipe in recipes.available()])
 def test_recipes_pass_the_checks(name):
     check(load(name), files=False)
+
+
+def test_every_fact_has_its_declared_type(file):
+    facts, declared = titan.facts(load(file(EXPERTS))), typing.get_type_hints(Facts)
+    assert [
+        name for name, kind in declared.items() if kind is not typing.Any and not isinstance(getattr(facts, name), kind)
+    ] == []
 
 
 def test_each_way_to_name_a_model_keeps_its_numbers(file):
@@ -238,8 +247,11 @@ def test_the_file_of_a_run_on_0_3_loads(file, archive):
 @pytest.mark.parametrize("name", ["torchtitan_0_1", "torchtitan_0_2"])
 def test_convert_writes_the_names_of_0_4(file, name):
     text = (TESTS / "unit" / "legacy_files" / f"{name}.toml").read_text()
-    text = convert(file(text.replace("eager", "inductor")))
-    assert {"max_context_length", "num_tokens_per_microbatch_per_dp_rank"} <= tomllib.loads(text)["training"].keys()
+    text = convert(file(text.replace("eager", "inductor").replace('"memory_budget"', '"full"')))
+    assert tomllib.loads(text).keys() & {"optim", "checkpointer", "optimizer", "checkpoint"} == {
+        "optim",
+        "checkpointer",
+    }
     with pytest.raises(ConfigError, match=r"0\.4\.0's names already"):
         convert(file(text))
 
@@ -264,6 +276,11 @@ def test_cuda_graphs_are_off_and_one_note_says_so(file):
     assert sum("CUDA graphs" in note for note in loaded.notes) == 1
 
 
+def test_loading_logs_no_warning_about_a_default(file, caplog):
+    load(file(OLD), "checkpoint.enable=true")
+    assert caplog.messages == []
+
+
 def test_validate_refuses_every_wrong_key(file):
     result = validate_options(find(file(NEW), ["compile.backend=eager", "training.steps=5", "optim.max_nrom=1"]))
     assert result.dialect == "TorchTitan 0.4"
@@ -280,6 +297,7 @@ def test_validate_refuses_every_wrong_key(file):
         ("training.seq_len=long", "training.seq_len must be an integer"),
         ("training.seq_len=1000000", "exceeds max context length"),
         ("training.global_batch_size=3", "num_tokens_per_train_step must"),
+        ("steps=8", "did you mean training.steps"),
         ("model.dim=8", "model.dim is code"),
         ("model.local_compile_regions=[all]", "local_compile_regions must name only"),
         ("dataloader.dataset=pile", "must be one of local_text, c4"),

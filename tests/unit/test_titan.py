@@ -19,7 +19,7 @@ def test_type_checker_sees_the_names_that_exist():
 def test_every_fact_has_its_declared_type():
     facts = titan.facts(load("deepseek_v3_debug"))
     for name, kind in typing.get_type_hints(Facts).items():
-        assert isinstance(getattr(facts, name), kind), name
+        assert isinstance(getattr(facts, name), object if kind is typing.Any else kind), name
 
 
 def test_facts_are_a_view():

@@ -29,9 +29,6 @@ from monarch_titan.titan.v3 import schema
 from monarch_titan.titan.v3.base_config import base_config
 from monarch_titan.titan.v3.quantization import check_converters
 
-RELEASE = "TorchTitan 0.3.0"
-"""The release whose names ``convert`` writes."""
-
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Classes:
@@ -61,6 +58,11 @@ CLASSES = Classes(
     derive=lambda config, cls: cls(),
 )
 """The schema's stand-ins for the selectable classes."""
+
+
+def release() -> str:
+    """Return the release whose names ``convert`` writes."""
+    return "TorchTitan 0.3.0"
 
 
 def check_keys(base: Base, given: SourcedValue) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import importlib
+import sys
 from collections.abc import Collection
 from typing import Any
 
@@ -38,7 +39,9 @@ def parts(model: Any, *kinds: Any) -> list[Any]:
 
 
 def package_of(model: Any) -> str:
-    return type(model).__module__.rpartition(".")[0]
+    """Return the package with the model's flavors. LoRA and experiments derive their classes elsewhere."""
+    packages = [kind.__module__.rpartition(".")[0] for kind in type(model).__mro__]
+    return next((name for name in packages if hasattr(sys.modules.get(name), "build_model_config")), packages[0])
 
 
 def model_name(model: Any) -> str:

@@ -26,8 +26,10 @@ from monarch_titan.titan.v4.quantization import check_converters
 from monarch_titan.titan.v4.settings import Settings
 from monarch_titan.titan.v4.translation import translate
 
-RELEASE = "TorchTitan 0.4.0"
-"""The release whose names ``convert`` writes."""
+
+def release() -> str:
+    """Return the release whose names ``convert`` writes."""
+    return "TorchTitan 0.4.0"
 
 
 def check_keys(base: Base, given: SourcedValue) -> bool:
@@ -84,7 +86,9 @@ def _apply_sections(config: Any, settings: Settings, given: SourcedValue) -> Non
         scaled = documents * settings.value(MICROBATCH) // config.training.num_tokens_per_microbatch_per_dp_rank
         settings.default("dataloader.max_num_documents", max(documents, scaled))
     rest = settings.table().value | {name: item for name, item in given.value.items() if name in SECTIONS}
-    for name, value in changed_fields(config, dataclasses.replace(given, value=rest)).items():
+    outline = copy.copy(config)
+    outline.model = None  # or the suggestion for an unknown key would search its layers
+    for name, value in changed_fields(outline, dataclasses.replace(given, value=rest)).items():
         setattr(config, name, value)
     imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
     config.override = dataclasses.replace(config.override, imports=imports)
