@@ -12,6 +12,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan import upstream
 from monarch_titan.released import MovedModules
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 sys.meta_path.append(MovedModules())
+sys.meta_path.insert(0, upstream.TorchaoKernels)
 
 _HOMES = {
     "Action": "monarch_titan.control.recovery",
@@ -53,7 +55,5 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if (home := _HOMES.get(name)) is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from monarch_titan import upstream
-
     with upstream.quiet_libraries():
         return getattr(importlib.import_module(home), name)

@@ -11,6 +11,8 @@ import contextlib
 import copy
 import functools
 import importlib
+import importlib.machinery
+import importlib.util
 import logging
 import multiprocessing
 import os
@@ -201,19 +203,21 @@ def quiet_libraries() -> Generator[None]:
     TorchTitan 0.3 logs to the root logger, and warns about one of its own defaults for every new configuration.
     """
     root, pytree, null_handler = logging.getLogger(), logging.getLogger("torch.utils._pytree"), logging.NullHandler()
-    level = pytree.level
+    level, checkpointer = pytree.level, logging.getLogger("torchtitan.components.checkpointer.base")
 
     def worth_reading(record: logging.LogRecord) -> bool:
         return not str(record.msg).startswith("initial_load_model_only=True has no effect")
 
     root.addHandler(null_handler)
     root.addFilter(worth_reading)
+    checkpointer.addFilter(worth_reading)  # TorchTitan 0.4 has a logger per module
     pytree.setLevel(logging.ERROR)  # importing torchao on torch 2.13 logs a warning
     try:
         yield
     finally:
         pytree.setLevel(level)
         root.removeFilter(worth_reading)
+        checkpointer.removeFilter(worth_reading)
         root.removeHandler(null_handler)
 
 
@@ -399,6 +403,44 @@ class FsdpGroup:
         """Set the reduce-scatter. It only has to support sums, because FSDP is told to do the division."""
         self._group._reduce_scatter_comm = reduce_scatter
         self._group.force_sum_reduction_for_comms = True
+
+
+class TorchaoKernels(importlib.machinery.SourceFileLoader):
+    """An import hook that lets torchao 0.18 run on a GPU with Triton 3.9, which comes with torch 2.16.
+
+    One of its kernels is tuned by an argument that it does not have, which now fails at import. TorchTitan imports
+    it whenever torchao is installed, even without FP8. Two kernels slice a scalar, which now fails in the first
+    backward pass of FP8 experts. Neither the argument nor the slice affects a result.
+    """
+
+    MODULE = "torchao.prototype.moe_training.kernels.float8_rowwise"
+
+    @classmethod
+    def find_spec(cls, name: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
+        spec = importlib.machinery.PathFinder.find_spec(name, path) if name == cls.MODULE else None
+        if spec is not None and isinstance(spec.loader, importlib.machinery.SourceFileLoader):
+            spec.loader = cls(name, spec.loader.path)
+        return spec
+
+    def exec_module(self, module: types.ModuleType) -> None:
+        import torch
+
+        if torch.__version__ < "2.15" or importlib.util.find_spec("triton") is None:  # compared as versions
+            super().exec_module(module)
+            return
+        triton: Any = importlib.import_module("triton")
+        autotune = triton.autotune
+
+        def repaired(kernel: Any, *, configs: Any, key: list[str], **options: Any) -> Any:
+            if "expert_idx[:, None]" in getattr(kernel, "src", ""):
+                kernel._unsafe_update_src(kernel.src.replace("expert_idx[:, None]", "expert_idx"))
+            return autotune(configs, [name for name in key if name in kernel.arg_names], **options)(kernel)
+
+        triton.autotune = lambda **options: functools.partial(repaired, **options)
+        try:
+            super().exec_module(module)
+        finally:
+            triton.autotune = autotune
 
 
 def all_to_all_rows(

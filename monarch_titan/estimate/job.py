@@ -137,7 +137,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         groups=groups,
         model=model.whole,
         gpu=gpu,
-        notes=[*_idle_notes(config), *notes],
+        notes=[*_idle_notes(config), *notes, *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
 
@@ -180,6 +180,13 @@ def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
     return [
         f"{facts.pipeline_batch_option} gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."
     ]
+
+
+def _attention_notes(model: Any) -> list[str]:
+    from monarch_titan.titan.model_size import uncounted_attention
+
+    blocks = uncounted_attention(model)
+    return [f"The estimate omits the linear or sparse attention of {_plural(blocks, 'block')}."] if blocks else []
 
 
 def _padding_notes(part: titan.Part) -> list[str]:

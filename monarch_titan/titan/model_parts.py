@@ -122,7 +122,7 @@ def axis_size(parameter: torch.Tensor, axis: str) -> int:
 
 def fsdp_units(module: torch.nn.Module) -> Iterator[tuple[str, list[torch.nn.Parameter]]]:
     """Yield the name and parameters of each FSDP unit. A tied parameter appears once."""
-    units = {name: unit for name, unit in module.named_modules() if isinstance(unit, FSDPModule)}
+    units: dict[str, Any] = {name: unit for name, unit in module.named_modules() if isinstance(unit, FSDPModule)}
     owner: dict[torch.nn.Parameter, str] = {}
     for name, unit in units.items():  # parents come first, so the innermost unit owns the parameter
         owner.update(dict.fromkeys(unit.parameters(), name))

@@ -75,9 +75,11 @@ def block(layer: nn.Module, *, sequence_parallel: bool) -> Block:
 
 
 def hidden_size(layer: nn.Module) -> int:
-    """Return the hidden size, taken from the block's first norm."""
-    norm = next(child for child in layer.children() if isinstance(child, nn.RMSNorm | nn.LayerNorm))
-    return math.prod(norm.normalized_shape)
+    """Return the hidden size, taken from the block's first norm or, with custom norms, its first linear layer."""
+    for child in layer.children():
+        if isinstance(child, nn.RMSNorm | nn.LayerNorm):
+            return math.prod(child.normalized_shape)
+    return next(module.in_features for module in layer.modules() if isinstance(module, nn.Linear))
 
 
 def tp_degree(layer: nn.Module) -> int:
@@ -91,14 +93,14 @@ def output_size(linear: nn.Linear) -> float:
     return _stacked(linear) * linear.out_features / (axis_size(linear.weight, "tp") if split else 1)
 
 
-def _stacked(linear: nn.Linear) -> int:
+def _stacked(linear: Any) -> int:
     """Return the number of projections in a linear layer. TorchTitan 0.4 stacks SwiGLU's gate and up projection."""
     return getattr(linear, "num_linears", 1)
 
 
 def is_attention(module: nn.Module) -> bool:
     """Return whether a module is softmax attention with its projections."""
-    return hasattr(module, "inner_attention") and hasattr(module, "wo")
+    return all(hasattr(module, name) for name in ("inner_attention", "wo", "n_heads"))
 
 
 def _expert_weights(moe: Any) -> list[torch.Tensor]:
@@ -106,10 +108,21 @@ def _expert_weights(moe: Any) -> list[torch.Tensor]:
     return [weight for name, weight in moe.routed_experts.named_parameters() if weight.ndim > 2 and "bias" not in name]
 
 
+def uncounted_attention(model: Any) -> int:
+    """Return the number of blocks with another kind of attention, of which only the projections are counted."""
+    return sum(not any(map(is_attention, layer.modules())) for layer in model.layers.values())
+
+
+def _mla_queries(attention: Any) -> int:
+    if hasattr(attention, "qk_head_dim"):
+        return attention.n_heads * attention.qk_head_dim
+    return attention.wq_b.out_features
+
+
 def _attention(attention: Any) -> float:
     """Return the elements per token of attention's output, its log-sum-exp and MLA's keys, over all heads."""
     heads = attention.n_heads
-    keys = heads * attention.qk_head_dim if hasattr(attention, "kv_lora_rank") else 0
+    keys = _mla_queries(attention) if hasattr(attention, "kv_lora_rank") else 0
     return attention.wo.in_features + 2 * heads + keys
 
 
@@ -199,7 +212,7 @@ def costs(model: Any) -> Costs:
                 total = _with_experts(total, module)
             elif is_attention(module):
                 values = module.wo.in_features
-                queries = module.n_heads * module.qk_head_dim if hasattr(module, "kv_lora_rank") else values
+                queries = _mla_queries(module) if hasattr(module, "kv_lora_rank") else values
                 total = replace(total, attention=total.attention + queries + values)
     return total
 

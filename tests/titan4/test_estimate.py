@@ -130,7 +130,6 @@ def test_estimate_is_near_the_memory_that_a_block_saves(options):
             if policy is not None:
                 estimate = saved_elements(layer, policy, sequence_parallel=sharded)
             ratios[name] = estimate / really_saved(model, context, policy)
-    print({k: round(v, 3) for k, v in ratios.items()})
     assert ratios == pytest.approx(dict.fromkeys(POLICIES, 1.0), rel=0.1)
 
 
@@ -187,3 +186,10 @@ def test_measuring_leaves_no_state_in_torchtitan():
     )
     assert any(isinstance(module, AuxLoss) for module in measure(config).model.modules())
     assert AuxLoss._group_counts == counts and spmd_sparse_mesh() is None
+
+
+def test_attention_that_is_not_counted_gets_a_note(tmp_path):
+    file = tmp_path / "model.toml"
+    file.write_text('[torchtitan]\nmodule = "torchtitan_recipes.tests.models.deepseek_v4"\n')
+    notes = measure(load(file, "torchtitan.config=deepseek_v4_debugmodel")).notes
+    assert notes == ["The estimate omits the linear or sparse attention of 4 blocks."]

@@ -1,8 +1,11 @@
 """FP8 layers and communication on TorchTitan 0.4, and a comparison of layers and estimates with 0.3."""
 
 import functools
+import importlib.machinery
+import importlib.util
 import os
 import subprocess
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -46,7 +49,7 @@ def errors(found, expected):
     return {name: float((found[name] - each).norm() / each.norm()) for name, each in expected.items()}
 
 
-def assert_equal_to_0_3(found, expected):
+def assert_same_results(found, expected):
     differences = errors(found, expected)
     assert differences.pop("input") < 5e-3  # one product with w13 is rounded to bfloat16, instead of two
     assert all(difference < 1e-3 for difference in differences.values()), differences
@@ -58,14 +61,14 @@ def assert_equal_to_0_3(found, expected):
 @pytest.mark.parametrize("mode", numbers.MODES)
 def test_linear_layers_compute_as_on_0_3(on_0_3, mode):
     with gpu_kernels():
-        assert_equal_to_0_3(numbers.dense(converted(*numbers.MODES[mode])), on_0_3[mode])
+        assert_same_results(numbers.dense(converted(*numbers.MODES[mode])), on_0_3[mode])
     assert min(errors(numbers.dense(converted("float8=off")), on_0_3[mode]).values()) > 0.02
 
 
 def test_experts_and_their_emulation_compute_as_on_0_3(on_0_3):
     with gpu_kernels():
-        assert_equal_to_0_3(numbers.experts(converted("float8=on")), on_0_3["experts"])
-    assert_equal_to_0_3(numbers.experts(converted(EMULATED_EXPERTS)), on_0_3["experts"])
+        assert_same_results(numbers.experts(converted("float8=on")), on_0_3["experts"])
+    assert_same_results(numbers.experts(converted(EMULATED_EXPERTS)), on_0_3["experts"])
     assert min(errors(numbers.experts(converted()), on_0_3["experts"]).values()) > 0.02
 
 
@@ -107,6 +110,43 @@ def test_padding_of_token_groups_changes_no_result(recipe):
         assert all(error < 1e-3 for error in errors(*map(routed, models)).values())
 
 
+def test_triton_kernels_of_torchao_compile_and_are_not_tuned_for_each_number_of_tokens(monkeypatch, tmp_path):
+    """torchao defines them only if it finds a GPU. This loads second copies of their modules."""
+    triton = pytest.importorskip("triton", minversion="3.9")
+    from torchao.prototype.moe_training import kernels
+
+    def loaded(name, finders):
+        spec = next(filter(None, (each.find_spec(f"{kernels.__name__}.{name}", kernels.__path__) for each in finders)))
+        spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+        return module
+
+    def compile_for_mi300(tuner, *arguments, **named):
+        kernel = tuner.fn
+        given = dict(zip(kernel.arg_names, arguments, strict=False)) | named | tuner.configs[0].kwargs
+        constants = {each.name: given[each.name] for each in kernel.params if each.is_constexpr}
+        kind = triton.runtime.jit.mangle_type
+        types = {name: "constexpr" if name in constants else kind(given[name]) for name in kernel.arg_names}
+        target = triton.backends.compiler.GPUTarget("hip", "gfx942", 64)
+        compiled.append(triton.compile(triton.compiler.ASTSource(kernel, types, constants), target=target))
+
+    compiled = []
+    monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr(triton.runtime.Autotuner, "run", compile_for_mi300)
+    monkeypatch.setattr("torch.utils._triton.has_triton", lambda: True)
+    monkeypatch.setattr("torch.library.custom_op", lambda *_, **__: lambda function: mock.Mock(side_effect=function))
+    with pytest.raises(ValueError, match="num_elements"):  # else upstream.TorchaoKernels is no longer needed
+        loaded("float8_rowwise", [importlib.machinery.PathFinder])
+    rowwise = loaded("float8_rowwise", sys.meta_path)
+    rowwise.atomic_kernel_configs_2D[0].kwargs.update(BLOCK_SIZE_N=16, BLOCK_SIZE_K=16)  # compiles faster
+    rowwise.triton_fp8_rowwise_3d_transpose_rhs(torch.zeros(2, 16, 16).bfloat16().mT, torch.float8_e4m3fnuz, True)
+    assert len(compiled) == 2
+    monkeypatch.setattr(kernels, "jagged_float8_scales", loaded("jagged_float8_scales", sys.meta_path))
+    kernel = kernels.jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual_kernel
+    assert "K" in kernel.keys
+    compat.float8_grouped_mm()
+    assert set(kernel.keys) <= set(kernel.arg_names) - {"K"}
+
+
 def test_float8_dispatch_keeps_the_padding():
     padded = converted("float8=on").layers[1].feed_forward.routed_experts.token_dispatcher
     dispatcher = float8_dispatch(padded, element="int8").build()
@@ -125,7 +165,7 @@ def test_compiled_layers_compute_the_same_under_remat(request):
         eager = numbers.dense(model)
         with mock.patch("torch.compile", lambda function, options, **rest: traced(function, **rest)):
             apply_local_compile([REGION])
-        assert max(errors(numbers.swiglu(module, module), eager).values()) < 1e-3
+        assert_same_results(numbers.swiglu(module, module), eager)
 
 
 # The tables ----------------------------------------------------------------------------------------------------------
@@ -185,7 +225,7 @@ def test_asynchronous_tensor_parallelism_is_refused():
     AsyncTensorParallelTransform(enable_sequence_parallel=True, disable_inplace_wgrad_accum=True).transform(
         config.model
     )
-    with pytest.raises(ConfigError, match="filter_fqns must exclude .*asynchronous tensor parallelism"):
+    with pytest.raises(ConfigError, match=r"filter_fqns must exclude .*asynchronous tensor parallelism"):
         titan.check_training(config)
 
 
