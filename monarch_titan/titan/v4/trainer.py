@@ -111,7 +111,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
             self.recorded_options[DOCUMENTS] = self.dataloader.texts.documents
         self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
 
-    def _build_engine(self, engine_cls: type, config: Any, **runtime: Any) -> Any:
+    def _build_engine(self, engine_cls: Any, config: Any, **runtime: Any) -> Any:
         """Build the engine, which forms the process group. The user's overrides are applied by now."""
         engine = self.engine = engine_cls(config, **runtime)
         engine.has_quantization |= bool(enabled_converters(config))  # no bfloat16 MFU with FP8 layers
@@ -170,7 +170,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Return the micro-batches of a dataloader."""
-        return type(self).microbatch_generator(self, data_iterable)
+        return type(self).microbatch_generator(self, data_iterable)  # type: ignore[attr-defined]
 
     # Services for MonarchTrainer -------------------------------------------------------------------------------------
 
