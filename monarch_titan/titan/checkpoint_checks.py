@@ -18,12 +18,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan
+from monarch_titan import titan, versions
 from monarch_titan.control.checkpoints import read_options, saved_step, write_options
+from monarch_titan.control.files import write_atomically
 from monarch_titan.data.text_dataset import require_documents
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.titan.checkpoint_reader import Reader, require_version, written_by
+from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, Reader, require_version, written_by
 
 if TYPE_CHECKING:
     from monarch_titan.control.checkpoints import ResumePoint
@@ -110,6 +111,7 @@ def options_then(run: Path, steps: list[Path]) -> dict[str, Any]:
         run: the dump folder.
         steps: the checkpoint's folder of each replica that has one.
     """
+    _keep_config_of_0_3(run)
     for step in steps:
         if options := read_options(step):
             return options
@@ -121,6 +123,15 @@ def options_then(run: Path, steps: list[Path]) -> dict[str, Any]:
         with contextlib.suppress(OSError):  # only later restarts need the copy
             write_options(step, options)
     return options
+
+
+def _keep_config_of_0_3(run: Path) -> None:
+    """Copy a ``config.toml`` of TorchTitan 0.3 that a newer version is about to replace, so that the run can return."""
+    if versions.torchtitan() > 3:
+        with contextlib.suppress(OSError, ValueError):
+            text = (run / "config.toml").read_text(encoding="utf-8")
+            if "checkpoint" in tomllib.loads(text):  # later versions have no such section
+                write_atomically(run / CONFIG_OF_0_3, text)
 
 
 def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) -> None:

@@ -15,6 +15,9 @@ from monarch_titan.errors import ConfigError
 VERSION = "torchtitan_version"
 """The key, recorded with the options, of TorchTitan's minor version. Checkpoints of 0.3 do not have it."""
 
+CONFIG_OF_0_3 = "config-0.3.toml"
+"""The last ``config.toml`` that TorchTitan 0.3 ran with, in the folder of a migrated run."""
+
 
 class Reader(FileSystemReader):
     """A reader that caches the metadata, which takes longer to read than a tensor if there are many ranks."""

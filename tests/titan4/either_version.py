@@ -26,7 +26,11 @@ from tests.integration.ranks import Notes, _wait
 OPTIONS = """
 hf_assets_path = "byte_tokenizer"
 dataloader.dataset = "local_text"
-training = {steps = 6, seq_len = 32, local_batch_size = 2, mixed_precision_param = "float32", disable_cuda_graphs = true}
+training.steps = 6
+training.seq_len = 32
+training.local_batch_size = 2
+training.mixed_precision_param = "float32"
+training.disable_cuda_graphs = true
 lr_scheduler.warmup_steps = 2
 checkpoint = {enable = true, interval = 3}
 metrics.log_freq = 1

@@ -47,11 +47,12 @@ def tensors(reader):
 
 def test_released_run_continues_keeps_its_files_and_is_exported(released, warm_process, tmp_path):
     before = {file: file.read_bytes() for file in released.glob("replica_*/checkpoint/*/*")}
+    before[released / "config-0.3.toml"] = (released / "config.toml").read_bytes()
     options = ("training.steps=20", "checkpoint.keep_latest_k=2", "checkpoint.last_save_in_hf=true")
     with TrainingRun(tmp_path, *options, config=released / "config.toml") as run:
         assert run.finish() == 0, run.terminal()
     assert [event.step for event in run.events(Resumed)] == [8]
-    assert run.terminal().count("migrated from TorchTitan 0.3") == 1
+    assert run.events(Resumed)[0].notes[0].startswith("the checkpoint is migrated from TorchTitan 0.3")
     assert [event.step for event in run.events(Step) if event.replica == 0] == list(range(1, 21))
     assert run.committed() == {0: [1, 2, 3, 4, 5], 1: [1, 2, 3, 4, 5]}
     assert {file: file.read_bytes() for file in before} == before
@@ -109,6 +110,14 @@ def test_model_with_the_constants_of_0_4_gets_a_note(tmp_path, module):
     config, point = named(tmp_path, module, "deepseek_v3_debugmodel"), ResumePoint(step=5)
     assert ("auxiliary loss" in titan.change_notes(of_0_3(config), config, point)[-1]) == ("." in module)
     assert titan.change_notes(recorded(config), config, point) == []
+
+
+def test_flavor_has_the_rope_and_the_initial_weights_of_0_3(tmp_path):
+    (tmp_path / "run.toml").write_text('[torchtitan]\nmodule = "llama3"\nflavor = "1B"\n')
+    layer = load(tmp_path / "run.toml").model.layers[7]
+    assert layer.attention.rope.scaling_factor == 8
+    layer.feed_forward.w13.param_init["weight"](weight := torch.empty(2, 100, 100))
+    assert weight.std((1, 2)).tolist() == pytest.approx([0.02, 0.005], rel=0.1)
 
 
 def test_changes_are_noted_and_refused_in_the_names_of_0_4():

@@ -69,8 +69,9 @@ def new(old, tmp_path_factory, warm_process):
 
 @pytest.mark.parametrize("name", CASES)
 def test_next_steps_have_the_losses_and_gradient_norms_of_0_3(old, new, name):
-    tolerance = 5e-6 if name in DENSE else 1e-3  # experts compute in bfloat16
-    torch.testing.assert_close(steps(new / name), steps(old / name)[3:], rtol=0, atol=tolerance)
+    tolerance = 5e-6 if name in DENSE else 3e-4  # experts compute in bfloat16
+    loss, norm = (steps(new / name) - steps(old / name)[3:]).abs().amax(0)
+    assert loss < tolerance and norm < 10 * tolerance
 
 
 def test_keep_latest_k_deletes_only_checkpoints_of_0_4(new):

@@ -13,7 +13,7 @@ from torchtitan.components.data import GrainDataLoader
 from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.checkpoint_reader import VERSION, written_by
+from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.migration import LOST_POSITION, MigratingReader, new_in_0_4
@@ -91,9 +91,14 @@ class CheckpointFormat:
         if written_by(previous) != 3:
             return []
         notes = [
-            "the checkpoint is migrated from TorchTitan 0.3 to 0.4; those of 0.3 stay on disk, whatever "
-            "checkpointer.keep_latest_k is, because 0.3 cannot read the new ones"
+            f"the checkpoint is migrated from TorchTitan 0.3 to 0.4. The checkpoints of 0.3 and {CONFIG_OF_0_3} stay "
+            "until you delete them, regardless of checkpointer.keep_latest_k"
         ]
+        if self._config.fault_tolerance.num_fragments > 1:
+            notes.append(
+                "a weight at the border of two fragments may change its fragment, because 0.4 fuses w1 and w3: its "
+                "state is kept, but the losses differ slightly from those of 0.3"
+            )
         if feature := new_in_0_4(self.model):
             notes.append(
                 f"the model has {feature}, unlike those of TorchTitan 0.3, so the loss may jump. To keep the model, "
