@@ -179,7 +179,7 @@ class FaultyDataLoader(LocalTextDataLoader):
                 (_, how), self._batch_fault = self._batch_fault, None
                 self._fail(how)
             time.sleep(self._pause)
-            labels = sample[1] if isinstance(sample, tuple) else sample.labels  # TorchTitan 0.3 or 0.4
+            labels = sample[1] if isinstance(sample, list) else sample.labels  # TorchTitan 0.3 or 0.4
             with record.open("a") as file:
                 print("".join(f"{token:03x}" for token in labels.flatten().tolist()), file=file)
             yield sample
