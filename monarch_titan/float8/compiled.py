@@ -104,7 +104,7 @@ def _compile(architecture: str) -> Path:
     target, folder = _compile_target(architecture), cache()
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with open(folder / f"{target}.lock", "w") as lock:
+        with open(folder / f"{target}.lock", "w", encoding="utf-8") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if target not in architectures(folder):
                 with tempfile.TemporaryDirectory(dir=folder, prefix=".") as scratch:

@@ -10,7 +10,11 @@ from monarch_titan.titan.port import Facts
 
 
 def test_type_checker_sees_the_names_that_exist():
-    imports = [node for node in ast.walk(ast.parse(Path(titan.__file__).read_text())) if type(node) is ast.ImportFrom]
+    imports = [
+        node
+        for node in ast.walk(ast.parse(Path(titan.__file__).read_text(encoding="utf-8")))
+        if type(node) is ast.ImportFrom
+    ]
     typed = {alias.name for node in imports if node.module.startswith(titan.__name__) for alias in node.names}
     assert typed == {name for names in (titan.MODULES | titan.SHARED).values() for name in names.split()}
     assert all(callable(getattr(titan, name)) for name in typed)
