@@ -225,6 +225,13 @@ def test_old_names_change_a_written_file_like_the_original(file, arguments):
     assert described(load(written, *arguments.split())) == described(load(file(OLD), *arguments.split()))
 
 
+def test_a_pipeline_with_an_undivided_batch_has_a_note(file):
+    written = file(to_toml(load(file(OLD))), "config.toml")
+    for arguments, count in (([], 1), (["parallelism.pipeline_parallel_microbatch_size=1"], 0)):
+        notes = load_given(find(written, [PIPELINE, "monarch.procs_per_host=2", *arguments])).notes
+        assert sum("only one stage" in note for note in notes) == count
+
+
 def test_objects_replaced_in_python_are_named(file):
     config = load(file(OLD))
     config.model.layers.pop()
@@ -294,6 +301,14 @@ def test_validate_refuses_every_wrong_key(file):
         ("parallelism.spmd_backend=full_dtensor", 'spmd_backend must be "spmd_types"'),
         ("comm.mode=torchcomms", "comm.mode must"),
         ("training.seq_ln=1", "did you mean training.seq_len"),
+        ("checkpoint.enabled=true", r"option checkpoint.enabled; did you mean checkpoint.enable\?"),
+        ("checkpointer.enabled=true", r"did you mean checkpointer.enable\?"),
+        ("validator.enabled=true", r"did you mean validator.enable\?"),
+        ("lr_schedular.warmup_steps=3", r"did you mean lr_scheduler\?"),
+        ("activation_checkpoint.mod=full", r"did you mean activation_checkpoint.mode\?"),
+        ("dataloader.datset_path=x", r"did you mean dataloader.dataset_path\?"),
+        ("compile.foo=1", "option compile.foo; there are: backend, components, enable"),
+        ("dataloader.dataset=local_text dataloader.read_options.num_threads=1", "option dataloader.read_options;"),
         ("training.seq_len=long", "training.seq_len must be an integer"),
         ("training.seq_len=1000000", "exceeds max context length"),
         ("training.global_batch_size=3", "num_tokens_per_train_step must"),

@@ -6,13 +6,18 @@ transforms of the model. Conflicts between sections are left to the checks, whos
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
+import difflib
 import functools
+import re
+from collections.abc import Iterator
 from typing import Any
 
 from torchtitan.distributed.activation_remat import ActivationRematConfig
 
+from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, located
 from monarch_titan.options.overlay import changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
@@ -50,10 +55,40 @@ def apply_options(base: Any, given: SourcedValue) -> Any:
     switches = {path: settings.take(path) for path in (ASYNC_TP, BALANCED)}
     capacity = models.tokens_per_rank(config)
     config.parallelism = parallelism
-    _apply_sections(config, settings, given)
+    with _suggesting_all_names(given):
+        _apply_sections(config, settings, given)
     with located(places, given.source):
         _transform(config, switches, capacity)
     return config
+
+
+@contextlib.contextmanager
+def _suggesting_all_names(given: SourcedValue) -> Iterator[None]:
+    """Report an unknown key as the user wrote it, and also suggest keys that are not fields, such as ``enable``."""
+    try:
+        yield
+    except ConfigError as error:
+        found = re.fullmatch(r"(.*unknown option) (\S+); (?:did you mean (\S+)\?|there are: .*)", str(error))
+        if found is None or found[2].partition(".")[0] in SECTIONS:
+            raise
+        start, unknown, suggested = found.groups("")
+        key = next((key for key, _ in leaves(given) if names.is_within(names.name_in_0_4(key), unknown)), unknown)
+        table = ""
+        for name in key.split("."):
+            known = {path.removeprefix(table).partition(".")[0] for path in native_paths() if path.startswith(table)}
+            if name not in known:
+                break
+            table += f"{name}."
+        else:
+            raise  # an option of another class, such as the other kind of loader
+        path = names.name_in_0_4(table + name)
+        if path == unknown and suggested:  # it may be a field of a user's class
+            known.add(suggested.removeprefix(unknown.removesuffix(name)))
+        if names.is_within(path, unknown) and (near := difflib.get_close_matches(name, known, n=1)):
+            raise ConfigError(f"{start} {table}{name}; did you mean {table}{near[0]}?") from error
+        if table == f"{unknown}.":  # a table that only 0.3 has
+            raise ConfigError(f"{start} {table}{name}; there are: {', '.join(sorted(known))}.") from error
+        raise
 
 
 def _built_for(base: Any, length: int, parallelism: Any) -> Any:

@@ -15,7 +15,7 @@ from monarch_titan.titan.v4 import compat, datasets, param_groups
 from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.quantization import check_convertible, enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v4.text_loader import samples_per_microbatch
-from monarch_titan.titan.v4.translation import NO_GRAPHS
+from monarch_titan.titan.v4.translation import NO_GRAPHS, PIPELINE_BATCH
 
 
 def check_training(config: Any) -> None:
@@ -88,6 +88,10 @@ def notes(config: Any) -> list[str]:
     lines, view = [f"training.disable_cuda_graphs = true: {NO_GRAPHS}"], facts(config)
     if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:
         lines.append(f"{MICROBATCHES} = {count} has no effect without a pipeline: the local batch is one micro-batch")
+    elif count == 1 and view.pp > 1:
+        lines.append(
+            f"{MICROBATCHES} = 1: only one stage of the pipeline works at a time; {PIPELINE_BATCH} divides a batch"
+        )
     return (
         lines
         + unmatched_filter_notes(config)
