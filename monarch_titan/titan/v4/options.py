@@ -12,7 +12,7 @@ import dataclasses
 import difflib
 import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Generator
 from typing import Any
 
 from torchtitan.distributed.activation_remat import ActivationRematConfig
@@ -63,7 +63,7 @@ def apply_options(base: Any, given: SourcedValue) -> Any:
 
 
 @contextlib.contextmanager
-def _suggesting_all_names(given: SourcedValue) -> Iterator[None]:
+def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
     """Report an unknown key as the user wrote it, and also suggest keys that are not fields, such as ``enable``."""
     try:
         yield
