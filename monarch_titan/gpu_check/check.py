@@ -157,7 +157,7 @@ class _HostCheck:
         measurements, errors = devices.measure_all(len(self._probers), self._measure, devices.SLOW)
         for index, error in errors.items():
             yield Finding(subject=f"GPU {index}", wrong=True, message=f"cannot be used: {error}")
-        still_slow = devices.slow(measurements)
+        still_slow = devices.slow(measurements, devices.SLOW)
         for index, gpu in measurements.items():
             message = (
                 f"{gpu.name}, {gpu.memory / GIB:.0f} GiB: {gpu.teraflops:.3g} TFLOP/s, copies {gpu.gigabytes:,.0f} GB/s"
