@@ -54,7 +54,7 @@ def install(package: Package, version: str, folder: Path) -> None:
 
 def broken(folder: Path) -> list[str]:
     """Each test that fails with the packages of a folder, with its error."""
-    environment = {**os.environ, "PYTHONPATH": str(folder)}
+    environment = {**os.environ, "PYTHONPATH": str(folder), "CI": "true"}  # in CI, pytest does not cut errors
     failures = []
     for tests in QUICK:
         options = ("--quiet", "--tb=no", "-rfE", f"--maxfail={MOST_FAILURES}")

@@ -36,6 +36,12 @@ STARTED = RunStarted(
 )
 
 
+@pytest.fixture(autouse=True)
+def _tested_versions(monkeypatch):
+    """``make test-newest`` installs untested versions, and their warning is not the subject here."""
+    monkeypatch.setattr("monarch_titan.versions.untried", list)
+
+
 @pytest.fixture
 def file(tmp_path):
     path = tmp_path / "run.toml"
@@ -47,7 +53,7 @@ def test_characters_that_the_terminal_lacks_are_spelled_out(file):
     command = [sys.executable, "-m", "monarch_titan", "validate", file, "training.stepz=1", "dump_folder=\u6f22"]
     environment = os.environ | {"PYTHONIOENCODING": "ascii"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
-    assert (done.returncode, len(done.stderr.splitlines())) == (2, 1), done.stderr
+    assert (done.returncode, done.stderr.count("error: "), "Traceback" in done.stderr) == (2, 1, False), done.stderr
     assert r'dump_folder = "\u6f22"' in done.stdout
 
 
