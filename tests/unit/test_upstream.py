@@ -93,7 +93,7 @@ def test_streamed_dataset_reports_a_loaded_position_only_with_the_patch(monkeypa
 
 def test_torch_lacks_set_timeout_before_2_14():
     found = getattr(dist, "set_timeout", None)
-    has_it = found is not None and found.__module__ != compat.__name__  # another test may have installed ours
+    has_it = found is not None and found.__module__.startswith("torch.")  # another test may have installed ours
     assert has_it == (TORCH.release >= (2, 14)), (
         "torch.distributed.set_timeout is there or not against expectation: correct the version in the docstring of "
         "install_cpu_device(), or delete its set_timeout where no supported torch lacks it."
