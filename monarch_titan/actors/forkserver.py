@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
+from monarch_titan.control.timeouts import FORK_SERVER_STOP_SECONDS, IMPORT_SECONDS
 
 logger = logging.getLogger(__name__)
 
@@ -40,9 +41,6 @@ SOCKET_VARIABLE = "MONARCH_TITAN_FORK_SERVER"
 MODULE_VARIABLE = "MONARCH_TITAN_FORKED_MODULE"
 """Environment variable with a module that the fork runs like ``python -m``, instead of Monarch's main."""
 READY = b"ready"
-READY_SECONDS = 600.0
-"""Timeout for the imports, which may come from a slow disk. A failed import is reported at once."""
-STOP_SECONDS = 5.0
 
 
 class ForkServerError(RuntimeError):
@@ -79,7 +77,7 @@ class ForkServer:
         """The server's process id, or None if it is not running."""
         return self._server.pid if self._server and self._server.exit_code is None else None
 
-    async def ready(self, timeout: float = READY_SECONDS) -> None:
+    async def ready(self, timeout: float = IMPORT_SECONDS) -> None:
         """Wait until procs can be forked. Restarts a server that has died since it was last ready.
 
         Raises:
@@ -188,7 +186,7 @@ class _ServerProcess:
     def stop(self) -> None:
         self.lifeline.close()
         try:
-            self.process.wait(STOP_SECONDS)
+            self.process.wait(FORK_SERVER_STOP_SECONDS)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()

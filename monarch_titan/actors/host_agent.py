@@ -25,6 +25,7 @@ import psutil
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import MODULE_VARIABLE, SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.actors.process_exit import describe_exit, watched
+from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECONDS, GPU_CHECK_SECONDS
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.contracts import ADDRESS, HOST_NAME, reserved_port
@@ -32,14 +33,8 @@ from monarch_titan.launch.contracts import ADDRESS, HOST_NAME, reserved_port
 INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK", "MONARCH_TITAN_HOST")
 """Environment variables in which schedulers give the index of a host within its job."""
 
-CONTROLLER_WAIT_SECONDS = 120.0
-"""Time without a controller after which the agent exits."""
-
-CONNECT_SECONDS = 3.0
 
 GPU_CHECK = "monarch_titan.gpu_check.devices"
-GPU_CHECK_SECONDS = 120.0
-"""Timeout of the GPU check, after which a GPU counts as hung."""
 
 
 async def serve(folder: Path, job: str | None) -> int:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from monarch_titan import upstream
 from monarch_titan.control.files import COLOURS
+from monarch_titan.control.timeouts import REPORT_SECONDS, STOP_SECONDS
 
 if TYPE_CHECKING:
     from monarch.actor import MeshFailure
@@ -31,12 +32,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-STOP_SECONDS = 20.0
-"""Timeout for stopping a mesh. With a frozen process Monarch takes 4 to 5 s; far more means that it has lost track."""
-
-REPORT_SECONDS = 5.0
-"""Longest wait for Monarch's report of a dead process. It usually comes within one supervision poll (see
-``upstream.MONARCH_ENVIRONMENT``), and later on a busy host."""
 
 PR_SET_PDEATHSIG = 1
 

@@ -37,12 +37,8 @@ from monarch_titan.control.contracts import DataPositions, Failure, Launch, Ligh
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
 from monarch_titan.control.tasks import cancel
+from monarch_titan.control.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
 from monarch_titan.launch.contracts import ADDRESS, MeshAllocation, reserved_port
-
-# Time to wait after an exception for a process death that explains it.
-CAUSE_SECONDS = 0.7
-# The same wait if a rank is silent and another host has to report its death.
-REMOTE_CAUSE_SECONDS = 15.0
 
 HUNG = "it hung: it does not answer"
 

@@ -23,10 +23,7 @@ from monarch_titan.control.recovery import Action
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.spares import Launched, Spares
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
-
-QUEUE_SECONDS = 5.0
-"""Wait after which a replica without hosts counts as queued; idle hosts arrive sooner. The run does not wait for a
-queued replica, even at the end, and the replica heals when it starts."""
+from monarch_titan.control.timeouts import QUEUE_SECONDS
 
 
 class ReplicaLauncher:

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.control.files import write_atomically
+from monarch_titan.control.timeouts import ANSWER_SECONDS
 
 logger = logging.getLogger(__name__)
 
@@ -27,9 +28,6 @@ LOCK = "run.lock"
 
 # Interval at which a run checks for requests.
 POLL_SECONDS = 1.0
-
-# Timeout for the answer.
-ANSWER_SECONDS = 15.0
 
 
 class Refused(ValueError):

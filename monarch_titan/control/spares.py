@@ -10,10 +10,8 @@ from monarch_titan.control.contracts import Allocation, Cluster, Failure, Launch
 from monarch_titan.control.events import Event, SpareFailed
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.control.timeouts import ASSIGN_SECONDS
 from monarch_titan.errors import one_line
-
-# A spare that takes longer to accept its assignment is discarded.
-ASSIGN_SECONDS = 5.0
 
 
 @dataclass(slots=True)

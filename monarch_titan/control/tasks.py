@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable, Generator, Iterable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from monarch_titan.control.timeouts import TELL_SECONDS
+
 T = TypeVar("T")
 
-# A replica that takes longer to answer an order is failing.
-TELL_SECONDS = 5.0
 
 COALESCE_SECONDS = 0.01
 """Notifications within this interval are coalesced. In an outer step each of a thousand ranks reports several changes,

@@ -23,18 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.control.files import write_atomically
-
-EXIT_CODE_SECONDS = 3.0
-"""Timeout for an agent to report the exit code of a process."""
-
-HEARTBEAT_SECONDS = 0.5
-"""Interval at which both ends send heartbeats."""
-
-TIMEOUT_SECONDS = 5.0
-"""Heartbeat timeout. Time during which this host was suspended does not count."""
-
-PROBE_AFTER_SECONDS = 1.0
-"""Time without a heartbeat after which the other end is probed, to tell a busy host from an unreachable one."""
+from monarch_titan.control.timeouts import EXIT_CODE_SECONDS, HEARTBEAT_SECONDS, PROBE_AFTER_SECONDS, SILENCE_SECONDS
 
 HOSTS_FILE = "hosts.json"
 
@@ -75,7 +64,7 @@ class AgentConnection:
     async def _read_line(self, unreachable: Callable[[], Awaitable[bool]] | None) -> bytes:
         reading = asyncio.ensure_future(self._reader.readline())
         try:
-            for beat in range(1, 1 + math.ceil(TIMEOUT_SECONDS / HEARTBEAT_SECONDS)):
+            for beat in range(1, 1 + math.ceil(SILENCE_SECONDS / HEARTBEAT_SECONDS)):
                 await asyncio.wait([reading], timeout=HEARTBEAT_SECONDS)
                 overdue = beat * HEARTBEAT_SECONDS >= PROBE_AFTER_SECONDS and not reading.done()
                 if overdue and unreachable is not None and await unreachable() and not reading.done():
@@ -85,7 +74,7 @@ class AgentConnection:
                         self.last_received = time.monotonic()
                         return data
                     raise ConnectionLost("connection lost")
-            raise ConnectionLost(f"no heartbeat for {TIMEOUT_SECONDS:g} s")
+            raise ConnectionLost(f"no heartbeat for {SILENCE_SECONDS:g} s")
         except OSError as error:
             raise ConnectionLost(f"connection lost: {error.strerror}") from error
         finally:

@@ -17,8 +17,8 @@ from monarch_titan import upstream
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, HostsLent
 from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, PROBE_SECONDS, RECONNECT_SECONDS, REPLACEMENT_SECONDS
 from monarch_titan.launch.agent_connection import (
-    HEARTBEAT_SECONDS,
     AgentConnection,
     ConnectionLost,
     ControllerEndpoint,
@@ -37,15 +37,6 @@ AGENT = [sys.executable, "-m", "monarch_titan.actors.host_agent"]
 POLL_SECONDS = 2.0
 """Interval at which the scheduler is asked why a job is pending."""
 
-RECONNECT_SECONDS = 30.0
-"""Time that the lost hosts of a running job get to reconnect. The link may be down only briefly, and new hosts can take
-hours."""
-
-PROBE_SECONDS = 0.7
-"""Timeout of a TCP probe, which a host's kernel answers however busy its processes are."""
-
-REPLACEMENT_SECONDS = 600.0
-"""Longest wait for other hosts before excluded hosts are used again."""
 
 RENEWAL_WINDOW = 0.5, 0.9
 """Fractions of a job's time between which its replica moves to a new job. Jobs that started together must not end

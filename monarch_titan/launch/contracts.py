@@ -12,12 +12,11 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from monarch_titan.control.contracts import Allocation, Launcher, LaunchError
+from monarch_titan.control.timeouts import COMMAND_SECONDS
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-COMMAND_SECONDS = 60.0
-"""Timeout of a scheduler's command."""
 
 ADDRESS = "MONARCH_TITAN_ADDRESS"
 """Environment variable with the address at which other hosts reach this host."""

@@ -11,12 +11,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from monarch_titan.control.timeouts import SSH_RECONNECT_SECONDS
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import JobEnded
 from monarch_titan.options.schedulers import Ssh as Options
-
-RECONNECT_SECONDS = 20.0
-"""Time that the hosts of a previous controller get to reconnect."""
 
 
 class Ssh:
@@ -64,7 +62,7 @@ class Ssh:
         for process in self._running.get(job, ()):
             if process.returncode is not None:
                 raise JobEnded(f"{job}: exit code {process.returncode}")
-        if job not in self._running and time.monotonic() - self._started > RECONNECT_SECONDS:
+        if job not in self._running and time.monotonic() - self._started > SSH_RECONNECT_SECONDS:
             raise JobEnded(f"{job} did not reconnect")
         return ""
 

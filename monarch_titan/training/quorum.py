@@ -12,6 +12,7 @@ import torchft
 
 from monarch_titan import upstream
 from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
+from monarch_titan.control.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
@@ -28,8 +29,6 @@ NEEDS_STATE = -1
 # Pause before the next quorum if no peer in the last one had a state to heal from.
 ASK_AGAIN_SECONDS = 0.5
 
-# Time to wait for the controller's failure report, which arrives after the connection to the peer breaks.
-FAILURE_REPORT_SECONDS = 3.0
 
 # Retries of the manager's server for an unresponsive lighthouse. In practice the quorum timeout ends them.
 LIGHTHOUSE_RETRIES = 1_000_000

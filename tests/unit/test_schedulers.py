@@ -113,7 +113,7 @@ def test_machines_of_an_earlier_controller_are_not_free(tmp_path, monkeypatch):
         assert await lent.submit("replica1", 1, ["x"]) == "n1"
         with pytest.raises(JobEnded, match="1 hosts are needed, and 0 of"):
             await lent.submit("replica2", 1, ["x"])
-        monkeypatch.setattr(ssh, "RECONNECT_SECONDS", 0.0)
+        monkeypatch.setattr(ssh, "SSH_RECONNECT_SECONDS", 0.0)
         with pytest.raises(JobEnded, match="n0 did not reconnect"):
             await lent.pending_reason("n0")
         await lent.cancel("n0")

@@ -1,0 +1,108 @@
+"""Every fixed timeout between processes, and the order that these timeouts and the options must keep.
+
+``python -m tests.pages`` writes docs/timeouts.md from this module. A comment line starts a section of that page.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+# Hosts and the controller
+
+HEARTBEAT_SECONDS = 0.5
+"""Interval of the heartbeats between a host and the controller."""
+
+PROBE_AFTER_SECONDS = 1.0
+"""Silence after which the other end is probed, to tell a busy host from an unreachable one."""
+
+PROBE_SECONDS = 0.7
+"""Timeout of a TCP probe, which a host's kernel answers however busy its processes are."""
+
+SILENCE_SECONDS = 5.0
+"""Silence after which the connection between a host and the controller is lost. A suspension does not count."""
+
+CONNECT_SECONDS = 3.0
+"""Timeout of one attempt to connect to the controller."""
+
+SSH_RECONNECT_SECONDS = 20.0
+"""Time that ssh hosts get to connect to a restarted controller before they are started again."""
+
+RECONNECT_SECONDS = 30.0
+"""Time that lost hosts get to reconnect before their job is cancelled. New hosts can take hours."""
+
+CONTROLLER_WAIT_SECONDS = 120.0
+"""Time without a controller after which a host is released."""
+
+GPU_CHECK_SECONDS = 120.0
+"""Timeout of a host's GPU check, after which a GPU counts as hung."""
+
+# Schedulers
+
+COMMAND_SECONDS = 60.0
+"""Timeout of a scheduler's command."""
+
+QUEUE_SECONDS = 5.0
+"""Time after which a replica without hosts counts as queued. The run does not wait for a queued replica."""
+
+REPLACEMENT_SECONDS = 600.0
+"""Longest wait for other hosts before excluded hosts are used again."""
+
+# Processes
+
+IMPORT_SECONDS = 600.0
+"""Timeout of the fork server's imports, which may come from a slow disk. A failed import is reported at once."""
+
+FORK_SERVER_STOP_SECONDS = 5.0
+"""Time that the fork server gets to exit before it is killed."""
+
+STOP_SECONDS = 20.0
+"""Timeout for stopping a replica's processes. Monarch needs several seconds if a process is frozen."""
+
+REPORT_SECONDS = 5.0
+"""Longest wait for Monarch's report of a dead process."""
+
+EXIT_CODE_SECONDS = 3.0
+"""Timeout for a host to report the exit code of a process."""
+
+CAUSE_SECONDS = 0.7
+"""Wait after a rank's error for the death of another rank, which would be the real cause."""
+
+REMOTE_CAUSE_SECONDS = 15.0
+"""Wait after a rank's error for another host to report the death of a silent rank."""
+
+# Replicas
+
+TELL_SECONDS = 5.0
+"""Timeout of a notification from the controller to a replica."""
+
+ASSIGN_SECONDS = 5.0
+"""Timeout for a spare to accept the place of a failed replica."""
+
+FAILURE_REPORT_SECONDS = 3.0
+"""Wait for the controller's failure report after the connection to a peer breaks."""
+
+ALIGN_SECONDS = 600.0
+"""Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
+
+# Commands
+
+ANSWER_SECONDS = 15.0
+"""Timeout for a run to answer a command such as ``scale`` or ``stop``."""
+
+
+class Order(NamedTuple):
+    """Two timeouts, each named by its constant or option, of which the first must be shorter."""
+
+    shorter: str
+    longer: str
+    otherwise: str
+
+
+ORDERS = (
+    Order("HEARTBEAT_SECONDS", "PROBE_AFTER_SECONDS", "healthy hosts are probed"),
+    Order("PROBE_AFTER_SECONDS", "SILENCE_SECONDS", "a dead host is noticed late"),
+    Order("SILENCE_SECONDS", "RECONNECT_SECONDS", "a job is cancelled before its hosts try to reconnect"),
+    Order("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
+    Order("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
+    Order("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
+)
