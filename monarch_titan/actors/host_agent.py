@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.metadata
-import json
 import os
 import signal
 import socket
@@ -18,23 +16,17 @@ import sys
 import time
 from collections.abc import Generator
 from pathlib import Path
-from typing import Any
 
 import psutil
 
 from monarch_titan import upstream
-from monarch_titan.actors.forkserver import MODULE_VARIABLE, SOCKET_VARIABLE, ForkServer, ForkServerError
-from monarch_titan.actors.process_exit import describe_exit, watched
-from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECONDS, GPU_CHECK_SECONDS
+from monarch_titan.actors.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
+from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.actors.process_exit import watched
+from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECONDS
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
-from monarch_titan.launch.contracts import ADDRESS, HOST_NAME, reserved_port
-
-INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK", "MONARCH_TITAN_HOST")
-"""Environment variables in which schedulers give the index of a host within its job."""
-
-
-GPU_CHECK = "monarch_titan.gpu_check.devices"
+from monarch_titan.launch.contracts import ADDRESS, reserved_port
 
 
 async def serve(folder: Path, job: str | None) -> int:
@@ -85,31 +77,23 @@ class HostAgent:
         self._folder, self._job, self._stop = folder, job, stop
         log = folder / "hosts" / f"{job or socket.gethostname()}.forkserver.log"
         self._fork_server: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
-        self._gpu_report: dict[str, Any] | None = None
-        """Cached result of the GPU check."""
+        self._gpus = GpuCheck()
 
     async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
         try:
-            index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
-            name = os.environ.get(HOST_NAME) or socket.gethostname()
-            connection.send(word=endpoint.token, job=self._job, place=index, host=name)
+            connection.send(word=endpoint.token, **identity(self._job))
             request = await connection.receive()
             if "release" in request:
                 return None
-            if (missing := _unmet_requirement(**request["needs"])) is not None:
+            if (missing := unmet_requirement(**request["needs"])) is not None:
                 connection.send(unfit=missing)
                 return missing
             environment, start = await self._prepare(connection.local_address, **request["start"])
-            devices: list[str] = []
-            if needed := request["accelerators"]:
-                report = self._gpu_report = self._gpu_report or await _check_gpus(environment, start)
-                devices = report["devices"]
-                if devices and len(devices) < needed:
-                    report["wrong"] = [f"it has {len(devices)} of the {needed} GPUs that a replica needs on a host"]
-                if report["wrong"]:
-                    connection.send(ill=(fault := "; ".join(report["wrong"])))
-                    return fault
+            devices, fault = await self._gpus.check(request, environment, start)
+            if fault is not None:
+                connection.send(ill=fault)
+                return fault
             with _worker(connection.local_address, environment) as (port, worker):
                 connection.send(address=connection.local_address, port=port, start=start, devices=devices)
                 return await self._follow_orders(connection, worker)
@@ -210,33 +194,6 @@ def _kill_session(leader: int) -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             if os.getsid(pid) == leader:
                 os.kill(pid, signal.SIGKILL)
-
-
-async def _check_gpus(environment: dict[str, str], start: list[str]) -> dict[str, Any]:
-    """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
-    command = start if SOCKET_VARIABLE in environment else [*start, "-m", GPU_CHECK]
-    variables = {**environment, MODULE_VARIABLE: GPU_CHECK}
-    process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=subprocess.PIPE)
-    try:
-        output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
-        cause = describe_exit(process.returncode or 0)
-        if not process.returncode:
-            return dict(json.loads(output.splitlines()[-1]))
-    except TimeoutError:
-        process.kill()
-        cause = f"no answer within {GPU_CHECK_SECONDS:g} s"
-    return {"devices": [], "wrong": [f"its GPU check failed: {cause}"]}
-
-
-def _unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
-    """Describe the first missing file or mismatched package version; return None if there is none."""
-    for file in files:
-        if not Path(file).exists():
-            return f"it cannot find {file}"
-    for package, version in versions.items():
-        if (installed := importlib.metadata.version(package)) != version:
-            return f"it has {package} {installed}, but the controller has {version}"
-    return None
 
 
 def _interface(address: str) -> str | None:

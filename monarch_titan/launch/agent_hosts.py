@@ -3,57 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import hmac
 import os
 import secrets
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, HostsLent
+from monarch_titan.control.events import Event
 from monarch_titan.control.tasks import ConditionSignal
-from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, PROBE_SECONDS, RECONNECT_SECONDS, REPLACEMENT_SECONDS
+from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, PROBE_SECONDS
 from monarch_titan.launch.agent_connection import (
     AgentConnection,
     ConnectionLost,
     ControllerEndpoint,
     Host,
     Job,
-    describe_gpus,
 )
-from monarch_titan.launch.contracts import CommandFailed, JobEnded, Scheduler
+from monarch_titan.launch.contracts import Scheduler
+from monarch_titan.launch.job_queue import JobQueue
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
-
-AGENT = [sys.executable, "-m", "monarch_titan.actors.host_agent"]
-"""Command of the host agent. All hosts have the same paths as the controller."""
-
-POLL_SECONDS = 2.0
-"""Interval at which the scheduler is asked why a job is pending."""
-
-
-RENEWAL_WINDOW = 0.5, 0.9
-"""Fractions of a job's time between which its replica moves to a new job. Jobs that started together must not end
-together, because a replica that moves heals from the others."""
-
-
-def agent_command(folder: Path, job: str) -> list[str]:
-    """Return the command that each host of a job runs."""
-    return [*AGENT, str(folder), job]
-
-
-class HostFaulty(JobEnded):
-    """A host failed the GPU check for the first time, so the job is resubmitted without it."""
-
-
-class HostsUnfit(LaunchError):
-    """The hosts cannot train this run, and other hosts would fail in the same way."""
 
 
 class AgentLauncher:
@@ -82,13 +55,13 @@ class AgentLauncher:
         log: Callable[[Event], None],
     ) -> None:
         self.address = address
-        self._scheduler, self._folder, self._hosts_per_job = scheduler, folder, hosts
+        self._folder, self._hosts_per_job = folder, hosts
         self._start, self._needs, self._gpus, self._log = start, needs, gpus, log
         self._changes = ConditionSignal()
         self._jobs: dict[str, Job] = {}
-        self._has_allocated = False
-        self._excluded: dict[str, str] = {}
-        """Name of an excluded host -> reason."""
+        self.queue = JobQueue(
+            scheduler, folder, self._jobs, self._changes, hosts=hosts, save=self._write_endpoint, log=log
+        )
         self._connections: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> AgentLauncher:
@@ -99,7 +72,7 @@ class AgentLauncher:
         (self._folder / "hosts").mkdir(exist_ok=True)
         previous = ControllerEndpoint.read(self._folder)
         self._token = secrets.token_urlsafe(24) if previous is None else previous.token
-        self._jobs = {} if previous is None else {name: Job(name, number) for name, number in previous.jobs.items()}
+        self._jobs |= {} if previous is None else {name: Job(name, number) for name, number in previous.jobs.items()}
         try:
             self._server = await asyncio.start_server(
                 self._on_connect, self.address, 0 if previous is None else previous.port
@@ -111,7 +84,7 @@ class AgentLauncher:
 
     async def __aexit__(self, *_: object) -> None:
         for job in list(self._jobs.values()):
-            await self._cancel(job)
+            await self.queue.cancel(job)
         self._server.close()
         for task in self._connections:
             task.cancel()
@@ -126,131 +99,18 @@ class AgentLauncher:
 
     async def allocate(self, name: str) -> JobHosts:
         """Return the hosts of an idle job, or submit a new job and wait for its hosts."""
-        while True:
-            with contextlib.suppress(HostFaulty):
-                return await self._try_allocate(name)
-
-    async def _try_allocate(self, name: str) -> JobHosts:
-        while (job := next((job for job in self._jobs.values() if not job.allocated), None)) is not None:
-            job.allocated = True
-            with contextlib.suppress(LaunchError, JobEnded, TimeoutError):
-                async with asyncio.timeout(RECONNECT_SECONDS if job.lost else None):
-                    return await self._wait_for_hosts(job)
-            await self._cancel(job)
-        if self._excluded:
-            try:
-                async with asyncio.timeout(REPLACEMENT_SECONDS):
-                    return await self._wait_for_hosts(await self._submit(name))
-            except HostsUnfit:
-                raise
-            except (LaunchError, TimeoutError):
-                self._excluded.clear()  # excluded hosts are better than none
-        try:
-            return await self._wait_for_hosts(await self._submit(name))
-        except LaunchError as error:
-            if self._has_allocated:  # the same request worked before, so the obstacle may be removed
-                raise JobEnded(str(error)) from error
-            raise
-
-    async def _submit(self, name: str) -> Job:
-        name = next(
-            each for each in (name, *(f"{name}-{suffix}" for suffix in range(2, 10**6))) if each not in self._jobs
-        )
-        number = await self._scheduler.submit(
-            name, self._hosts_per_job, agent_command(self._folder, name), list(self._excluded)
-        )
-        job = self._jobs[name] = Job(name, number, allocated=True)
-        self._write_endpoint()
-        return job
-
-    async def _wait_for_hosts(self, job: Job) -> JobHosts:
-        """Wait until all hosts of a job are ready. Cancels the job if that fails."""
-        logged_reason, polls = None, 0
-        try:
-            while not (hosts := job.ready_hosts(self._hosts_per_job)):
-                if job.unfit is not None:
-                    raise HostsUnfit(job.unfit)
-                if job.faulty is not None:
-                    raise self._faulty_host_error(*job.faulty)
-                try:
-                    reason = await self._scheduler.pending_reason(job.number) or "its hosts are starting"
-                except CommandFailed as failure:
-                    reason = str(failure)
-                except JobEnded as ended:
-                    raise JobEnded(f"{ended}, log: hosts/{job.name}.log") from ended
-                polls += 1
-                if polls > 1 and reason != logged_reason:
-                    logged_reason = reason
-                    self._log(HostsAwaited(job=job.name, number=job.number, reason=reason))
-                settled = lambda: bool(job.unfit or job.faulty or job.ready_hosts(self._hosts_per_job))  # noqa: E731
-                await self._changes.until(settled, within=POLL_SECONDS)
-        except BaseException:
-            await self._cancel(job)
-            raise
-        self._has_allocated = True
-        names, devices = [host.name for host in hosts], [describe_gpus(host.devices) for host in hosts]
-        self._log(HostsLent(job=job.name, number=job.number, hosts=names, devices=devices))
-        return JobHosts(self, job, hosts)
-
-    def _faulty_host_error(self, host: str, cause: str) -> Exception:
-        """Exclude a faulty host and return the error for its allocation.
-
-        If two hosts fail in the same way and none has passed, the run asks for too much, and the error is permanent.
-        """
-        same_fault = [name for name, reason in self._excluded.items() if reason == cause and name != host]
-        if same_fault and not self._has_allocated:
-            return HostsUnfit(f"hosts {same_fault[0]} and {host}: {cause}")
-        known = host in self._excluded
-        self._exclude([host], cause)
-        return (JobEnded if known else HostFaulty)(f"host {host}: {cause}")
-
-    def _exclude(self, hosts: list[str], reason: str) -> None:
-        """Exclude hosts from future jobs."""
-        if new := [host for host in hosts if host not in self._excluded]:
-            self._excluded |= dict.fromkeys(new, reason)
-            self._log(HostsLeftOut(hosts=new, reason=reason))
-
-    async def near_time_limit(self, job: Job) -> None:
-        """Return when a successor of the job is ready, or when the replica has to leave without one."""
-        left = await self._seconds_left(job)
-        allocated = [each for each in self._jobs.values() if each.allocated]
-        first, last = RENEWAL_WINDOW
-        slot = left * (last - first) / len(allocated)
-        await asyncio.sleep(left * first + slot * allocated.index(job))
-        with contextlib.suppress(Exception):  # the replica has to leave even without a successor
-            async with asyncio.timeout(slot):
-                if (successor := job.successor) is None:
-                    successor = job.successor = await self._submit(job.name.partition("-")[0])
-                    successor.allocated = False
-                await self._changes.until(lambda: bool(successor.ready_hosts(self._hosts_per_job)))
-
-    async def _seconds_left(self, job: Job) -> float:
-        """Return the time until the job's limit. Never returns for a job without a limit."""
-        while True:
-            with contextlib.suppress(CommandFailed):
-                left = await self._scheduler.seconds_left(job.number)
-                return await asyncio.Future() if left is None else left
-            await asyncio.sleep(POLL_SECONDS)
+        return JobHosts(self, *await self.queue.allocate(name))
 
     async def release(self, job: Job, *, bad: bool) -> None:
         """Cancel a job, or keep it for the next allocation if it has lost hosts, which may reconnect."""
         if hosts := job.ready_hosts(self._hosts_per_job):
             if bad:
-                self._exclude([host.name for host in hosts], "a replica failed there again and again")
-            await self._cancel(job)
+                self.queue.exclude([host.name for host in hosts], "a replica failed there again and again")
+            await self.queue.cancel(job)
             return
         connected, job.hosts, job.allocated, job.lost = job.hosts, {}, False, True
         for host in filter(None, connected.values()):
             host.connection.close()  # the agent kills its processes and reconnects
-
-    async def _cancel(self, job: Job) -> None:
-        if self._jobs.pop(job.name, None) is None:
-            return
-        self._write_endpoint()
-        for host in filter(None, job.hosts.values()):
-            host.connection.send(release=True)
-        with contextlib.suppress(Exception):  # agents without a controller exit by themselves
-            await self._scheduler.cancel(job.number)
 
     def signal(self, host: str, pid: int, number: int) -> None:
         """Send a signal to a process on a host."""
@@ -368,7 +228,7 @@ class JobHosts:
 
     async def near_time_limit(self) -> None:
         assert self._job is not None
-        await self._launcher.near_time_limit(self._job)
+        await self._launcher.queue.near_time_limit(self._job)
 
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None

@@ -12,8 +12,9 @@ import psutil
 
 from monarch_titan import upstream
 from monarch_titan.control.events import Event
-from monarch_titan.launch.agent_hosts import AgentLauncher, agent_command
+from monarch_titan.launch.agent_hosts import AgentLauncher
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
+from monarch_titan.launch.job_queue import agent_command
 from monarch_titan.launch.kubernetes import Kubernetes, label
 from monarch_titan.launch.local import LocalLauncher, local_devices
 from monarch_titan.launch.skypilot import SkyPilot

@@ -21,7 +21,7 @@ import monarch_titan.run  # noqa: F401
 from monarch_titan import upstream
 from monarch_titan.actors import forkserver
 from monarch_titan.gpu_check import check, devices
-from monarch_titan.launch import agent_hosts
+from monarch_titan.launch import job_queue
 from monarch_titan.launch.local import LocalLauncher
 from tests.integration.network import address, enter
 from tests.integration.warm import CLIENT, NAMESPACE
@@ -41,7 +41,7 @@ def main() -> None:
     if os.environ.get(NAMESPACE):
         LocalLauncher.address = address()
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
-    forkserver.SERVER, agent_hosts.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, agent_hosts.AGENT[-1]]
+    forkserver.SERVER, job_queue.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, job_queue.AGENT[-1]]
     check.TRAIN = [*warm, *check.TRAIN[2:]]
     devices.SLOW = 0.4  # simulated GPUs share busy cores; a slow one runs at a tenth of the rate
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

@@ -1,0 +1,75 @@
+"""The identity of a host, and the checks that it must pass before it trains: files, versions and GPUs."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.metadata
+import json
+import os
+import socket
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.actors.forkserver import MODULE_VARIABLE, SOCKET_VARIABLE
+from monarch_titan.actors.process_exit import describe_exit
+from monarch_titan.control.timeouts import GPU_CHECK_SECONDS
+from monarch_titan.launch.contracts import HOST_NAME
+
+INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK", "MONARCH_TITAN_HOST")
+"""Environment variables in which schedulers give the index of a host within its job."""
+
+
+GPU_CHECK = "monarch_titan.gpu_check.devices"
+
+
+def identity(job: str | None) -> dict[str, Any]:
+    """Return the fields with which this host introduces itself to the controller."""
+    index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
+    return {"job": job, "place": index, "host": os.environ.get(HOST_NAME) or socket.gethostname()}
+
+
+class GpuCheck:
+    """Checks this host's GPUs once, and keeps the result for later connections."""
+
+    def __init__(self) -> None:
+        self._report: dict[str, Any] | None = None
+
+    async def check(
+        self, request: dict[str, Any], environment: dict[str, str], start: list[str]
+    ) -> tuple[list[str], str | None]:
+        """Return the names of the GPUs, and the reason if they do not meet the controller's request."""
+        if not (needed := request["accelerators"]):
+            return [], None
+        report = self._report = self._report or await _check_gpus(environment, start)
+        devices = report["devices"]
+        if devices and len(devices) < needed:
+            return devices, f"it has {len(devices)} of the {needed} GPUs that a replica needs on a host"
+        return devices, "; ".join(report["wrong"]) or None
+
+
+async def _check_gpus(environment: dict[str, str], start: list[str]) -> dict[str, Any]:
+    """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
+    command = start if SOCKET_VARIABLE in environment else [*start, "-m", GPU_CHECK]
+    variables = {**environment, MODULE_VARIABLE: GPU_CHECK}
+    process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=subprocess.PIPE)
+    try:
+        output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
+        cause = describe_exit(process.returncode or 0)
+        if not process.returncode:
+            return dict(json.loads(output.splitlines()[-1]))
+    except TimeoutError:
+        process.kill()
+        cause = f"no answer within {GPU_CHECK_SECONDS:g} s"
+    return {"devices": [], "wrong": [f"its GPU check failed: {cause}"]}
+
+
+def unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
+    """Describe the first missing file or mismatched package version; return None if there is none."""
+    for file in files:
+        if not Path(file).exists():
+            return f"it cannot find {file}"
+    for package, version in versions.items():
+        if (installed := importlib.metadata.version(package)) != version:
+            return f"it has {package} {installed}, but the controller has {version}"
+    return None
