@@ -9,6 +9,7 @@ import sys
 
 from monarch_titan import titan
 from monarch_titan.cli import run_and_report
+from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
 __all__ = ["deepseek_v3_debug_diloco", "llama3_debug_diloco"]
@@ -28,6 +29,7 @@ def _debug(module: str) -> MonarchTrainer.Config:
     config = as_monarch(titan.debug_config(module))
     config.torchtitan.module, config.torchtitan.config = "monarch_titan", f"{module}_debug_diloco"
     config.monarch.num_replicas, config.monarch.procs_per_host = 3, 2
+    extend_collective_timeouts(config, lambda _: False)
     return config
 
 

@@ -41,6 +41,8 @@ RENAMED = {
     "monarch.hosts": "monarch.ssh",
     "monarch.kubernetes.claim": "monarch.kubernetes.pvc",
     "monarch.kubernetes.queue": "monarch.kubernetes.kueue_queue",
+    "monarch.lighthouse.join_timeout_ms": "monarch.lighthouse.max_join_wait_ms",
+    "monarch.quorum_timeout_seconds": "monarch.max_quorum_wait_seconds",
     "monarch.recovery.hang_seconds": "monarch.recovery.hang_timeout_seconds",
     "monarch.recovery.hang_steps": "monarch.recovery.hang_timeout_factor",
     "monarch.recovery.pause_seconds": "monarch.recovery.stall_timeout_seconds",
@@ -49,6 +51,12 @@ RENAMED = {
 """Options and sections. Only the last part of a path may change."""
 
 RENAMED_VALUES = {("monarch.scheduler", "hosts"): "ssh"}
+
+FORMER_DEFAULTS = {
+    ("monarch.lighthouse.join_timeout_ms", "60000"): None,
+    ("monarch.quorum_timeout_seconds", "600"): 86_400,
+}
+"""Old name and value -> today's default. Stored ``config.toml`` files contain these values, which are too short."""
 
 MOVED_CONFIGS = {
     ("monarch_titan", "llama3_debugmodel"): "llama3",
@@ -86,6 +94,11 @@ def new_value(path: str, value: Any) -> Any:
     return RENAMED_VALUES.get((path, value), value) if isinstance(value, str) else value
 
 
+def meant_value(old_path: str, value: Any) -> Any:
+    """Return the value that an option takes if it is set under its old name."""
+    return FORMER_DEFAULTS.get((old_path, str(value)), value)
+
+
 def renamed_keys(section: str) -> dict[str, str]:
     """Return the old and new names of the keys directly in a section."""
     pairs = [(old, new) for old, new in RENAMED.items() if old.rpartition(".")[0] == section]
@@ -108,7 +121,7 @@ class OldNames(ABCMeta):
         for old, new in keys.items():
             if old in namespace and not isinstance(namespace[old], _Alias):
                 setattr(cls, new, namespace[old])
-            setattr(cls, old, _Alias(new))
+            setattr(cls, old, _Alias(f"{cls.SECTION}.{old}", new))
         if not bases:
             type.__setattr__(cls, "__setattr__", _set_new_value)
 
@@ -120,14 +133,14 @@ class OldNames(ABCMeta):
 class _Alias:
     """An attribute that reads and writes another one."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
+    def __init__(self, old_path: str, name: str) -> None:
+        self._old_path, self._name = old_path, name
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else getattr(instance, self._name)
 
     def __set__(self, instance: object, value: Any) -> None:
-        setattr(instance, self._name, value)
+        setattr(instance, self._name, meant_value(self._old_path, value))
 
 
 def _set_new_value(self: Any, name: str, value: Any) -> None:
@@ -141,7 +154,7 @@ def _with_old_keywords(init: Callable[..., None], section: str) -> Callable[...,
     def wrapper(self: object, *arguments: Any, **options: Any) -> None:
         for old in keys.keys() & options.keys():
             # The old name wins: dataclasses.replace() also passes the previous value, under the new name.
-            options[keys[old]] = options.pop(old)
+            options[keys[old]] = meant_value(f"{section}.{old}", options.pop(old))
         init(self, *arguments, **options)
 
     return wrapper

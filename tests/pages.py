@@ -1,6 +1,6 @@
 """Pages that say what docstrings say: ``python -m tests.pages`` writes them, and a test compares them.
 
-They list all options and all rooms.
+They list all options, timeouts and rooms.
 """
 
 from __future__ import annotations
@@ -9,11 +9,13 @@ import ast
 import dataclasses
 import inspect
 import json
+import re
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.control import timeouts
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from tests.unit.test_imports import LAYERS
 
@@ -95,7 +97,29 @@ def architecture() -> str:
     return f"{before}{mark}{rooms()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
 
 
-PAGES = {"options.md": options, "architecture.md": architecture}
+def timeout_page() -> str:
+    """``docs/timeouts.md``."""
+    lines = [
+        "# Timeouts",
+        "",
+        "The first timeout of each row must be shorter than the second. If your [options](options.md) break a rule,",
+        "`validate` and `train` name both timeouts.",
+        "",
+        "| shorter | longer | otherwise |",
+        "|---|---|---|",
+        *(f"| `{order.shorter}` | `{order.longer}` | {order.otherwise} |" for order in timeouts.ORDERS),
+        "",
+        "## Fixed timeouts",
+        "",
+        "| name | seconds | meaning |",
+        "|---|---|---|",
+    ]
+    for name, text in re.findall(r'^(\w+_SECONDS) = [^\n]*\n"""(.*?)"""', inspect.getsource(timeouts), re.M | re.S):
+        lines.append(f"| `{name}` | {getattr(timeouts, name):g} | {_sentences(text)} |")
+    return "\n".join([*lines, ""])
+
+
+PAGES = {"timeouts.md": timeout_page, "options.md": options, "architecture.md": architecture}
 
 if __name__ == "__main__":
     for name, page in PAGES.items():

@@ -132,7 +132,7 @@ class MonarchCluster:
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseProcess:
         options = self._config.monarch.lighthouse
-        options = dataclasses.replace(options, join_timeout_ms=self._config.monarch.join_timeout_ms)
+        options = dataclasses.replace(options, max_join_wait_ms=self._config.monarch.join_timeout_ms)
         lighthouse = await LighthouseProcess.launch(
             await self._starter.command(),
             self._launcher.address,

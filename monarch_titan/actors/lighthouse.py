@@ -65,7 +65,7 @@ class LighthouseActor(Actor):
         self.server = LighthouseServer(
             bind=f"{hostname if hostname == upstream.LOOPBACK else '[::]'}:{port}",
             min_replicas=min_replicas,
-            join_timeout_ms=options.join_timeout_ms,
+            join_timeout_ms=options.max_join_wait_ms,
             quorum_tick_ms=options.quorum_tick_ms,
             heartbeat_timeout_ms=options.heartbeat_timeout_ms,
         )

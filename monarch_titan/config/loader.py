@@ -19,6 +19,7 @@ from monarch_titan.config import legacy
 from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import gather, with_overrides
+from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves
 from monarch_titan.options.overlay import apply
@@ -74,6 +75,7 @@ def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> Sourced
 
 def load_given(given: SourcedValue) -> Loaded:
     """Build the configuration from options with native or legacy names."""
+    reinterpreted = [item.note for _, item in leaves(given) if item.note]
     if legacy.is_legacy(given):
         translation = legacy.translate(given)
         _check_sections(translation.native)
@@ -85,7 +87,7 @@ def load_given(given: SourcedValue) -> Loaded:
     check_keys(given)
     base = _base_of(given)
     config = build(given, base)
-    return Loaded(config=config, rows=titan.renamed_rows(base, given, rows), notes=notes(config))
+    return Loaded(config=config, rows=titan.renamed_rows(base, given, rows), notes=reinterpreted + notes(config))
 
 
 def check_keys(given: SourcedValue) -> bool:
@@ -111,6 +113,7 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
     given = _expand_home(given)
     config = titan.apply_options(base or _base_of(given), given)
     _adjust_defaults(config, given)
+    extend_collective_timeouts(config, lambda option: _lookup(given, option) is not None)
     return _with_ranks(config, given)
 
 

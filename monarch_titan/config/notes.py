@@ -7,6 +7,7 @@ import os
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
+from monarch_titan.config.timeouts import contradictions
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -32,6 +33,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *download_notes(config),
         *oversubscription_notes(config),
         *gloo_notes(config),
+        *contradictions(config),
     ]
 
 

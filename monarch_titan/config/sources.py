@@ -18,7 +18,7 @@ import tomli
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, give, stack
-from monarch_titan.released import new_value, renamed_keys
+from monarch_titan.released import meant_value, new_value, renamed_keys
 
 COMMAND_LINE = "command line"
 EXTENDS = "extends"
@@ -52,6 +52,9 @@ def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
         if new != key and new in given.value:
             raise ConfigError(f"{item.where}: {prefix}{key} is the old name of {prefix}{new}; set only one of them.")
         table[new] = with_new_names(item, prefix + new)
+        if new != key and (meant := meant_value(prefix + key, item.value)) is not item.value:
+            note = f"{prefix}{key} = {item.value} selects the default; for exactly this limit, set {prefix}{new}"
+            table[new] = dataclasses.replace(item, value="null" if meant is None else meant, text=None, note=note)
     return dataclasses.replace(given, value=table)
 
 

@@ -1,6 +1,6 @@
 """Every fixed timeout between processes, and the order that these timeouts and the options must keep.
 
-``python -m tests.pages`` writes docs/timeouts.md from this module. A comment line starts a section of that page.
+``python -m tests.pages`` writes docs/timeouts.md from this module.
 """
 
 from __future__ import annotations
@@ -84,6 +84,9 @@ FAILURE_REPORT_SECONDS = 3.0
 ALIGN_SECONDS = 600.0
 """Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
 
+COLLECTIVE_MARGIN_SECONDS = 60
+"""Time by which TorchTitan's two ``comm`` timeouts exceed ``monarch.recovery.stall_timeout_seconds`` by default."""
+
 # Commands
 
 ANSWER_SECONDS = 15.0
@@ -105,4 +108,39 @@ ORDERS = (
     Order("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
     Order("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
     Order("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
+    Order(
+        "monarch.recovery.stall_timeout_seconds",
+        "comm.train_timeout_seconds",
+        "one rank that is late with a batch or a checkpoint fails its replica",
+    ),
+    Order(
+        "monarch.recovery.stall_timeout_seconds",
+        "comm.init_timeout_seconds",
+        "one rank that starts slowly fails its replica",
+    ),
+    Order(
+        "fault_tolerance.process_group_timeout_ms",
+        "comm.train_timeout_seconds",
+        "a rank that waits for a lost peer fails its own replica",
+    ),
+    Order(
+        "monarch.lighthouse.quorum_tick_ms",
+        "monarch.lighthouse.heartbeat_timeout_ms",
+        "quorums form late after a failure",
+    ),
+    Order(
+        "monarch.lighthouse.heartbeat_timeout_ms",
+        "fault_tolerance.process_group_timeout_ms",
+        "the retry of an exchange still waits for the failed replica",
+    ),
+    Order(
+        "monarch.lighthouse.max_join_wait_ms",
+        "monarch.max_quorum_wait_seconds",
+        "replicas fail while their quorum waits for a slow peer",
+    ),
+    Order(
+        "monarch.recovery.stall_timeout_seconds",
+        "monarch.max_quorum_wait_seconds",
+        "a stalled replica fails its peers before it is restarted",
+    ),
 )

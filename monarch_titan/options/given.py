@@ -35,6 +35,9 @@ class SourcedValue:
     legacy_name: str = ""
     """The option's name in a legacy file, if it differs from the current one."""
 
+    note: str = ""
+    """The reason why the value differs from the one that the user wrote."""
+
     layer: int = dataclasses.field(default=0, compare=False)
     """The precedence of the source. If an option is set under two names, the higher layer wins."""
 

@@ -147,17 +147,18 @@ class Float8Comm(metaclass=OldNames):
 
 
 @dataclass(kw_only=True, slots=True)
-class Lighthouse:
+class Lighthouse(metaclass=OldNames):
     """TorchFT's quorum server."""
+
+    SECTION = "monarch.lighthouse"
 
     heartbeat_timeout_ms: int = 1_000
     """Time without a heartbeat after which a replica is left out of the next quorum. The others wait this long for a
     replica that fails silently. Short values are risky on hosts that are busy enough to delay heartbeats."""
 
-    join_timeout_ms: int | None = None
-    """Time that a quorum waits for live replicas, counted from the first request. A healed replica can ask a whole sync
-    interval before the others, so the default is 90% of ``monarch.quorum_timeout_seconds``. 60000 also selects the
-    default, because older ``config.toml`` files contain it."""
+    max_join_wait_ms: int | None = None
+    """Time that a quorum waits for slow replicas, counted from the first request. A replica that arrives later loses
+    its window. Default: 90% of ``monarch.max_quorum_wait_seconds``."""
 
     quorum_tick_ms: int = 100
     """Interval at which the lighthouse checks for a complete quorum."""
@@ -246,9 +247,9 @@ class Monarch(metaclass=OldNames):
     log_megabytes: int = 100
     """Rotate the log of a rank at this size, in MB. Two older files are kept: ``rank_0.log.1`` and ``.2``."""
 
-    quorum_timeout_seconds: int = DAY
-    """Timeout of a quorum. It must cover a whole sync interval, which a healed replica may have to wait; ``recovery``
-    detects hangs sooner. 600 also selects the default, because older ``config.toml`` files contain it."""
+    max_quorum_wait_seconds: int = DAY
+    """Time that a replica waits for a quorum before it fails. It must be longer than a window; ``recovery`` detects
+    hangs sooner."""
 
     callbacks: list[str] = field(default_factory=list)
     """Import paths of ``monarch_titan.Callback`` subclasses to run in the training loop."""
@@ -282,14 +283,14 @@ class Monarch(metaclass=OldNames):
 
     @property
     def join_timeout_ms(self) -> int:
-        """``lighthouse.join_timeout_ms`` with its default filled in."""
-        given = self.lighthouse.join_timeout_ms
-        return self.longest_quorum_seconds * 900 if given in (None, 60_000) else given
+        """``lighthouse.max_join_wait_ms`` with its default filled in."""
+        given = self.lighthouse.max_join_wait_ms
+        return self.max_quorum_wait_seconds * 900 if given is None else given
 
     @property
     def longest_quorum_seconds(self) -> int:
-        """``quorum_timeout_seconds``, with the former default mapped to the current one."""
-        return DAY if self.quorum_timeout_seconds == 600 else self.quorum_timeout_seconds
+        """A released name of ``max_quorum_wait_seconds``."""
+        return self.max_quorum_wait_seconds
 
     @property
     def shards(self) -> int:

@@ -34,6 +34,8 @@ class CommonFacts(Facts):
 
     steps = option("training.steps")
     seed = option("debug.seed")
+    collective_timeout = option("comm.train_timeout_seconds")
+    first_collective_timeout = option("comm.init_timeout_seconds")
     tokenizer_folder = derived(lambda config: None if (path := config.hf_assets_path) == BYTE_TOKENIZER else path)
     dp_replicate = option("parallelism.data_parallel_replicate_degree")
     dp_shard = option("parallelism.data_parallel_shard_degree")

@@ -46,11 +46,13 @@ class Facts:
     directly.
     """
 
-    # These four can also be set.
+    # These can also be set.
     steps: int
     schedule_steps: int | None  # length of the learning-rate schedule, if it is not ``steps``
     seed: int | None
     validation_interval: int
+    collective_timeout: int  # seconds, inside a replica
+    first_collective_timeout: int  # until the end of the first step
 
     model_name: str
     model: Any  # the model's configuration

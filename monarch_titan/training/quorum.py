@@ -65,7 +65,7 @@ class ReplicaManager(torchft.Manager):
             min_replica_size=monarch.replicas_needed(1),
             use_async_quorum=False,
             timeout=timeout,
-            quorum_timeout=timedelta(seconds=monarch.longest_quorum_seconds),
+            quorum_timeout=timedelta(seconds=monarch.max_quorum_wait_seconds),
             connect_timeout=timeout,
             lighthouse_addr=context.lighthouse,
             replica_id=member_name(context.replica, context.attempt),
@@ -87,7 +87,7 @@ class ReplicaManager(torchft.Manager):
         self.rank_and_size = (context.replica, monarch.num_replicas)
         """Our rank in the last quorum and its size. Before the first quorum, the configured values."""
         self._replicas_needed = monarch.replicas_needed(1)
-        self._quorum_timeout_seconds = monarch.longest_quorum_seconds
+        self._quorum_timeout_seconds = monarch.max_quorum_wait_seconds
         self._commit_retries = monarch.recovery.commit_retries
         self._failed_in_a_row = 0
         self._cause: Exception | None = None
@@ -112,7 +112,7 @@ class ReplicaManager(torchft.Manager):
 
         Raises:
             PeersFinished: that peer had already trained all steps.
-            TimeoutError: no peer had a state within ``monarch.quorum_timeout_seconds``.
+            TimeoutError: no peer had a state within ``monarch.max_quorum_wait_seconds``.
             RuntimeError: the peer's state could not be loaded.
         """
         deadline = time.monotonic() + self._quorum_timeout_seconds
@@ -122,7 +122,7 @@ class ReplicaManager(torchft.Manager):
                 break
             if time.monotonic() > deadline:
                 raise TimeoutError(
-                    f"no peer had a state to heal from within monarch.quorum_timeout_seconds "
+                    f"no peer had a state to heal from within monarch.max_quorum_wait_seconds "
                     f"({self._quorum_timeout_seconds})."
                 )
             time.sleep(ASK_AGAIN_SECONDS)

@@ -8,4 +8,3 @@ fault_tolerance:
   process_group_timeout_ms: 600000  # a rank that heals reads 20 bytes a parameter of its shard from a peer's host
 comm:
   init_timeout_seconds: 1800  # the first step compiles, and ranks of a replica heal at different speeds
-  train_timeout_seconds: 600  # a rank that gives its state away copies it to its host's memory first

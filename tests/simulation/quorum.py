@@ -21,8 +21,8 @@ JOIN = Monarch().join_timeout_ms / 1000
 REDUCE, BROKEN, TIMEOUT = 0.1, 0.1, 30.0
 """Seconds of an all-reduce, of one in which somebody dies, and of one for which somebody never comes."""
 
-PATIENCE = float(Monarch().longest_quorum_seconds)
-"""monarch.quorum_timeout_seconds."""
+PATIENCE = float(Monarch().max_quorum_wait_seconds)
+"""monarch.max_quorum_wait_seconds."""
 
 SLOW = (JOIN + PATIENCE) / 2
 """Seconds of a window for which peers do not wait, while who heals still waits for them."""

@@ -90,7 +90,7 @@ def script(monkeypatch):
 def manager(script):
     """Make a ReplicaManager; what it reports is in ``manager.reports``."""
 
-    def manager(attempt=0, rank=0, heals=None, commit_retries=2, quorum_timeout_seconds=100, **replicas):
+    def manager(attempt=0, rank=0, heals=None, commit_retries=2, max_quorum_wait_seconds=100, **replicas):
         reports = []
         context = ReplicaContext(
             replica=1,
@@ -103,7 +103,7 @@ def manager(script):
             report=reports.append,
             heals=attempt > 0 if heals is None else heals,
         )
-        monarch = Monarch(**{"num_replicas": 4, **replicas}, quorum_timeout_seconds=quorum_timeout_seconds)
+        monarch = Monarch(**{"num_replicas": 4, **replicas}, max_quorum_wait_seconds=max_quorum_wait_seconds)
         monarch.recovery.commit_retries = commit_retries
         made = ReplicaManager(FaultTolerance(process_group="gloo"), monarch, context)
         made.reports = reports
@@ -178,8 +178,8 @@ def test_a_later_attempt_asks_until_it_is_healed(manager, script):
 
 
 def test_a_later_attempt_gives_up_after_the_quorum_timeout(manager, script):
-    respawned = manager(attempt=1, quorum_timeout_seconds=10)
-    with pytest.raises(TimeoutError, match=r"monarch\.quorum_timeout_seconds \(10\)"):
+    respawned = manager(attempt=1, max_quorum_wait_seconds=10)
+    with pytest.raises(TimeoutError, match=r"monarch\.max_quorum_wait_seconds \(10\)"):
         respawned.start_quorum()
     assert 10 < script.now < 13
 

@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan.config.manager import tyro
 
 from monarch_titan.options.sections import Monarch
-from monarch_titan.released import new_path, new_value
+from monarch_titan.released import meant_value, new_path, new_value
 
 
 @functools.cache
@@ -33,7 +33,7 @@ def _translated(arguments: Iterable[str]) -> Iterator[str]:
     path = ""
     for argument in arguments:
         if not argument.startswith("--"):
-            yield new_value(path, argument)
+            yield str(meant_value(path, new_value(path, argument)))
             continue
         flag, equals, value = argument.partition("=")
         name = flag[2:].replace("-", "_")
@@ -41,4 +41,4 @@ def _translated(arguments: Iterable[str]) -> Iterator[str]:
         if new_path(path) != path:
             section, _, key = new_path(path).rpartition(".")
             flag = f"--{section}.{'' if name == path else 'no-'}{key}".replace("_", "-")
-        yield flag + equals + new_value(path, value)
+        yield flag + equals + str(meant_value(path, new_value(path, value)))

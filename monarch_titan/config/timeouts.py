@@ -1,0 +1,53 @@
+"""Compare the timeouts of a configuration with the order that ``control/timeouts.py`` requires."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from monarch_titan import titan
+from monarch_titan.control import timeouts
+from monarch_titan.options.sections import DAY
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+COLLECTIVE_TIMEOUTS = {
+    "comm.train_timeout_seconds": "collective_timeout",
+    "comm.init_timeout_seconds": "first_collective_timeout",
+}
+"""TorchTitan's option -> its name in ``titan.facts``."""
+
+
+def extend_collective_timeouts(config: MonarchTrainer.Config, is_set: Callable[[str], bool]) -> None:
+    """Make the collectives inside a replica outlast the waits of a single rank, unless their timeouts are set."""
+    facts, exchange = titan.facts(config), config.fault_tolerance.process_group_timeout_ms / 1000
+    longest = min(max(config.monarch.recovery.stall_timeout_seconds, exchange), DAY)
+    for option, fact in COLLECTIVE_TIMEOUTS.items():
+        if not is_set(option) and getattr(facts, fact) <= longest:
+            setattr(facts, fact, math.ceil(longest) + timeouts.COLLECTIVE_MARGIN_SECONDS)
+
+
+def contradictions(config: MonarchTrainer.Config) -> list[str]:
+    """Return one line for each pair of timeouts that is in the wrong order."""
+    lines = []
+    for order in timeouts.ORDERS:
+        shorter, longer = _seconds(config, order.shorter), _seconds(config, order.longer)
+        if shorter is not None and longer is not None and shorter >= longer:
+            lines.append(
+                f"{order.shorter} ({shorter:g} s) should be shorter than {order.longer} ({longer:g} s), "
+                f"or {order.otherwise}"
+            )
+    return lines
+
+
+def _seconds(config: MonarchTrainer.Config, name: str) -> float | None:
+    """Return the value of a constant or an option, or None if the option is derived from another."""
+    if name.isupper():
+        return getattr(timeouts, name)
+    if name in COLLECTIVE_TIMEOUTS:
+        return getattr(titan.facts(config), COLLECTIVE_TIMEOUTS[name])
+    value = attrgetter(name)(config)
+    return value / 1000 if value is not None and name.endswith("_ms") else value
