@@ -19,6 +19,7 @@ import torchft
 from torchft.process_group import ProcessGroup
 
 from monarch_titan import upstream
+from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.float8.collectives import GroupWire, PairWire, Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance
@@ -80,6 +81,7 @@ class AbortableGloo(ProcessGroup):
     def configure(self, *args: Any, **kwargs: Any) -> None:
         """Connect to the members of the current quorum. Raises MemberLost if one fails meanwhile."""
         self.abort()
+        select_gloo_interface()
         group = torchft.ProcessGroupGloo(self._timeout)
         _connect_unless_lost(self._members, lambda: group.configure(*args, **kwargs))
         self._group = group
