@@ -9,6 +9,7 @@ import locale
 import os
 import signal
 import sys
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
@@ -18,6 +19,14 @@ from monarch_titan.control.files import escape_unencodable
 from monarch_titan.errors import ConfigError, RunFailed
 
 PROGRAM = "monarch-titan"
+
+GROUPS = {
+    "start": ("demo train recipes manifests convert completion", "train run.toml training.steps=1000"),
+    "check": ("validate plan check chaos", "validate run.toml monarch.target_gpu=MI325X"),
+    "watch": ("attach dashboard logs report", "logs outputs/run --replica 1 --follow"),
+    "change": ("scale join stop export", "scale outputs/run 6"),
+}
+"""The groups of ``--help``, each with its commands and an example."""
 
 
 def fail(error: object, code: int) -> int:
@@ -65,6 +74,24 @@ class Parser(argparse.ArgumentParser):
         self.exit(fail(f"{message} (see {self.prog} --help)", 2))
 
 
+class GroupedParser(Parser):
+    """The main parser, whose help sorts the commands into ``GROUPS``."""
+
+    commands: dict[str, Parser]
+
+    def format_help(self) -> str:
+        lines = [self.format_usage(), self.description or ""]
+        for group, (names, example) in GROUPS.items():
+            lines.append(f"\n{group}:")
+            lines += [f"  {name:<12}{_summary(self.commands[name].description)}" for name in names.split()]
+            lines.append(f"  Example: {PROGRAM} {example}")
+        return "\n".join([*lines, "", textwrap.fill(self.epilog or "", 79), ""])
+
+
+def _summary(description: str | None) -> str:
+    return (description or "").partition("\n")[0].rstrip(".")
+
+
 class Version(argparse.Action):
     """The ``--version`` action, which looks up the version only on demand."""
 
@@ -83,8 +110,8 @@ def positive(text: str) -> float:
 
 def add(commands: Any, function: Callable[[argparse.Namespace], int], name: str = "") -> argparse.ArgumentParser:
     """Add a command that takes its name and help from its function."""
-    summary = (function.__doc__ or "").splitlines()[0]
-    parser = commands.add_parser(name or function.__name__, help=summary.rstrip("."), description=function.__doc__)
+    summary = _summary(function.__doc__)
+    parser = commands.add_parser(name or function.__name__, help=summary, description=function.__doc__)
     parser.set_defaults(command=function)
     return parser
 

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from monarch_titan import titan, upstream, versions
 from monarch_titan.arguments import (
     PROGRAM,
+    GroupedParser,
     Parser,
     Version,
     add,
@@ -170,7 +171,7 @@ def check(options: argparse.Namespace) -> int:
 
 
 def convert(options: argparse.Namespace) -> int:
-    """Convert a TOML file from an older TorchTitan to the installed one."""
+    """Convert an older TOML file for the installed TorchTitan."""
     from monarch_titan.config.convert import convert
 
     write_new(options.output, convert(options.old))
@@ -343,14 +344,15 @@ def _run_in_view(
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = Parser(
+    parser = GroupedParser(
         prog=PROGRAM,
         description="Fault-tolerant training: TorchTitan replicas run by PyTorch Monarch.",
         epilog=f"See {PROGRAM} COMMAND --help for details. Exit codes: 0 success, 1 the run failed, "
         "2 invalid arguments or configuration, 128 + N stopped by signal N.",
     )
     parser.add_argument("--version", action=Version, nargs=0, help="show the version and exit")
-    commands = parser.add_subparsers(required=True, title="commands", metavar="COMMAND")
+    commands = parser.add_subparsers(required=True, metavar="COMMAND", parser_class=Parser)
+    parser.commands = commands.choices
     for function in (train, validate, plan, manifests):
         command = add(commands, function)
         completed(command.add_argument("config", metavar="CONFIG", help=CONFIG), configs)

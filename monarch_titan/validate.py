@@ -119,12 +119,14 @@ def _check_and_measure(
     """Check the configuration and return its estimate and its errors."""
     from monarch_titan.config.checks import check
     from monarch_titan.estimate.job import measure
+    from monarch_titan.estimate.throughput import local_gpu
 
     try:
         with located(rows, source):
             check(config)
             if not titan.facts(config).is_language_model:
                 return None, []
+            config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
             estimate = measure(config)
             if shortage := estimate.shortage():
                 return estimate, [with_location(shortage, rows, source)]
@@ -158,8 +160,11 @@ def print_validation(result: Validation, source: str, console: Console) -> None:
         console.print(Text.assemble(("note        ", "yellow"), note), soft_wrap=True)
     if result.estimate is not None:
         from monarch_titan.estimate.job import render
+        from monarch_titan.estimate.throughput import GPUS
 
         console.print(render(result.estimate))
+        if result.estimate.gpu is None:
+            console.print(f"To see whether it fits, add monarch.target_gpu={'|'.join(GPUS)}", soft_wrap=True)
     count = {status: sum(row.status == status for row in result.rows) for status in STYLES}
     console.print(Text(", ".join(f"{number} {status}" for status, number in count.items()) + "."), soft_wrap=True)
 

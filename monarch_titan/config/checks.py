@@ -9,6 +9,7 @@ import codecs
 import importlib.util
 import inspect
 import os
+import shutil
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -51,10 +52,15 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
 def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
     """Raise ConfigError for the first requirement of the run that this host does not meet.
 
-    With ``create``, this also creates ``dump_folder`` and tests that it is writable.
+    With ``create``, this also creates ``dump_folder`` and tests that it is writable and that jobs can be submitted.
     """
     scheduler = config.monarch.scheduler
     _check_client(scheduler)
+    if create and scheduler == "slurm" and shutil.which("sbatch") is None:
+        raise ConfigError(
+            'monarch.scheduler "slurm" needs the command sbatch, which this host lacks. Use a login node, or try a '
+            "small model here: monarch-titan train llama3_debug"
+        )
     if scheduler == "kubernetes":
         _check_kubernetes(config.monarch.kubernetes)
     try:

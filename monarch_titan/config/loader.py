@@ -21,7 +21,7 @@ from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import gather, with_overrides
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves
+from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
 from monarch_titan.released import MOVED_CONFIGS
@@ -112,9 +112,19 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
     """Apply the options to ``base``, the configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
     given = _expand_home(given)
     config = titan.apply_options(base or _base_of(given), given)
+    if _needs_checkpoints(config, given):
+        return build(merge(give({"checkpoint": {"enable": True}}, given.source), given), base)
     _adjust_defaults(config, given)
     extend_collective_timeouts(config, lambda option: _lookup(given, option) is not None)
     return _with_ranks(config, given)
+
+
+def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bool:
+    """Return whether a run on a cluster would save nothing, although the user has not turned checkpoints off."""
+    chosen = any(
+        key in ("checkpoint.enable", "checkpointer.enable", "checkpoint", "checkpointer") for key, _ in leaves(given)
+    )
+    return config.monarch.scheduler != "local" and not chosen and not titan.facts(config).checkpoints
 
 
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:

@@ -98,6 +98,19 @@ GPUS = {
 }
 
 
+def local_gpu() -> str | None:
+    """Return the name in ``GPUS`` of this host's first GPU, or None if it has none or another. Starts the driver."""
+    import torch
+
+    if not torch.cuda.is_available():
+        return None
+    found = torch.cuda.get_device_properties(0)
+    for name, gpu in GPUS.items():
+        if name.partition("-")[0] in found.name and abs(found.total_memory / 2**30 / gpu.memory - 1) < 0.05:
+            return name
+    return None
+
+
 def find_gpu(name: str) -> Gpu:
     """Return the GPU with this name, ignoring case.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import ModuleType
@@ -111,6 +112,16 @@ def check_vocabulary(facts: Facts) -> None:
         raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
 
 
+def _download_command(path: str) -> str:
+    """Return the command that downloads a tokenizer. TorchTitan names the folder after the model on the Hub."""
+    name = os.path.basename(os.path.normpath(path))
+    owners = {"llama-": "meta-llama", "qwen3": "Qwen", "deepseek-": "deepseek-ai", "gpt-oss-": "openai"}
+    model = next(
+        (f"{owner}/{name}" for start, owner in owners.items() if name.lower().startswith(start)), "OWNER/MODEL"
+    )
+    return f"hf download {model} tokenizer.json tokenizer_config.json --local-dir {shlex.quote(path)}"
+
+
 def _tokenizer(config: MonarchTrainer.Config) -> Any:
     """Build the Hugging Face tokenizer. Returns None for other kinds, such as the byte tokenizer."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
@@ -119,7 +130,8 @@ def _tokenizer(config: MonarchTrainer.Config) -> Any:
         return None
     path = config.hf_assets_path
     rule = f'be a folder that exists, for the tokenizer, or "{BYTE_TOKENIZER}", which needs none'
-    require(os.path.exists(path), "hf_assets_path", rule, path)
+    if not os.path.exists(path):
+        raise ConfigError(f'hf_assets_path must {rule}, got "{path}". Download it: {_download_command(path)}')
     try:
         return config.tokenizer.build(tokenizer_path=path)
     except Exception as error:

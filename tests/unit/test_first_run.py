@@ -1,0 +1,74 @@
+"""Defaults and advice for a user's first run."""
+
+import re
+import shlex
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from monarch_titan import cli, titan
+from monarch_titan.arguments import GROUPS
+from monarch_titan.config.checks import check_here
+from monarch_titan.config.loader import load
+from monarch_titan.config.notes import survivor_notes
+from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.throughput import local_gpu
+
+NATIVE = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
+LEGACY = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
+
+
+@pytest.mark.parametrize("text", [NATIVE, LEGACY], ids=["native", "legacy"])
+@pytest.mark.parametrize(
+    ("options", "saves"),
+    [("", False), ("monarch.scheduler=ssh", True), ("monarch.scheduler=slurm checkpoint.enable=false", False)],
+)
+def test_cluster_saves_checkpoints_unless_they_are_turned_off(tmp_path, text, options, saves):
+    (tmp_path / "run.toml").write_text(text)
+    assert titan.facts(load(tmp_path / "run.toml", *options.split())).checkpoints == saves
+
+
+@pytest.mark.parametrize(("replicas", "minimum", "notes"), [(2, "null", 1), (2, 1, 0), (3, "null", 0)])
+def test_two_replicas_get_a_note_that_the_survivor_waits(replicas, minimum, notes):
+    config = load("llama3_debug", f"monarch.num_replicas={replicas}", f"monarch.min_replicas={minimum}")
+    assert len(survivor_notes(config)) == notes
+
+
+def test_missing_tokenizer_names_the_download_command():
+    with pytest.raises(
+        ConfigError, match=r"hf download meta-llama/Llama-3.1-8B .* --local-dir ./assets/hf/Llama-3.1-8B$"
+    ):
+        titan.check_tokenizer(load("llama3_8b_diloco"))
+
+
+def test_cluster_recipe_on_a_laptop_names_a_recipe_that_works(monkeypatch, tmp_path):
+    config = load("llama3_8b_diloco")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ConfigError, match=r"monarch-titan train llama3_debug$"):
+        check_here(config)
+
+
+@pytest.mark.parametrize(
+    ("name", "gibibytes", "known"),
+    [("NVIDIA H100 80GB HBM3", 79.2, "H100-80GB"), ("AMD Instinct MI325X", 256, "MI325X"), ("NVIDIA A100", 40, None)],
+)
+def test_local_gpu_is_recognized_by_name_and_memory(monkeypatch, name, gibibytes, known):
+    found = SimpleNamespace(name=name, total_memory=gibibytes * 2**30)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: found)
+    assert local_gpu() == known
+
+
+@pytest.mark.parametrize(("gpu", "line"), [(None, "add monarch.target_gpu="), ("H200", "fits in H200")])
+def test_validate_uses_the_local_gpu_or_names_the_option(monkeypatch, capsys, gpu, line):
+    monkeypatch.setattr("monarch_titan.estimate.throughput.local_gpu", lambda: gpu)
+    assert cli.main(["validate", "llama3_debug"]) == 0
+    assert line in capsys.readouterr().out
+
+
+def test_help_lists_each_command_once_and_its_examples_parse():
+    parser = cli._parser()
+    assert sorted(re.findall(r"^  ([a-z]+)  ", parser.format_help(), re.MULTILINE)) == sorted(parser.commands)
+    for names, example in GROUPS.values():
+        assert parser.parse_args(shlex.split(example)).command.__name__ in names.split()
