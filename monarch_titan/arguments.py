@@ -50,9 +50,8 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
             raise
         return fail(message, 2)
     except KeyboardInterrupt as stop:
-        number = getattr(stop, "signal", signal.SIGINT)
-        print(f"{PROGRAM}: stopped by {number.name}", file=sys.stderr)
-        return 128 + number
+        print(f"{PROGRAM}: stopped by {str(stop) or signal.SIGINT.name}", file=sys.stderr)
+        return getattr(stop, "exit_code", 128 + signal.SIGINT)
 
 
 def leave_ascii() -> None:

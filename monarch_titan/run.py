@@ -30,8 +30,10 @@ from monarch_titan.control.faults import Injector
 from monarch_titan.control.files import output_to, write_atomically
 from monarch_titan.control.requests import Interrupted, interruptible, terminable
 from monarch_titan.control.tasks import alongside, run_in_thread, suspend_running_loop
+from monarch_titan.control.time_limit import time_to_save
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.estimate.job import check_memory
+from monarch_titan.launch import own_job
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
@@ -39,6 +41,8 @@ from monarch_titan.monitor.terminal import messages, shown
 from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
+
+TIME_LIMIT = "the job's time limit"
 
 
 @upstream.quiet_libraries()
@@ -61,7 +65,7 @@ def train(
     Raises:
         ConfigError: the configuration cannot be run; nothing was started.
         RunFailed: the run could not continue.
-        Interrupted: SIGINT, SIGTERM or SIGHUP stopped the run, after a final checkpoint unless a second signal came.
+        Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless a second signal came.
     """
     observers = list(observers)
     if observers or quiet:
@@ -237,7 +241,9 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             max_replicas=monarch.shards,
             ledger=_ledger(config, folder, checkpoint),
         )
+        time_limit = asyncio.create_task(_end_before_time_limit(config, controller))
         background = [
+            time_limit,
             asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller))),
             asyncio.create_task(injector.inject_at_random()),
         ]
@@ -245,9 +251,20 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             run = alongside(controller.run(), cluster.forward_reports(controller.receive))
             # With checkpoints enabled, the first signal saves one before training ends.
             await interruptible(run, lambda number: checkpoints and controller.end(number.name))
+            if time_limit.done() and time_limit.result():
+                raise Interrupted(signal.SIGTERM, TIME_LIMIT)
         finally:
             for task in background:
                 task.cancel()
+
+
+async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Controller) -> bool:
+    """End the run with a checkpoint before the controller's own job ends. Return whether the run is ending."""
+    return (
+        titan.facts(config).checkpoints
+        and await time_to_save(own_job.seconds_left, config.monarch.recovery.stall_timeout_seconds)
+        and controller.end(TIME_LIMIT)
+    )
 
 
 def _host_requirements(config: MonarchTrainer.Config) -> dict[str, Any]:

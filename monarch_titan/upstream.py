@@ -481,6 +481,13 @@ def end_workers_with_their_trainer() -> None:
         module.MP_STATUS_CHECK_INTERVAL = WORKER_POLL_SECONDS
 
 
+def replica_store() -> Any:
+    """Return the store through which the ranks of the default process group have met."""
+    from torch.distributed.distributed_c10d import _get_default_store
+
+    return _get_default_store()
+
+
 def bind_to_loopback() -> None:
     """Bind the stores, managers and process groups of this process to the loopback interface.
 

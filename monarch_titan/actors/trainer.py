@@ -31,6 +31,7 @@ from monarch_titan.control.contracts import (
     LighthouseRestarts,
     Order,
     PeerGone,
+    SaveNow,
 )
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.files import Log, lossy
@@ -119,7 +120,7 @@ class TrainerActor(Actor):
 
     @concurrent_endpoint
     async def tell(self, order: Order) -> None:
-        """Execute an order of the controller. PeerGone and EndEarly are ignored until the trainer has a context."""
+        """Execute an order of the controller. Orders that need a context are ignored until there is one."""
         match order:
             case LighthouseRestarts(attempt):
                 self.lighthouse_attempt = attempt
@@ -133,7 +134,9 @@ class TrainerActor(Actor):
                 # Aborting takes NCCL seconds, during which this thread must keep answering heartbeats.
                 await asyncio.to_thread(self.context.members.gone, member_name(replica, attempt))
             case EndEarly() if self.context is not None:
-                self.context.end_requested = True
+                self.context.end_requested = self.context.save_now = True
+            case SaveNow() if self.context is not None:
+                self.context.save_now = True
             case JoinQuorum():
                 joined: Future[None] = Future()
                 self.context.commands.put(joined)

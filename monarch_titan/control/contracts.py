@@ -25,8 +25,8 @@ class Allocation(Protocol):
     async def lost(self) -> str:
         """Wait until a host is lost, and return its name and the cause. Never returns for the local host."""
 
-    async def near_time_limit(self) -> None:
-        """Wait until the time limit is near and new hosts are needed. Never returns for the local host."""
+    async def near_time_limit(self) -> float:
+        """Wait until new hosts are needed, and return the seconds left. Never returns for the local host."""
 
     async def release(self, *, bad: bool = False) -> None:
         """Release the hosts; ``bad`` ones are never allocated again. Safe to call twice, and for lost hosts."""
@@ -125,7 +125,12 @@ class JoinQuorum:
 
 @dataclass(frozen=True, slots=True)
 class EndEarly:
-    """Asks all replicas to finish after their next outer step, as if they had trained all steps."""
+    """Like ``SaveNow``, but the replica then finishes as if it had trained all steps."""
+
+
+@dataclass(frozen=True, slots=True)
+class SaveNow:
+    """Asks a replica to end its window after the current inner step, take the outer step and save a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +145,7 @@ class RankDied:
     rank: int
 
 
-Order: TypeAlias = RankDied | LighthouseRestarts | PeerGone | DataPositions | JoinQuorum | EndEarly | Leave
+Order: TypeAlias = RankDied | LighthouseRestarts | PeerGone | DataPositions | JoinQuorum | EndEarly | SaveNow | Leave
 
 
 class Replica(Protocol):

@@ -19,6 +19,7 @@ from monarch_titan.control.contracts import (
     Order,
     PeerGone,
     Pool,
+    SaveNow,
 )
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.end_of_run import EndBarrier
@@ -48,6 +49,7 @@ from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.stragglers import Stragglers
 from monarch_titan.control.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
+from monarch_titan.control.time_limit import save_margin
 from monarch_titan.errors import RunFailed, one_line
 
 T = TypeVar("T")
@@ -87,7 +89,6 @@ class Controller:
         max_replicas: int | None = None,
         ledger: DataLedger | None = None,
     ) -> None:
-        self._outer_steps = outer_steps
         self._replicas_needed = replicas_needed
         self._policy, self._log = policy, log
         self._records = [
@@ -204,8 +205,8 @@ class Controller:
         return answer
 
     def end(self, reason: str) -> bool:
-        """Request a clean stop at the next outer step. Returns False if nothing trains or there are no outer steps."""
-        if not (self._outer_steps and self._barrier.request_early_end()):
+        """Request a final checkpoint after the current inner step. Returns False if nothing trains."""
+        if not self._barrier.request_early_end():
             return False
         self._log(RunEnding(reason=reason))
         return True
@@ -290,10 +291,12 @@ class Controller:
 
     async def _move(self, record: ReplicaRecord, hosts: Allocation) -> None:
         """Near the hosts' time limit, mark a replica to leave after an outer step and heal on new hosts."""
-        await hosts.near_time_limit()
+        left = await hosts.near_time_limit()
         record.committed.clear()
         record.attempt.moves = True
         self._changes.notify()
+        await asyncio.sleep(left - save_margin(left, self._policy.stall_timeout_seconds))
+        await self._tell_all(SaveNow())  # it is still here: its window is long, or no peer has the state
 
     async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
         """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""

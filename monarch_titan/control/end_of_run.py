@@ -15,6 +15,8 @@ from monarch_titan.control.timeouts import ALIGN_SECONDS
 # without it, and the held replicas join another.
 ATTEND_AGAIN_SECONDS = 2.0
 
+ANNOUNCE_AGAIN_SECONDS = 1.0
+
 
 class EndBarrier:
     """Holds finished replicas, sends them into quorums to help late ones, and decides when all may exit."""
@@ -26,15 +28,17 @@ class EndBarrier:
         """Whether an early end was requested."""
 
     def request_early_end(self) -> bool:
-        """Request an end after the next outer step. Returns False if no replica is training."""
+        """Request an end after the current inner step. Returns False if no replica is training."""
         self.early = any(record.step and record.replica is not None for record in self._records)
         self._changes.notify()
         return self.early
 
     async def announce_early_end(self) -> None:
-        """Broadcast an early end once requested. Reaching one replica is enough: the next outer step spreads it."""
+        """Broadcast an early end once requested, repeatedly: a replica that is starting misses it. Never returns."""
         await self._changes.until(lambda: self.early)
-        await broadcast(record.replica.tell(EndEarly()) for record in self._records if record.replica is not None)
+        while True:
+            await broadcast(record.replica.tell(EndEarly()) for record in self._records if record.replica is not None)
+            await asyncio.sleep(ANNOUNCE_AGAIN_SECONDS)
 
     async def help_peers(self, record: ReplicaRecord) -> None:
         """Send a held replica into every quorum that its peers need. Never returns."""

@@ -435,7 +435,7 @@ class ObserverFailed(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RunEnding(Event):
-    """An early end was requested: all replicas save a checkpoint and stop after their next outer step."""
+    """An early end was requested: all replicas save a checkpoint and stop after their current inner step."""
 
     reason: str
     """Source of the request, such as a signal."""

@@ -41,9 +41,9 @@ class InUse(Exception):
 class Interrupted(KeyboardInterrupt):
     """The user or the system asked the run to stop; ``signal`` says how."""
 
-    def __init__(self, number: signal.Signals) -> None:
-        super().__init__(number.name)
-        self.signal = number
+    def __init__(self, number: signal.Signals, reason: str = "") -> None:
+        super().__init__(reason or number.name)
+        self.signal, self.exit_code = number, 128 + number
 
 
 @contextlib.contextmanager

@@ -47,6 +47,10 @@ QUEUE_SECONDS = 5.0
 REPLACEMENT_SECONDS = 600.0
 """Longest wait for other hosts before excluded hosts are used again."""
 
+SAVE_MARGIN_SECONDS = 60.0
+"""Time reserved for a checkpoint before a time limit. A long job reserves a tenth of its remaining time, up to
+``monarch.recovery.stall_timeout_seconds``."""
+
 # Processes
 
 IMPORT_SECONDS = 600.0

@@ -226,9 +226,9 @@ class JobHosts:
         codes = await asyncio.gather(*(host.exit_code(pid) for host in reported or live))
         return next((code for code in codes if code is not None), None)
 
-    async def near_time_limit(self) -> None:
+    async def near_time_limit(self) -> float:
         assert self._job is not None
-        await self._launcher.queue.near_time_limit(self._job)
+        return await self._launcher.queue.near_time_limit(self._job)
 
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None

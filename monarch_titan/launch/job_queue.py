@@ -157,9 +157,10 @@ class JobQueue:
             self._excluded |= dict.fromkeys(new, reason)
             self._log(HostsLeftOut(hosts=new, reason=reason))
 
-    async def near_time_limit(self, job: Job) -> None:
-        """Return when a successor of the job is ready, or when the replica has to leave without one."""
+    async def near_time_limit(self, job: Job) -> float:
+        """Wait until a successor is ready or the replica has to leave without one. Return the job's seconds left."""
         left = await self._seconds_left(job)
+        limit = asyncio.get_running_loop().time() + left
         allocated = [each for each in self._jobs.values() if each.allocated]
         first, last = RENEWAL_WINDOW
         slot = left * (last - first) / len(allocated)
@@ -170,6 +171,7 @@ class JobQueue:
                     successor = job.successor = await self._submit(job.name.partition("-")[0])
                     successor.allocated = False
                 await self._changes.until(lambda: bool(successor.ready_hosts(self._hosts_per_job)))
+        return limit - asyncio.get_running_loop().time()
 
     async def _seconds_left(self, job: Job) -> float:
         """Return the time until the job's limit. Never returns for a job without a limit."""

@@ -121,9 +121,9 @@ class LocalHost:
         """Return None: this host has no agent."""
         return None
 
-    async def near_time_limit(self) -> None:
+    async def near_time_limit(self) -> float:
         """Never returns: this host has no time limit."""
-        await self.lost()
+        return await asyncio.get_running_loop().create_future()
 
     async def release(self, *, bad: bool = False) -> None:
         devices, self._devices = self._devices, ()

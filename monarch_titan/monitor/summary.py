@@ -377,7 +377,7 @@ class RunSummary:
             case events.ObserverFailed():
                 self._note(event, "bad", f"{event.observer} receives no more events: {event.error}; training continues")
             case events.RunEnding():
-                action = "all replicas save and end after their next outer step; a second signal stops them now"
+                action = "all replicas save and end after their current step; a second signal stops them now"
                 self._note(event, "warning", f"{event.reason}: {action}")
             case events.RunFinished():
                 self._end(event)

@@ -73,6 +73,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
     trainer: MonarchTrainer
     """Set by the trainer once it is built and has a context."""
+    requested_step: int | None = None
+    """Step of an extra checkpoint, in a run without outer steps."""
     _random: bytes | None = None
     """Random state from the checkpoint, kept until the first data iterator is created."""
     _has_iterated = False
@@ -162,7 +164,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         membership = self.trainer.membership
         first = curr_step == 1 and self.enable_first_step_checkpoint
         if membership is None or last_step or first:
-            return super()._should_save(curr_step, last_step)
+            return super()._should_save(curr_step, last_step or curr_step == self.requested_step)
         passed = curr_step // self.interval > (curr_step - membership.sync.interval) // self.interval
         return self.enable and not self.load_only and membership.committed and (passed or membership.seen.agreed.saves)
 

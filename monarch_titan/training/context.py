@@ -65,6 +65,8 @@ class ReplicaContext:
     """Stops the heartbeats of a failed replica. Called from another thread; None until the manager exists."""
     end_requested: bool = False
     """Whether all replicas should end after their next outer step."""
+    save_now: bool = False
+    """Whether to end the window after the current inner step and save a checkpoint. Set it in all replicas."""
     commands: queue.SimpleQueue[Future[None] | None] = field(default_factory=queue.SimpleQueue)
     """Commands after the last step. A future: join one more quorum, then resolve it. None: exit."""
 

@@ -42,6 +42,7 @@ from monarch_titan import titan, upstream
 from monarch_titan.control import tasks
 from monarch_titan.training.exchange import Exchange, PendingSum
 from monarch_titan.training.fragments import FloatBuffers, Fragment, outer_optimizer, split
+from monarch_titan.training.global_request import MAX_STEPS_CUT
 from monarch_titan.training.tensors import digest
 
 if TYPE_CHECKING:
@@ -150,6 +151,8 @@ class OuterSync:
         self._steps = 0
         self._synced_fragments = 0
         """Outer steps since the last inner step."""
+        self._cut = False
+        """Whether the last inner step ended the window early."""
         self._pending: _Pending | None = None
         self._saved: set[str] | None = None
         """Names in the checkpoint that is being loaded."""
@@ -164,11 +167,16 @@ class OuterSync:
     def begin_step(self) -> None:
         """Do nothing: replicas are independent within a window."""
 
-    def end_step(self) -> None:
-        """Count an inner step, then start the exchange or take the outer step if either is due."""
+    def end_step(self, cut: bool = False) -> None:
+        """Count an inner step, then start the exchange or take the outer step if either is due.
+
+        Args:
+            cut: end the window now, unless its exchange has already started.
+        """
+        self._cut = cut and self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
         self._steps += 1
         self._synced_fragments = 0
-        if self._at_end() or self._steps >= self.interval - (self._delay if self._pending is None else 0):
+        if self._cut or self._at_end() or self._steps >= self.interval - (self._delay if self._pending is None else 0):
             self.join()
 
     def join(self) -> None:
@@ -192,7 +200,12 @@ class OuterSync:
 
     def _is_due(self) -> bool:
         """Return whether a started outer step must be completed now."""
-        return self._delay == 0 or self._steps >= self.interval or self._at_end()
+        return self._delay == 0 or self._steps >= self.interval or self._at_end() or self._cut
+
+    @property
+    def steps_cut(self) -> int:
+        """Inner steps of the window that remain when the outer step that starts now is completed."""
+        return min(max(0, self.interval - self._steps), MAX_STEPS_CUT) if self._is_due() else 0
 
     def _begin(self) -> None:
         """Join the next quorum and start the exchange.

@@ -11,6 +11,9 @@ import torch.distributed as dist
 # Bit flags of an encoded request. 1 is added to mark the replica as present.
 ENDS, SAVES = 1, 2
 
+# The bits above the flags hold ``steps_cut``, up to the largest integer that is exact in a float32.
+STEP, MAX_STEPS_CUT = 4, 2**22 - 1
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class GlobalRequest:
@@ -22,10 +25,12 @@ class GlobalRequest:
     """Write a checkpoint."""
     lr_factor: float = 0.0
     """New factor on the learning-rate schedule; 0 leaves it unchanged."""
+    steps_cut: int = 0
+    """Inner steps by which the window ends early. Merged, it is the value of the replica that trained furthest."""
 
     def encode(self) -> tuple[float, float]:
         """Return the request as two floats for an all-reduce. The first is never 0, which means an absent replica."""
-        return 1.0 + ENDS * self.ends + SAVES * self.saves, self.lr_factor
+        return 1.0 + ENDS * self.ends + SAVES * self.saves + STEP * self.steps_cut, self.lr_factor
 
     @classmethod
     def merge(cls, codes: Iterable[tuple[float, float]]) -> GlobalRequest:
@@ -35,6 +40,7 @@ class GlobalRequest:
             ends=any(flags & ENDS for flags, _ in requests),
             saves=any(flags & SAVES for flags, _ in requests),
             lr_factor=next((factor for _, factor in requests if factor), 0.0),
+            steps_cut=min((flags // STEP for flags, _ in requests), default=0),
         )
 
     def on_all_ranks(self, device: torch.device) -> GlobalRequest:
@@ -43,4 +49,4 @@ class GlobalRequest:
         if dist.get_world_size() > 1:
             dist.all_reduce(fields, dist.ReduceOp.MAX)
         ends, saves, lr_factor = fields.tolist()
-        return GlobalRequest(ends=bool(ends), saves=bool(saves), lr_factor=lr_factor)
+        return GlobalRequest(ends=bool(ends), saves=bool(saves), lr_factor=lr_factor, steps_cut=self.steps_cut)

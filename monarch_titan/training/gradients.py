@@ -42,6 +42,8 @@ class GradientSync:
 
     interval = 1
     """Inner steps per commit."""
+    steps_cut = 0
+    """A window of one step cannot end early."""
 
     def __init__(
         self,
@@ -125,7 +127,7 @@ class GradientSync:
             self._report(result)
         return committed
 
-    def end_step(self) -> None:
+    def end_step(self, cut: bool = False) -> None:
         """Report the committed step, now that the optimizer has applied it."""
         if self._result is not None:
             self._report(self._result)

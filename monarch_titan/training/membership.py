@@ -50,6 +50,7 @@ class Membership:
         self._facts = titan.facts(config)
         self.seen = CommittedBatches(config.monarch.shards, context.replica, patience(config.fault_tolerance.interval))
         self.seen.request = self._request
+        self._steps_cut = 0
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         manager.register_state_dict_fn("steps", self._end_at, lambda: self._facts.steps)
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
@@ -85,7 +86,16 @@ class Membership:
     def _request(self) -> GlobalRequest:
         """Return this replica's request, merged over its ranks so that all of them send the same one."""
         request = self.trainer.callbacks.submit()
-        return replace(request, ends=request.ends or self.context.end_requested).on_all_ranks(self.trainer.device)
+        saves, ends = request.saves or self.context.save_now, request.ends or self.context.end_requested
+        self._steps_cut = self.sync.steps_cut
+        return replace(request, ends=ends, saves=saves, steps_cut=self._steps_cut).on_all_ranks(self.trainer.device)
+
+    def _skip_to_furthest_peer(self) -> None:
+        """After a window that ended early, advance step and schedule so that all replicas save the same step."""
+        trainer = self.trainer
+        for _ in range(min(self._steps_cut - self.seen.agreed.steps_cut, self._facts.steps - trainer.step)):
+            trainer.step += 1
+            trainer.lr_schedulers.step()
 
     def catch_up(self) -> None:
         """Join the peers' next outer step at once, rather than train a window that healing throws away.
@@ -127,12 +137,15 @@ class Membership:
             self.sync.average()
 
     def end_step(self) -> None:
-        self.sync.end_step()
+        self.sync.end_step(cut=self.trainer.must_save_now())
 
     def report(self, result: SyncResult) -> None:
         """Report an outer step to the controller. If it committed, apply its request and start the next window."""
         context, outer_step = self.context, self.manager.current_step()
         self.committed, first_batch = result.committed, self.batches.present.began
+        if result.committed and self.seen.agreed.saves:
+            context.save_now = False
+            self._skip_to_furthest_peer()
         if self.seen.at_end:
             self._end_at(self.trainer.step)
         if result.committed:

@@ -9,7 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, Self
 
-from monarch_titan import titan
+import torch.distributed as dist
+
+from monarch_titan import titan, upstream
 from monarch_titan.control.events import RowsLeftOut, TrainerFinished, WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
@@ -22,6 +24,7 @@ from monarch_titan.training.gradients import StepSuperseded
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training.step_vote import StepVote
 from monarch_titan.training.tensors import on_all_ranks
 
 SHOWN_ROWS = 3
@@ -78,6 +81,7 @@ class MonarchTrainer(titan.Trainer):
         if facts.validates and facts.validation_steps == -1:
             self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
         self.callbacks = Callbacks(self)
+        self._save_vote = StepVote(upstream.replica_store(), dist.get_rank())
         metrics = self.metrics_processor
         if self.context is not None and self.reports_loss():
             metrics.logger = StepReporter(metrics.logger, self.context, self.logged_window)
@@ -185,6 +189,7 @@ class MonarchTrainer(titan.Trainer):
             try:
                 if self.membership is None:
                     super().train_step(data_iterator)
+                    self._save_alone_if_requested()
                 else:
                     self._member_step(self.membership)
             except self.DataExhausted:
@@ -197,6 +202,20 @@ class MonarchTrainer(titan.Trainer):
             self._stepped = True
             # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
             self.use_training_timeouts()
+
+    def must_save_now(self) -> bool:
+        """Return whether a checkpoint is requested after this step. All ranks call this and get the same answer."""
+        return self.context is not None and self._facts.checkpoints and self._save_vote.decide(self.context.save_now)
+
+    def _save_alone_if_requested(self) -> None:
+        """Without fault tolerance, mark this step for a requested checkpoint, or as the last one."""
+        if self.context is None or not self.must_save_now():
+            return
+        self.context.save_now = False
+        if not on_all_ranks(not self.context.end_requested, self.device):
+            self._facts.steps = self.step
+        elif isinstance(self.checkpointer, ReplicaCheckpoints):
+            self.checkpointer.requested_step = self.step
 
     def _member_step(self, membership: Membership) -> None:
         with membership.until_peers_finished():

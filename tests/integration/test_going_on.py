@@ -29,16 +29,18 @@ def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path)
         run.wait_for(Step, lambda event: event.step == 20)
         os.kill(run.process.pid, signal.SIGINT)
         assert run.finish(60) == 130
-        assert "Saved at step 25. To continue: monarch-titan train " in " ".join(run.terminal().split())
+        stopped = run.events(OuterStep)[-1].step
+        assert f"Saved at step {stopped}. To continue: monarch-titan train " in " ".join(run.terminal().split())
         assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by SIGINT"
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         assert run.finish() == 0, run.terminal()
-        assert [event.step for event in run.events(Resumed)] == [15, 25]
-        assert [event.step for event in run.events(OuterStep) if event.replica == 0] == [10, 15, 25, 35, 40]
+        assert [event.step for event in run.events(Resumed)] == [15, stopped]
+        steps = [*range(15, stopped, 10), *range(stopped, 40, 10), 40]
+        assert [event.step for event in run.events(OuterStep) if event.replica == 0] == [10, *steps]
         assert [event.status for event in run.events(RunFinished)] == ["succeeded", "interrupted", "succeeded"]
     for shard in (0, 1):
         read = [sample for life in run.samples(shard) for sample in life]
-        assert len(set(read)) == len(read) == 40
+        assert len(set(read)) == len(read) == run.events(OuterStep)[-1].seen_batches[shard]
 
 
 def test_a_replica_that_ends_early_has_its_peers_end_with_it_whatever_is_in_the_data(tmp_path: Path) -> None:

@@ -38,8 +38,8 @@ class Here:
     async def lost(self) -> str:
         return await asyncio.Future()
 
-    async def near_time_limit(self) -> None:
-        await asyncio.Future()
+    async def near_time_limit(self) -> float:
+        return await asyncio.Future()
 
     async def release(self, *, bad: bool = False) -> None:
         """Nobody misses them."""

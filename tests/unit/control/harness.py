@@ -17,6 +17,7 @@ from monarch_titan.control.contracts import (
     LighthouseRestarts,
     Order,
     PeerGone,
+    SaveNow,
 )
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import (
@@ -50,6 +51,7 @@ class FakeReplica:
         """A replica that attends is back when this is set."""
         self.finished_ranks: set[int] = set()
         self.runs = self.released = self.stopped = False
+        self.saves = False
         self.may_stop = ready()
         self.lighthouse_attempt = launch.lighthouse_attempt
         self.gone: list[tuple[int, int]] = []
@@ -85,6 +87,8 @@ class FakeReplica:
                 self.positions.update(positions)
             case EndEarly():
                 self.ends = True
+            case SaveNow():
+                self.saves = True
             case Leave():
                 await self.leave()
 
@@ -204,8 +208,11 @@ class FakeHosts:
     async def lost(self) -> str:
         return await asyncio.shield(self.gone)
 
-    async def near_time_limit(self) -> None:
+    seconds_left = 3600.0
+
+    async def near_time_limit(self) -> float:
         await self.old.wait()
+        return self.seconds_left
 
     async def release(self, *, bad: bool = False) -> None:
         self.released, self.bad = True, bad

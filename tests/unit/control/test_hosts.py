@@ -209,3 +209,16 @@ def test_hosts_that_go_while_processes_start_are_not_waited_for():
     run = train(scenario)
     assert [event.cause for event in run.events(ReplicaFailed)][1:] == ["host n3: connection lost"]
     assert used(run, 1) == [1, 3] and run.hosts[1].released
+
+
+def test_all_replicas_save_if_one_has_not_moved_shortly_before_its_time_limit():
+    async def scenario(run):
+        run.hosts[0].old.set()
+        await settle()
+        assert not any(replica.saves for replica in run.replicas)
+        run.hosts[1].seconds_left = 0.0
+        run.hosts[1].old.set()
+        await settle()
+        assert all(replica.saves and not replica.ends for replica in run.replicas)
+
+    assert train(scenario).reason is None

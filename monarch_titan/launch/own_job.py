@@ -1,0 +1,30 @@
+"""The scheduler's job in which the controller itself runs."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from pathlib import Path
+
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.timeouts import COMMAND_SECONDS
+from monarch_titan.launch.contracts import CommandFailed, JobEnded
+from monarch_titan.launch.slurm import Slurm
+from monarch_titan.options import schedulers
+
+
+async def seconds_left() -> float | None:
+    """Return the time until the limit of the SLURM job around this process; None without a job or a known limit."""
+    job = os.environ.get("SLURM_JOB_ID")
+    while job:
+        try:
+            return await Slurm(schedulers.Slurm(), Path(os.devnull)).seconds_left(job)
+        except CommandFailed:
+            await asyncio.sleep(COMMAND_SECONDS)
+        except JobEnded:
+            break
+        except LaunchError:  # a container without squeue; SLURM sets this variable since 23.02
+            end = os.environ.get("SLURM_JOB_END_TIME", "")
+            return max(0.0, int(end) - time.time()) if end.isdigit() else None
+    return None
