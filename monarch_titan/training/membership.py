@@ -144,7 +144,7 @@ class Membership:
         context, outer_step = self.context, self.manager.current_step()
         self.committed, first_batch = result.committed, self.batches.present.began
         if result.committed and self.seen.agreed.saves:
-            context.save_now = False
+            context.save_now = context.save_now and context.end_requested  # a stop may have come since
             self._skip_to_furthest_peer()
         if self.seen.at_end:
             self._end_at(self.trainer.step)

@@ -51,7 +51,7 @@ class FakeReplica:
         """A replica that attends is back when this is set."""
         self.finished_ranks: set[int] = set()
         self.runs = self.released = self.stopped = False
-        self.saves = False
+        self.ends = self.saves = False
         self.may_stop = ready()
         self.lighthouse_attempt = launch.lighthouse_attempt
         self.gone: list[tuple[int, int]] = []
