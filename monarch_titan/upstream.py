@@ -456,6 +456,22 @@ def all_to_all_rows(
     return wait_tensor(all_to_all_single(rows, output_sizes, input_sizes, group))
 
 
+def flight_record() -> bytes:
+    """Return this rank's recent collectives on its device, in the format that ``torchfrtrace`` reads.
+
+    Torch has no public call for it, and dumps the record only at its own timeout, long after a hung rank is killed.
+    """
+    import torch
+
+    c10d: Any = torch._C._distributed_c10d
+    if accelerator() != "cuda":
+        return c10d._dump_fr_trace(True, False, False)  # collectives, without stacks, including finished ones
+    world: Any = torch.distributed.group.WORLD
+    if (backend := world._get_backend(torch.device("cuda")).name()) == "nccl":
+        return c10d._dump_nccl_trace(True, False, False)
+    return c10d._dump_fr_trace(True, False, False, backend)  # the rewritten NCCL backend
+
+
 def in_backward() -> bool:
     """Return whether autograd is computing gradients. Torch's public API offers this only in module hooks."""
     import torch

@@ -115,6 +115,7 @@ class MonarchCluster:
             spare=spare,
             dump_folder=self._folder,
             log_bytes=self._config.monarch.log_megabytes * 10**6,
+            probes=tuple(hosts.probes),
         )
         processes = ReplicaProcesses(hosts, self._config.monarch.procs_per_host, self._exits, self._stop_later)
         async with self._starting:

@@ -1,13 +1,19 @@
-"""Detection of hung ranks: frozen processes and steps that never end."""
+"""Hung ranks: detecting frozen processes and steps that never end, and collecting evidence before they are killed."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
+from monarch_titan import upstream
 from monarch_titan.actors.process_exit import awaited
+from monarch_titan.actors.stacks import MISSING, dump_stacks
+from monarch_titan.control.tasks import run_in_thread
+from monarch_titan.control.timeouts import FLIGHT_RECORDER_SECONDS, LINK_SECONDS, STACK_SECONDS
+from monarch_titan.launch.probe import Probe
 
 T = TypeVar("T")
 
@@ -15,12 +21,15 @@ T = TypeVar("T")
 HEARTBEAT_SECONDS = 1.0
 
 
-async def hung_rank(trainers: Any, ranks: list[int], stall_timeout_seconds: float) -> tuple[int | None, str]:
+async def hung_rank(
+    trainers: Any, ranks: list[int], stall_timeout_seconds: float, on_trained: Callable[[], None] = lambda: None
+) -> tuple[int | None, str]:
     """Wait until a rank hangs.
 
     Args:
         trainers: the mesh of TrainerActors.
         stall_timeout_seconds: timeout for a rank's first heartbeat, which follows its imports.
+        on_trained: called for each heartbeat of a rank that has finished its first steps.
 
     Returns:
         The rank and the cause for the user. The rank is None if all ranks answer but a step does not end.
@@ -28,7 +37,9 @@ async def hung_rank(trainers: Any, ranks: list[int], stall_timeout_seconds: floa
     stuck: asyncio.Queue[tuple[str, float]] = asyncio.Queue()
     in_long_phase = set(ranks)
     monitors = [
-        asyncio.create_task(_monitor_rank(trainers.slice(gpus=rank), rank, stall_timeout_seconds, in_long_phase, stuck))
+        asyncio.create_task(
+            _monitor_rank(trainers.slice(gpus=rank), rank, stall_timeout_seconds, in_long_phase, stuck, on_trained)
+        )
         for rank in ranks
     ]
     stuck_step = asyncio.create_task(stuck.get())
@@ -53,6 +64,7 @@ async def _monitor_rank(
     stall_timeout_seconds: float,
     in_long_phase: set[int],
     stuck: asyncio.Queue[tuple[str, float]],
+    on_trained: Callable[[], None],
 ) -> str:
     """Return the cause when a rank's heartbeats stop, and report a step that does not end to ``stuck``.
 
@@ -73,7 +85,8 @@ async def _monitor_rank(
         else:
             in_long_phase.discard(rank)
         was_late, late = late, heartbeat.late and not in_long_phase
-        longest = heartbeat.longest or 0.0
+        if longest := heartbeat.longest or 0.0:
+            on_trained()
         if late and not was_late:
             await asyncio.sleep(longest)  # let a step finish that a suspended host or a late batch has delayed
         elif late:
@@ -106,3 +119,41 @@ async def silent_ranks(trainers: Any, ranks: list[int], timeout: float) -> list[
     calls = (awaited(trainers.slice(gpus=rank).heartbeat.call_one()) for rank in ranks)
     answers = await asyncio.gather(*(asyncio.wait_for(call, timeout) for call in calls), return_exceptions=True)
     return [rank for rank, answer in zip(ranks, answers, strict=True) if isinstance(answer, Exception)]
+
+
+async def collect_stacks(pids: Mapping[int, int], probes: Sequence[Probe | None]) -> dict[int, str]:
+    """Make all ranks log their stacks, and return those of their training threads. Call it on the first host.
+
+    Args:
+        pids: rank -> process id.
+        probes: the probe server of each host of the replica.
+    """
+    per_host = len(pids) // len(probes)
+
+    async def of_host(host: int, probe: Probe | None) -> list[str]:
+        own = [pids[host * per_host + index] for index in range(per_host)]
+        if host == 0:
+            return await run_in_thread(lambda: dump_stacks(own))
+        answer = None if probe is None else await probe.ask("stacks", STACK_SECONDS + LINK_SECONDS, pids=own)
+        return answer or [MISSING] * per_host
+
+    hosts = await asyncio.gather(*(of_host(host, probe) for host, probe in enumerate(probes)))
+    return dict(enumerate(stack for stacks in hosts for stack in stacks))
+
+
+async def collect_flight_records(trainers: Any, ranks: list[int], folder: Path) -> None:
+    """Ask ranks to save their flight recorders. Ranks that cannot are skipped."""
+    calls = (awaited(trainers.slice(gpus=rank).save_flight_record.call_one(folder)) for rank in ranks)
+    await asyncio.gather(*(asyncio.wait_for(call, FLIGHT_RECORDER_SECONDS) for call in calls), return_exceptions=True)
+
+
+def save_flight_record(path: Path) -> None:
+    """Save this rank's recent collectives, and log the outcome."""
+    try:
+        record = upstream.flight_record()
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(record)
+    except Exception as error:  # noqa: BLE001 (the rank may hang in any state, also before it has a process group)
+        print(f"The flight recorder was not saved: {error!r}")
+    else:
+        print(f"The flight recorder is in {path}")

@@ -22,11 +22,13 @@ import psutil
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.actors.process_exit import watched
 from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECONDS
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.contracts import ADDRESS, reserved_port
+from monarch_titan.launch.interfaces import NoInterface
 
 
 async def serve(folder: Path, job: str | None) -> int:
@@ -94,9 +96,16 @@ class HostAgent:
             if fault is not None:
                 connection.send(ill=fault)
                 return fault
-            with _worker(connection.local_address, environment) as (port, worker):
-                connection.send(address=connection.local_address, port=port, start=start, devices=devices)
+            address = connection.local_address
+            with (
+                ProbeServer(address, request.get("network")) as server,
+                _worker(address, environment | server.environment) as (port, worker),
+            ):
+                connection.send(address=address, port=port, start=start, devices=devices, probe=server.probe)
                 return await self._follow_orders(connection, worker)
+        except NoInterface as error:
+            connection.send(ill=error.fault)
+            return str(error)
         except ConnectionLost as lost:
             return f"the controller: {lost}"
         finally:
@@ -111,8 +120,6 @@ class HostAgent:
         environment.setdefault(compiled.CACHE, str(self._folder))
         if not alone:
             environment.setdefault("OMP_NUM_THREADS", "1")
-        if (interface := _interface(address)) is not None:  # the hostname may resolve to loopback
-            environment.setdefault("GLOO_SOCKET_IFNAME", interface)
         if forks is False or self._fork_server is None:
             return environment, [sys.executable]
         try:
@@ -194,12 +201,6 @@ def _kill_session(leader: int) -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             if os.getsid(pid) == leader:
                 os.kill(pid, signal.SIGKILL)
-
-
-def _interface(address: str) -> str | None:
-    """Return the name of the network interface with this address."""
-    interfaces = psutil.net_if_addrs().items()
-    return next((name for name, entries in interfaces if any(each.address == address for each in entries)), None)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ import contextlib
 import dataclasses
 import os
 import signal
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -20,7 +21,7 @@ from monarch.spmd import SPMDActor
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
-from monarch_titan.actors.hangs import hung_rank, silent_ranks
+from monarch_titan.actors.hangs import collect_flight_records, collect_stacks, hung_rank, silent_ranks
 from monarch_titan.actors.process_exit import (
     ActorDied,
     DeadProcess,
@@ -32,6 +33,7 @@ from monarch_titan.actors.process_exit import (
     stop_mesh,
     watched,
 )
+from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
 from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.data_positions import Positions
@@ -52,6 +54,8 @@ class RootCause:
     rank: int | None
     log: str
     last_lines: list[str]
+    trained: bool
+    """Whether the replica had finished its first steps, by which time all its groups are formed."""
 
 
 class ReplicaProcesses:
@@ -96,6 +100,8 @@ class ReplicaProcesses:
         if root is None:
             return None
         cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
+        if not root.trained:
+            cause = await self._hosts.diagnose_links(cause)
         return Failure(cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines)
 
     async def _forward_remote_exits(self) -> None:
@@ -161,6 +167,7 @@ class ReplicaActor(Actor):
         self.reports: list[str] = []
         """Monarch's reports of dead processes."""
         self.memory_kills = MemoryKills()
+        self.trained = asyncio.Event()
 
     def __supervise__(self, failure: MeshFailure) -> bool:
         """Record Monarch's report of a dead trainer. Returning True keeps the failure from propagating."""
@@ -230,7 +237,7 @@ class ReplicaActor(Actor):
 
     async def _train_all(self, ranks: list[int]) -> RootCause | None:
         died = asyncio.create_task(self.process_died.wait())
-        hung = asyncio.create_task(hung_rank(self.trainers, ranks, self.setup.stall_timeout_seconds))
+        hung = asyncio.create_task(hung_rank(self.trainers, ranks, self.setup.stall_timeout_seconds, self.trained.set))
         trains = {asyncio.create_task(self._train(rank)): rank for rank in ranks}
         pending: set[asyncio.Task[Any]] = {died, hung, *trains}
         try:
@@ -238,7 +245,7 @@ class ReplicaActor(Actor):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     if task is hung:
-                        return self._kill_hung(*hung.result())
+                        return await self._kill_hung(*hung.result())
                     if task is died or task.result() is not None:
                         self._leave_quorum()
                         return await self._diagnose(trains.get(task), None if task is died else task.result())
@@ -247,12 +254,20 @@ class ReplicaActor(Actor):
             died.cancel()
             hung.cancel()
 
-    def _kill_hung(self, rank: int | None, cause: str) -> RootCause:
-        """Kill the ranks on this host at once, because a frozen process ignores a request to stop."""
+    async def _kill_hung(self, rank: int | None, cause: str) -> RootCause:
+        """Collect evidence, then kill the ranks on this host, because a frozen process ignores a request to stop."""
+        stacks = await collect_stacks(self.pids, self.setup.probes)
+        awake = [each for each, stack in stacks.items() if each != rank and stack != STOPPED]
+        folder = self.setup.folder(self.launch) / "flight_recorder" / time.strftime("%Y%m%d-%H%M%S")
+        await collect_flight_records(self.trainers, awake, folder)
         for pid in (self.pids[local] for local in self.local_ranks):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        return self._root_cause(rank, cause)
+        odd, places = compare(stacks)
+        rank = odd if rank is None else rank
+        root = self._root_cause(rank, f"{cause}; {places}")
+        # The log now ends with the stacks of idle threads.
+        return dataclasses.replace(root, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
 
     def _leave_quorum(self) -> None:
         """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
@@ -289,7 +304,7 @@ class ReplicaActor(Actor):
             silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS) if error.timed_out or has_remote else []
             if not (silent and has_remote and await self._process_dies(REMOTE_CAUSE_SECONDS)):
                 if silent and error.timed_out:
-                    return self._kill_hung(silent[0], HUNG)
+                    return await self._kill_hung(silent[0], HUNG)
                 return self._root_cause(rank, error.text)
         reports = [upstream.read_process_report(report) for report in self.reports]
         dead = next(iter([*self.dead_ranks, *(rank for rank, _ in reports if rank is not None)]), None)
@@ -297,7 +312,7 @@ class ReplicaActor(Actor):
         if dead is None and code is None and not has_remote:
             # All processes are alive, so Monarch has reported one that does not answer.
             silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS)
-            return self._kill_hung(silent[0] if silent else None, HUNG)
+            return await self._kill_hung(silent[0] if silent else None, HUNG)
         pid = None if dead is None else self.pids[dead]
         return self._root_cause(dead, DeadProcess(pid=pid, exit_code=code, out_of_memory=self.memory_kills.any))
 
@@ -311,7 +326,13 @@ class ReplicaActor(Actor):
 
     def _root_cause(self, rank: int | None, cause: str | DeadProcess) -> RootCause:
         log = log_path(self.setup.folder(self.launch), rank or 0)
-        return RootCause(cause=cause, rank=rank, log=f"{log.parent.name}/{log.name}", last_lines=last_lines(log))
+        return RootCause(
+            cause=cause,
+            rank=rank,
+            log=f"{log.parent.name}/{log.name}",
+            last_lines=last_lines(log),
+            trained=self.trained.is_set(),
+        )
 
     @concurrent_endpoint
     async def tell(self, order: Order) -> None:

@@ -27,7 +27,7 @@ DUMP_SIGNAL = signal.SIGRTMIN + 4
 
 HEADING = "The replica has hung. Python stacks of this rank:"
 POLL_SECONDS = 0.05
-SHOWN_GROUPS, SHOWN_RANKS = 3, 4
+SHOWN_GROUPS, SHOWN_RANKS, SHOWN_FRAMES = 3, 4, 4
 
 FRAME = re.compile(r'^  File "(.*)", line (\S+) in (.*)$', re.MULTILINE)
 TRAINING_THREAD = re.compile(r'actors/trainer\.py", line \d+ in _train\n|^  \.\.\.\n', re.MULTILINE)
@@ -93,6 +93,11 @@ def compare(stacks: Mapping[int, str]) -> tuple[int | None, str]:
     odd, runner_up = [*others, usual][:2]
     stands_out = len(groups[odd]) == 1 and weight[odd] < weight[runner_up] and usual != MISSING
     return groups[odd][0] if stands_out else None, ", ".join(parts)
+
+
+def innermost(stack: str) -> list[str]:
+    """Return the first lines of a stack, for a failure report."""
+    return [frame[0].strip() for frame in FRAME.finditer(stack)][:SHOWN_FRAMES]
 
 
 def _frames(stack: str) -> list[Frame]:

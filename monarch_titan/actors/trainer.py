@@ -21,7 +21,9 @@ from monarch.actor import Actor, Channel, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
 from monarch_titan import titan, upstream
+from monarch_titan.actors.hangs import save_flight_record
 from monarch_titan.actors.process_exit import pid_namespace
+from monarch_titan.actors.stacks import enable_dumps
 from monarch_titan.control.contracts import (
     DataPositions,
     EndEarly,
@@ -33,10 +35,13 @@ from monarch_titan.control.contracts import (
     PeerGone,
     SaveNow,
 )
+from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.files import Log, lossy
+from monarch_titan.control.tasks import run_in_thread
 from monarch_titan.errors import one_line
 from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.probe import Probe
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -54,6 +59,8 @@ class Setup:
     """The run's output folder."""
     log_bytes: int
     """Size at which a rank's log is rotated."""
+    probes: tuple[Probe | None, ...] = (None,)
+    """The probe server of each host, or None if it has none."""
 
     def folder(self, launch: Launch | None) -> Path:
         """Return the output folder of a replica, or of a spare that is not yet assigned."""
@@ -163,7 +170,14 @@ class TrainerActor(Actor):
         if self.context is not None and self.context.leave_quorum is not None:
             await asyncio.to_thread(self.context.leave_quorum)
 
+    @concurrent_endpoint
+    async def save_flight_record(self, folder: Path) -> None:
+        """Save this rank's recent collectives. This runs on a thread, because a hung GPU can block it."""
+        await run_in_thread(lambda: save_flight_record(folder / f"rank_{self.rank}"))
+
     def _train(self) -> Cause | None:
+        enable_dumps()
+        select_gloo_interface()
         folder = self.setup.folder(self.launch)
         self._redirect_output(folder)
         try:

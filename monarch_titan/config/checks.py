@@ -20,6 +20,7 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.launch.interfaces import is_network
 from monarch_titan.launch.local import local_devices
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.training import callbacks
@@ -129,6 +130,8 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
         needed = (monarch.num_replicas + monarch.spares) * monarch.hosts_per_replica
         rule = f"name at least {needed} hosts, for all replicas and spares, or none"
         require(len(names) >= needed, "monarch.ssh.names", rule, names)
+    rule = "be an interface, such as ib0, or a subnet, such as 10.1.0.0/16"
+    require(monarch.network is None or is_network(monarch.network), "monarch.network", rule, monarch.network)
     tls_files = {name: getattr(monarch.tls, name) for name in ("cert", "key", "ca")}
     for name, file in tls_files.items():
         rule = "name an existing file if any option of monarch.tls is set"

@@ -36,6 +36,17 @@ CONTROLLER_WAIT_SECONDS = 120.0
 GPU_CHECK_SECONDS = 120.0
 """Timeout of a host's GPU check, after which a GPU counts as hung."""
 
+# Links between hosts
+
+LINK_SECONDS = 3.0
+"""Timeout for connecting to a host in a link test, and for each of its replies."""
+
+LINK_ANSWER_SECONDS = 15.0
+"""Timeout for a host to report its measurement of a link."""
+
+LINK_WATCH_SECONDS = 10.0
+"""Interval at which each host tests its link to one neighbour on the data network."""
+
 # Schedulers
 
 COMMAND_SECONDS = 60.0
@@ -74,6 +85,12 @@ CAUSE_SECONDS = 0.7
 REMOTE_CAUSE_SECONDS = 15.0
 """Wait after a rank's error for another host to report the death of a silent rank."""
 
+STACK_SECONDS = 3.0
+"""Time that the ranks of a hung replica get to log their stacks."""
+
+FLIGHT_RECORDER_SECONDS = 5.0
+"""Time that the ranks of a hung replica get to save their flight recorders."""
+
 # Replicas
 
 TELL_SECONDS = 5.0
@@ -111,6 +128,7 @@ ORDERS = (
     Order("SILENCE_SECONDS", "RECONNECT_SECONDS", "a job is cancelled before its hosts try to reconnect"),
     Order("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
     Order("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
+    Order("LINK_SECONDS", "LINK_ANSWER_SECONDS", "a broken link is taken for a silent host"),
     Order("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
     Order(
         "monarch.recovery.stall_timeout_seconds",

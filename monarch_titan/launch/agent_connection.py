@@ -4,8 +4,8 @@ An agent finds the controller in ``hosts.json`` in the run's folder. Each messag
 empty object is a heartbeat. The keys are released, because a job can outlive its controller:
 
 1. Agent: ``word`` (the token), ``job``, ``place`` (the host's index in the job), ``host``.
-2. Controller: ``start``, ``needs``, ``accelerators``; or ``release``.
-3. Agent: ``address``, ``port``, ``start``, ``devices``; or ``unfit``; or ``ill`` (a GPU is faulty).
+2. Controller: ``start``, ``needs``, ``accelerators``, ``network``; or ``release``.
+3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
 4. Controller, at any time: ``watch``, ``signal`` or ``release``. Agent: ``pid`` with ``code``, or ``leaves``.
 """
 
@@ -24,6 +24,7 @@ from typing import Any
 
 from monarch_titan.control.files import write_atomically
 from monarch_titan.control.timeouts import EXIT_CODE_SECONDS, HEARTBEAT_SECONDS, PROBE_AFTER_SECONDS, SILENCE_SECONDS
+from monarch_titan.launch.probe import Probe
 
 HOSTS_FILE = "hosts.json"
 
@@ -140,6 +141,10 @@ class Host:
     start: list[str]
     """Command that starts a process on the host."""
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    """Set when the host has failed a link test."""
+    probe: Probe | None = None
+    """Its probe server; None if its agent is of an earlier version."""
     exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
     """Process id -> exit code, set when the agent reports the exit."""
 

@@ -23,7 +23,9 @@ from monarch_titan.launch.agent_connection import (
     Job,
 )
 from monarch_titan.launch.contracts import Scheduler
+from monarch_titan.launch.host_network import HostNetwork
 from monarch_titan.launch.job_queue import JobQueue
+from monarch_titan.launch.probe import Probe
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
@@ -40,6 +42,7 @@ class AgentLauncher:
         needs: ``files`` and package ``versions`` that each host must have.
         gpus: GPUs that each host must have; 0 skips the GPU check.
         log: receives every event.
+        network: the value of ``monarch.network``.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class AgentLauncher:
         needs: dict[str, Any],
         gpus: int,
         log: Callable[[Event], None],
+        network: str | None = None,
     ) -> None:
         self.address = address
         self._folder, self._hosts_per_job = folder, hosts
@@ -62,6 +66,7 @@ class AgentLauncher:
         self.queue = JobQueue(
             scheduler, folder, self._jobs, self._changes, hosts=hosts, save=self._write_endpoint, log=log
         )
+        self.network = HostNetwork(network, self._jobs, self.queue.exclude)
         self._connections: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> AgentLauncher:
@@ -80,9 +85,11 @@ class AgentLauncher:
         except OSError:  # the port is taken; agents read the new one from hosts.json
             self._server = await asyncio.start_server(self._on_connect, self.address, 0)
         self._write_endpoint()
+        self._watch = asyncio.create_task(self.network.watch())
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._watch.cancel()
         for job in list(self._jobs.values()):
             await self.queue.cancel(job)
         self._server.close()
@@ -99,12 +106,18 @@ class AgentLauncher:
 
     async def allocate(self, name: str) -> JobHosts:
         """Return the hosts of an idle job, or submit a new job and wait for its hosts."""
-        return JobHosts(self, *await self.queue.allocate(name))
+        job, hosts = await self.queue.allocate(name)
+        try:
+            await self.network.admit()
+        except asyncio.CancelledError:
+            await self.queue.cancel(job)
+            raise
+        return JobHosts(self, job, hosts)
 
     async def release(self, job: Job, *, bad: bool) -> None:
         """Cancel a job, or keep it for the next allocation if it has lost hosts, which may reconnect."""
         if hosts := job.ready_hosts(self._hosts_per_job):
-            if bad:
+            if bad and not any(host.rejected.done() for host in hosts):
                 self.queue.exclude([host.name for host in hosts], "a replica failed there again and again")
             await self.queue.cancel(job)
             return
@@ -148,7 +161,7 @@ class AgentLauncher:
         host, cause = None, "the run has ended"
         job.hosts[index] = None
         try:
-            connection.send(start=self._start, needs=self._needs, accelerators=self._gpus)
+            connection.send(start=self._start, needs=self._needs, accelerators=self._gpus, network=self.network.option)
             ready = await connection.receive()
             if "ill" in ready:
                 job.faulty = hello["host"], ready["ill"]
@@ -158,6 +171,7 @@ class AgentLauncher:
                 job.unfit = f"host {hello['host']}: {ready['unfit']}"
                 self._changes.notify()
                 return
+            ready["probe"] = Probe(*ready["probe"]) if "probe" in ready else None
             host = job.hosts[index] = Host(name=hello["host"], connection=connection, **ready)
             self._changes.notify()
             while "leaves" not in (message := await connection.receive(functools.partial(self._unreachable, host))):
@@ -208,14 +222,19 @@ class JobHosts:
         self._launcher, self._members = launcher, members
         self._job: Job | None = job
         self.address, self.start = members[0].address, members[0].start
+        self.probes = [host.probe for host in members]
         scheme = upstream.monarch_scheme(os.environ)
         workers = [f"{scheme}://{host.address}:{host.port}" for host in members]
         self.hosts: HostMesh = attach_to_workers(name=job.name, ca="trust_all_connections", workers=workers)
 
     async def lost(self) -> str:
-        """Wait until a host is lost; return its name and the cause."""
-        done, _ = await asyncio.wait([host.lost for host in self._members], return_when=asyncio.FIRST_COMPLETED)
+        """Wait until a host is lost or fails a link test; return its name and the cause."""
+        ends = [end for host in self._members for end in (host.lost, host.rejected)]
+        done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         return next(iter(done)).result()
+
+    async def diagnose_links(self, cause: str) -> str:
+        return await self._launcher.network.diagnose(self._members, cause)
 
     async def wait_for_exit(self, host: int, pid: int) -> None:
         await asyncio.shield(self._members[host].watch(pid))  # exit_code() needs the result later

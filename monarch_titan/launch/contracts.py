@@ -17,6 +17,8 @@ from monarch_titan.control.timeouts import COMMAND_SECONDS
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
+    from monarch_titan.launch.probe import Probe
+
 
 ADDRESS = "MONARCH_TITAN_ADDRESS"
 """Environment variable with the address at which other hosts reach this host."""
@@ -107,6 +109,13 @@ class MeshAllocation(Allocation, Protocol):
     @property
     def start(self) -> list[str] | None:
         """Command that starts a process on the hosts; None for the controller's host, which has no agent."""
+
+    @property
+    def probes(self) -> Sequence[Probe | None]:
+        """The probe server of each host, or None if it has none."""
+
+    async def diagnose_links(self, cause: str) -> str:
+        """Add the result of a link test to the cause of a failed start. A host that fails the test counts as lost."""
 
     async def wait_for_exit(self, host: int, pid: int) -> None:
         """Wait until the agent of the host with this index reports the exit of a process."""

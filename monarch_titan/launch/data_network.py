@@ -7,7 +7,7 @@ interfaces is on that network, so neither names nor subnets have to match. The c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from monarch_titan.launch.interfaces import Interface, initial_interface
@@ -46,10 +46,16 @@ class DataNetwork:
         self.obstacle = ""
         """The reason why a faster network is not used, if there is one."""
 
-    async def choose(self, hosts: Mapping[Probe, str]) -> None:
-        """Select the interface of all hosts, given with their names, if any is new. Silent hosts are ignored."""
+    async def choose(self, current: Callable[[], Mapping[Probe, str]], *, again: bool = False) -> None:
+        """Select the interface of each host that answers.
+
+        Args:
+            current: returns the run's hosts with their names.
+            again: choose even if no host has joined since the last choice.
+        """
         async with self._lock:
-            if hosts.keys() <= self._settled:
+            hosts = current()
+            if hosts.keys() <= self._settled and not again:
                 return
             answers = await asyncio.gather(*(host.ask("interfaces") for host in hosts))
             interfaces = {
@@ -59,7 +65,7 @@ class DataNetwork:
             }
             choice, reason = await self._decide(interfaces, hosts)
             await asyncio.gather(*(host.ask("use", interface=each, reason=reason) for host, each in choice.items()))
-            self._settled = set(choice)
+            self._settled = set(hosts)
 
     async def _decide(
         self, interfaces: dict[Probe, list[Interface]], names: Mapping[Probe, str]
@@ -67,7 +73,7 @@ class DataNetwork:
         self.obstacle = ""
         control = {host: initial_interface(own, None, host.address) for host, own in interfaces.items()}
         if all(len(own) == 1 for own in interfaces.values()):
-            return control, "its only interface"
+            return control, "its only interface that is up"
         if len(interfaces) == 1:
             return control, "the route to the controller, until another host joins"
         networks = await self._networks(interfaces)

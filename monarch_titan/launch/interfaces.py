@@ -23,6 +23,12 @@ class Interface(NamedTuple):
 class NoInterface(Exception):
     """This host has no interface that ``monarch.network`` allows. The message lists those that it has."""
 
+    def __init__(self, network: str, interfaces: list[Interface]) -> None:
+        self.fault = f"monarch.network must match an interface that is up, got {network!r}"
+        """The part of the message that is the same on all hosts if the option is wrong."""
+        listed = ", ".join(f"{each.name} ({each.address})" for each in interfaces)
+        super().__init__(f"{self.fault}; this host has {listed}")
+
 
 def is_network(text: str) -> bool:
     """Return whether the text is a subnet in CIDR notation or could be the name of an interface."""
@@ -68,6 +74,5 @@ def initial_interface(interfaces: list[Interface], network: str | None, control_
     subnet = ipaddress.ip_network(network, strict=False) if "/" in network else ()
     matching = [each for each in interfaces if each.name == network or ipaddress.ip_address(each.address) in subnet]
     if not matching:
-        listed = ", ".join(f"{each.name} ({each.address})" for each in interfaces)
-        raise NoInterface(f"its interfaces that are up: {listed}")
+        raise NoInterface(network, interfaces)
     return max(matching, key=lambda each: each.megabits)

@@ -70,6 +70,7 @@ async def launcher(
         needs={**needs, "files": [*needs["files"], *tls.values()]},
         gpus=0 if monarch.host_check == "none" else monarch.procs_per_host,
         log=log,
+        network=monarch.network,
     ) as hosts:
         yield hosts
 

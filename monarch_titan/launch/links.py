@@ -157,7 +157,17 @@ class LinkTest:
         return {(host, peer): link for peer, link in zip(peers, links, strict=True)}
 
 
-async def hosts_to_exclude(members: Mapping[Probe, str], run: Mapping[Probe, str]) -> tuple[list[str], str]:
+async def ring_is_broken(hosts: list[Probe]) -> bool:
+    """Return whether a host cannot reach its neighbour over a data network other than the controller's network."""
+    addresses = await asyncio.gather(*(host.ask("data address") for host in hosts))
+    ring = [(host, host.at(address)) for host, address in zip(hosts, addresses, strict=True) if address]
+    if all(host == data for host, data in ring):
+        return False
+    answers = await asyncio.gather(*(host.links([ring[index - 1][1]]) for index, (host, _) in enumerate(ring)))
+    return any(links[0].error for links in answers if links)
+
+
+async def hosts_to_exclude(members: Mapping[Probe, str], run: Mapping[Probe, str]) -> tuple[list[Probe], str]:
     """Test the links of a replica that failed to form its group. Return the hosts at fault, and the result in words.
 
     Args:
@@ -169,12 +179,13 @@ async def hosts_to_exclude(members: Mapping[Probe, str], run: Mapping[Probe, str
     if witnesses and not report.faults()[0] and any(link.error for link in report.links.values()):
         report = await LinkTest({**members, **witnesses}).run(timed=False)  # the witnesses are training
     hosts, links = report.faults()
-    if faulty := {report.names[host]: text for host, text in hosts.items() if host < len(members)}:
-        return list(faulty), "; ".join(f"host {name}: {text}" for name, text in faulty.items())
+    if faulty := [host for host in hosts if host < len(members)]:
+        result = "; ".join(f"host {report.names[host]}: {hosts[host]}" for host in faulty)
+        return [list(members)[host] for host in faulty], result
     if own := [pair for pair in links if pair[1] < len(members)]:
         worst = max(own, key=lambda pair: bool(report.links[pair].error))
         # Leaving out either end avoids a broken link. If no link works, other hosts would not help.
         avoidable = report.links[worst].error and report.median() is not None
-        return [report.names[worst[1]]] if avoidable else [], f"{report.name(worst)}: {links[worst]}"
+        return [list(members)[worst[1]]] if avoidable else [], f"{report.name(worst)}: {links[worst]}"
     silent = ", ".join(report.names[host] for host in sorted(report.silent))
     return [], f"no answer from {silent}" if silent else "no fault found"

@@ -98,6 +98,7 @@ class LocalHost:
     """The controller's host with a share of its GPUs."""
 
     start = None
+    probes = (None,)
 
     def __init__(self, launcher: LocalLauncher, environment: dict[str, str], devices: tuple[str, ...] = ()) -> None:
         self.address, self.environment = launcher.address, {ADDRESS: launcher.address, **environment}
@@ -112,6 +113,10 @@ class LocalHost:
     async def lost(self) -> str:
         """Never returns: the controller would be lost with this host."""
         return await asyncio.get_running_loop().create_future()
+
+    async def diagnose_links(self, cause: str) -> str:
+        """Return the cause unchanged: a single host has no links."""
+        return cause
 
     async def wait_for_exit(self, host: int, pid: int) -> None:
         """Never returns: this host has no agent, and callers watch its processes directly."""

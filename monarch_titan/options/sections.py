@@ -199,6 +199,10 @@ class Monarch(metaclass=OldNames):
     controller_address: str | None = None
     """Address at which the hosts of a cluster reach the controller. Default: the address of its default route."""
 
+    network: str | None = None
+    """Network for states and exchanges between the hosts of a cluster: an interface such as ``ib0``, or a subnet such
+    as ``10.1.0.0/16``. Default: the fastest network that connects all hosts."""
+
     target_gpu: str | None = None
     """GPU model for the estimates of ``validate`` and ``plan``, such as ``MI325X``. It does not affect training."""
 
