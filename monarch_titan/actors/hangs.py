@@ -153,7 +153,7 @@ def save_flight_record(path: Path) -> None:
         record = upstream.flight_record()
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(record)
-    except Exception as error:  # noqa: BLE001 (the rank may hang in any state, also before it has a process group)
+    except Exception as error:  # the rank may hang in any state, also before it has a process group
         print(f"The flight recorder was not saved: {error!r}")
     else:
         print(f"The flight recorder is in {path}")
