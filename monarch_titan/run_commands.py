@@ -116,10 +116,12 @@ def join(options: argparse.Namespace) -> int:
     import asyncio
 
     from monarch_titan.actors.host_agent import serve
+    from monarch_titan.control.files import lossy
 
     if not options.run_dir.is_dir():
         raise ConfigError(f"{options.run_dir} must be the dump_folder of a run, under the same path on all its hosts.")
-    return asyncio.run(serve(options.run_dir.absolute(), None))
+    with contextlib.redirect_stdout(lossy(1)):  # the host outlives a closed connection
+        return asyncio.run(serve(options.run_dir.absolute(), None))
 
 
 def logs(options: argparse.Namespace) -> int:

@@ -18,6 +18,7 @@ from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
+from monarch_titan.control.addresses import host_port
 from monarch_titan.control.contracts import Allocation, Launch
 from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
@@ -129,7 +130,7 @@ class MonarchCluster:
 
     @property
     def _lighthouse_address(self) -> str:
-        return f"http://{self._launcher.address}:{self._lighthouse_port}"
+        return f"http://{host_port(self._launcher.address, self._lighthouse_port)}"
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseProcess:
         options = self._config.monarch.lighthouse

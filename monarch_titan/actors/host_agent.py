@@ -24,10 +24,12 @@ from monarch_titan.actors.forkserver import SOCKET_VARIABLE, ForkServer, ForkSer
 from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
 from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.actors.process_exit import watched
+from monarch_titan.control.addresses import host_port
+from monarch_titan.control.files import lossy
 from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECONDS
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
-from monarch_titan.launch.contracts import ADDRESS, reserved_port
+from monarch_titan.launch.contracts import ADDRESS, job_owner, reserved_port
 from monarch_titan.launch.interfaces import NoInterface
 
 
@@ -77,7 +79,7 @@ class HostAgent:
 
     def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
         self._folder, self._job, self._stop = folder, job, stop
-        log = folder / "hosts" / f"{job or socket.gethostname()}.forkserver.log"
+        log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
         self._fork_server: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
         self._gpus = GpuCheck()
 
@@ -185,7 +187,7 @@ class HostAgent:
 def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
     """Run Monarch's worker on a free port of this address. The processes that it starts end with it."""
     port, reserved = reserved_port(address)
-    url = f"{upstream.monarch_scheme(environment)}://{address}:{port}"
+    url = f"{upstream.monarch_scheme(environment)}://{host_port(address, port)}"
     command = [sys.executable, "-m", "monarch_titan.actors.monarch_worker", url]
     with reserved, subprocess.Popen(command, env=environment, start_new_session=True) as process:
         try:
@@ -204,4 +206,5 @@ def _kill_session(leader: int) -> None:
 
 
 if __name__ == "__main__":
+    sys.stdout = lossy(1)  # the agent outlives a full disk or a closed connection
     sys.exit(asyncio.run(serve(Path(sys.argv[1]), sys.argv[2] if len(sys.argv) > 2 else None)))

@@ -16,17 +16,21 @@ from monarch_titan.actors.process_exit import describe_exit
 from monarch_titan.control.timeouts import GPU_CHECK_SECONDS
 from monarch_titan.launch.contracts import HOST_NAME
 
-INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK", "MONARCH_TITAN_HOST")
+INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
 """Environment variables in which schedulers give the index of a host within its job."""
 
 
 GPU_CHECK = "monarch_titan.gpu_check.devices"
+GPU_NAMES = "monarch_titan.gpu_check.names"
 
 
 def identity(job: str | None) -> dict[str, Any]:
     """Return the fields with which this host introduces itself to the controller."""
     index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
-    return {"job": job, "place": index, "host": os.environ.get(HOST_NAME) or socket.gethostname()}
+    hostname = socket.gethostname()
+    name = os.environ.get(HOST_NAME) or os.environ.get("SLURMD_NODENAME") or hostname
+    # The index of a host that joins manually belongs to the user's allocation, not to a job of this run.
+    return {"job": job, "place": None if job is None else index, "host": name, "hostname": hostname}
 
 
 class GpuCheck:
@@ -39,19 +43,23 @@ class GpuCheck:
         self, request: dict[str, Any], environment: dict[str, str], start: list[str]
     ) -> tuple[list[str], str | None]:
         """Return the names of the GPUs, and the reason if they do not meet the controller's request."""
-        if not (needed := request["accelerators"]):
+        needed, required = request["accelerators"], request.get("require_gpus", False)
+        if not needed and not required:
             return [], None
-        report = self._report = self._report or await _check_gpus(environment, start)
+        module = GPU_CHECK if needed else GPU_NAMES
+        report = self._report = self._report or await _check_gpus(module, environment, start)
         devices = report["devices"]
+        if required and not devices and not report["wrong"]:
+            return [], f"torch {importlib.metadata.version('torch')} finds no GPU there (see monarch.require_gpus)"
         if devices and len(devices) < needed:
             return devices, f"it has {len(devices)} of the {needed} GPUs that a replica needs on a host"
         return devices, "; ".join(report["wrong"]) or None
 
 
-async def _check_gpus(environment: dict[str, str], start: list[str]) -> dict[str, Any]:
+async def _check_gpus(module: str, environment: dict[str, str], start: list[str]) -> dict[str, Any]:
     """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
-    command = start if SOCKET_VARIABLE in environment else [*start, "-m", GPU_CHECK]
-    variables = {**environment, MODULE_VARIABLE: GPU_CHECK}
+    command = start if SOCKET_VARIABLE in environment else [*start, "-m", module]
+    variables = {**environment, MODULE_VARIABLE: module}
     process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=subprocess.PIPE)
     try:
         output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)

@@ -52,11 +52,35 @@ LINK_WATCH_SECONDS = 10.0
 COMMAND_SECONDS = 60.0
 """Timeout of a scheduler's command."""
 
+POLL_SECONDS = 2.0
+"""First interval at which the scheduler is asked about a waiting job."""
+
+MAX_POLL_SECONDS = 30.0
+"""Interval at which the scheduler is asked about a job that has waited for twice this time."""
+
+RETRY_SECONDS = 2.0
+"""First wait after a scheduler refused a request temporarily or did not answer. It doubles with each refusal."""
+
+RESUBMIT_SECONDS = 20.0
+"""Wait after a replica's second consecutive job with a faulty host or without capacity. It doubles with each job."""
+
+MAX_RETRY_SECONDS = 300.0
+"""Longest wait before a request or a job is repeated."""
+
+RESOLVE_SECONDS = 10.0
+"""Timeout for resolving host names to choose the controller's address. After it, the default route decides."""
+
+SSH_CONNECT_SECONDS = 10
+"""``ConnectTimeout`` of the default ssh command."""
+
+SSH_KEEPALIVE_SECONDS = 15
+"""``ServerAliveInterval`` of the default ssh command, so that firewalls keep its idle connection."""
+
 QUEUE_SECONDS = 5.0
 """Time after which a replica without hosts counts as queued. The run does not wait for a queued replica."""
 
 REPLACEMENT_SECONDS = 600.0
-"""Longest wait for other hosts before excluded hosts are used again."""
+"""Wait for other hosts before excluded hosts are tried again. The waiting job keeps its place in the queue."""
 
 SAVE_MARGIN_SECONDS = 60.0
 """Time reserved for a checkpoint before a time limit. A long job reserves a tenth of its remaining time, up to
@@ -123,6 +147,8 @@ class Order(NamedTuple):
 
 
 ORDERS = (
+    Order("POLL_SECONDS", "RECONNECT_SECONDS", "a cancelled job is replaced late"),
+    Order("MAX_POLL_SECONDS", "REPLACEMENT_SECONDS", "excluded hosts are tried before a failed job is noticed"),
     Order("HEARTBEAT_SECONDS", "PROBE_AFTER_SECONDS", "healthy hosts are probed"),
     Order("PROBE_AFTER_SECONDS", "SILENCE_SECONDS", "a dead host is noticed late"),
     Order("SILENCE_SECONDS", "RECONNECT_SECONDS", "a job is cancelled before its hosts try to reconnect"),

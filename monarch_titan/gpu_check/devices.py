@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
-from monarch_titan import upstream
 from monarch_titan.errors import one_line
+from monarch_titan.gpu_check.names import gpu_names
 
 PRODUCT = 4096
 """Matrix size for the multiplication test; slow devices use ``SMALL_PRODUCT``."""
@@ -188,9 +188,7 @@ def _device_type() -> str:
 
 def check_host() -> dict[str, Any]:
     """Return the names of this host's GPUs and one message per fault. Takes a few seconds."""
-    kind = upstream.accelerator()
-    module = None if kind is None else torch.get_device_module(kind)
-    names = [] if module is None else [module.get_device_name(index) for index in range(module.device_count())]
+    names = gpu_names()
     measurements, errors = measure_all(len(names), measure, UNUSABLE)
     wrong = [f"GPU {index} cannot be used: {one_line(error)}" for index, error in errors.items()]
     wrong += [f"GPU {index} computes wrong results" for index, gpu in measurements.items() if gpu.wrong]

@@ -3,8 +3,8 @@
 An agent finds the controller in ``hosts.json`` in the run's folder. Each message is a JSON object on one line, and an
 empty object is a heartbeat. The keys are released, because a job can outlive its controller:
 
-1. Agent: ``word`` (the token), ``job``, ``place`` (the host's index in the job), ``host``.
-2. Controller: ``start``, ``needs``, ``accelerators``, ``network``; or ``release``.
+1. Agent: ``word`` (the token), ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
+2. Controller: ``start``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
 4. Controller, at any time: ``watch``, ``signal`` or ``release``. Agent: ``pid`` with ``code``, or ``leaves``.
 """
@@ -132,6 +132,8 @@ class Host:
     """A host whose agent is connected and ready."""
 
     name: str
+    """The scheduler's name for the host."""
+    hostname: str = ""
     connection: AgentConnection
     devices: list[str]
     """Names of its GPUs; empty if they were not checked."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
+from monarch_titan.control.addresses import host_port
 from monarch_titan.control.events import Event
 from monarch_titan.control.tasks import ConditionSignal
 from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, PROBE_SECONDS
@@ -43,6 +44,7 @@ class AgentLauncher:
         gpus: GPUs that each host must have; 0 skips the GPU check.
         log: receives every event.
         network: the value of ``monarch.network``.
+        require_gpus: the option ``monarch.require_gpus``.
     """
 
     def __init__(
@@ -57,10 +59,12 @@ class AgentLauncher:
         gpus: int,
         log: Callable[[Event], None],
         network: str | None = None,
+        require_gpus: bool | None = None,
     ) -> None:
         self.address = address
         self._folder, self._hosts_per_job = folder, hosts
         self._start, self._needs, self._gpus, self._log = start, needs, gpus, log
+        self._require_gpus = require_gpus
         self._changes = ConditionSignal()
         self._jobs: dict[str, Job] = {}
         self.queue = JobQueue(
@@ -73,7 +77,7 @@ class AgentLauncher:
         """Listen at the previous controller's port, so that its hosts reconnect."""
         from monarch.actor import enable_transport
 
-        enable_transport(f"{upstream.monarch_scheme(os.environ)}://{self.address}:0")
+        enable_transport(f"{upstream.monarch_scheme(os.environ)}://{host_port(self.address, 0)}")
         (self._folder / "hosts").mkdir(exist_ok=True)
         previous = ControllerEndpoint.read(self._folder)
         self._token = secrets.token_urlsafe(24) if previous is None else previous.token
@@ -128,7 +132,7 @@ class AgentLauncher:
     def signal(self, host: str, pid: int, number: int) -> None:
         """Send a signal to a process on a host."""
         for each in (each for job in self._jobs.values() for each in job.hosts.values()):
-            if each is not None and each.name == host:
+            if each is not None and host in (each.name, each.hostname):
                 each.connection.send(signal=[pid, number])
 
     # Messages from agents --------------------------------------------------------------------------------------------
@@ -161,7 +165,14 @@ class AgentLauncher:
         host, cause = None, "the run has ended"
         job.hosts[index] = None
         try:
-            connection.send(start=self._start, needs=self._needs, accelerators=self._gpus, network=self.network.option)
+            required = self.queue.expects_gpus if self._require_gpus is None else self._require_gpus
+            connection.send(
+                start=self._start,
+                needs=self._needs,
+                accelerators=self._gpus,
+                require_gpus=required,
+                network=self.network.option,
+            )
             ready = await connection.receive()
             if "ill" in ready:
                 job.faulty = hello["host"], ready["ill"]
@@ -172,7 +183,9 @@ class AgentLauncher:
                 self._changes.notify()
                 return
             ready["probe"] = Probe(*ready["probe"]) if "probe" in ready else None
-            host = job.hosts[index] = Host(name=hello["host"], connection=connection, **ready)
+            host = job.hosts[index] = Host(
+                name=hello["host"], hostname=hello.get("hostname", ""), connection=connection, **ready
+            )
             self._changes.notify()
             while "leaves" not in (message := await connection.receive(functools.partial(self._unreachable, host))):
                 if "pid" in message:
@@ -224,7 +237,7 @@ class JobHosts:
         self.address, self.start = members[0].address, members[0].start
         self.probes = [host.probe for host in members]
         scheme = upstream.monarch_scheme(os.environ)
-        workers = [f"{scheme}://{host.address}:{host.port}" for host in members]
+        workers = [f"{scheme}://{host_port(host.address, host.port)}" for host in members]
         self.hosts: HostMesh = attach_to_workers(name=job.name, ca="trust_all_connections", workers=workers)
 
     async def lost(self) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from monarch_titan.control.contracts import Allocation, Launcher, LaunchError
-from monarch_titan.control.timeouts import COMMAND_SECONDS
+from monarch_titan.control.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
@@ -28,18 +28,29 @@ HOST_NAME = "MONARCH_TITAN_HOST_NAME"
 
 
 class CommandFailed(RuntimeError):
-    """A scheduler's command failed. The message has its name and its last line of error output."""
+    """A scheduler's command failed. The message has its name and its last lines of error output."""
 
 
 class JobEnded(RuntimeError):
     """A job ended before its hosts connected. The message names the job and the reason; a new job may succeed."""
 
 
+class NoCapacity(JobEnded):
+    """A job ended only because no hosts are free. It is resubmitted later, and no failure is counted."""
+
+
 class Scheduler(Protocol):
-    """Submits jobs. Calls may raise any temporary error, and LaunchError for a permanent one."""
+    """Submits jobs. Calls raise CommandFailed for a temporary error, which is retried, and else LaunchError."""
+
+    @property
+    def requests_gpus(self) -> bool:
+        """Whether jobs request GPUs, so that a host without any is faulty."""
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
-        """Run the command once on each of ``hosts`` hosts, avoiding those in ``exclude``; return the job id."""
+        """Run the command once on each of ``hosts`` hosts, avoiding those in ``exclude``; return the job id.
+
+        Each call gets a new ``name`` with a random part, such as ``replica0-3fa9c1``.
+        """
 
     async def pending_reason(self, job: str) -> str:
         """Return why the job has no hosts yet, or "" if it is running.
@@ -55,6 +66,21 @@ class Scheduler(Protocol):
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         """Return the command or manifest that ``submit`` would use."""
+
+
+def job_owner(name: str) -> str:
+    """Return the replica or spare that a job was submitted for: its name without the random part."""
+    return name.partition("-")[0]
+
+
+def job_log(name: str) -> str:
+    """Return the log of a job's hosts, relative to the run's folder. All jobs of a replica append to it."""
+    return f"hosts/{job_owner(name)}.log"
+
+
+def poll_interval(waited: float) -> float:
+    """Return the seconds between questions about a job that has waited for this many seconds."""
+    return min(max(POLL_SECONDS, waited / 2), MAX_POLL_SECONDS)
 
 
 def with_image_python(command: Sequence[str]) -> list[str]:
@@ -87,7 +113,8 @@ async def output_of(*command: str, text: str = "", environment: Mapping[str, str
             process.kill()
     if process.returncode:
         lines = stderr.decode(errors="replace").strip().splitlines() or [f"exit code {process.returncode}"]
-        raise CommandFailed(f"{command[0]}: {lines[-1].removeprefix(f'{command[0]}: ')}")
+        reasons = [line.removeprefix(f"{command[0]}: ").removeprefix("error: ") for line in lines[-3:]]
+        raise CommandFailed(f"{command[0]}: {'; '.join(reasons)}")
     return stdout.decode(errors="replace").strip()
 
 
@@ -142,7 +169,7 @@ def reserved_port(address: str = "") -> tuple[int, socket.socket]:
 
     A server can still bind it by number, also after a restart, with ``SO_REUSEADDR``, which all our servers set.
     """
-    holder = socket.socket()
+    holder = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind((address, 0))
     return holder.getsockname()[1], holder

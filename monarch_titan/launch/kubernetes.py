@@ -54,6 +54,11 @@ class Kubernetes:
         self._options, self._run, self._client = options, label(run), api
 
     @functools.cached_property
+    def requests_gpus(self) -> bool:
+        limits = pod_template(self._options)["spec"]["containers"][0].get("resources", {}).get("limits", {})
+        return any("gpu" in name and str(count) != "0" for name, count in limits.items())
+
+    @functools.cached_property
     def _api(self) -> tuple[Any, Any]:
         """API clients for Jobs and for pods."""
         from kubernetes import client, config

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncGenerator, Callable
@@ -11,7 +12,10 @@ from typing import Any
 import psutil
 
 from monarch_titan import upstream
+from monarch_titan.control.addresses import address_towards, is_external
 from monarch_titan.control.events import Event
+from monarch_titan.control.tasks import run_in_thread
+from monarch_titan.control.timeouts import RESOLVE_SECONDS
 from monarch_titan.launch.agent_hosts import AgentLauncher
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
 from monarch_titan.launch.job_queue import agent_command
@@ -22,8 +26,11 @@ from monarch_titan.launch.slurm import Slurm
 from monarch_titan.launch.ssh import Ssh
 from monarch_titan.options.sections import Monarch
 
-ROUTE_PROBE = ("192.0.2.1", 9)
-"""An address reserved for documentation. It is only used to look up a route; no packet is sent."""
+DEFAULT_ROUTE = ("192.0.2.1", "2001:db8::1")
+"""Addresses reserved for documentation. They are only used to look up a route; no packet is sent."""
+
+RESOLVED_HOSTS = 8
+"""Number of hosts that are tried to find the route to the cluster."""
 
 
 def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
@@ -34,7 +41,7 @@ def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
         return Kubernetes(monarch.kubernetes, folder.name)
     if monarch.scheduler == "skypilot":
         return SkyPilot(monarch.skypilot, label(folder.name))
-    return Slurm(monarch.slurm, folder / "hosts" / "%x.log")
+    return Slurm(monarch.slurm, folder, 0 if monarch.require_gpus is False else monarch.procs_per_host)
 
 
 def planned(monarch: Monarch, folder: Path) -> list[str]:
@@ -61,14 +68,16 @@ async def launcher(
         return
     tls = tls_environment(monarch)
     start = {"forks": monarch.fork_server, "alone": monarch.procs_per_host == 1, "tls": tls}
+    backend = scheduler(monarch, folder)
     async with AgentLauncher(
-        scheduler(monarch, folder),
+        backend,
         folder,
-        monarch.controller_address or default_address(),
+        monarch.controller_address or await default_address(backend),
         hosts=monarch.hosts_per_replica,
         start=start,
         needs={**needs, "files": [*needs["files"], *tls.values()]},
         gpus=0 if monarch.host_check == "none" else monarch.procs_per_host,
+        require_gpus=monarch.require_gpus,
         log=log,
         network=monarch.network,
     ) as hosts:
@@ -81,11 +90,16 @@ def tls_environment(monarch: Monarch) -> dict[str, str]:
     return {name: str(Path(file).absolute()) for name, file in zip(upstream.TLS, files, strict=True) if file}
 
 
-def default_address() -> str:
-    """Return this host's address on the default route, else its first IPv4 address other than loopback."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
-        probe.connect(ROUTE_PROBE)
-        return str(probe.getsockname()[0])
-    candidates = (each.address for addresses in psutil.net_if_addrs().values() for each in addresses)
-    external = [address for address in candidates if address.count(".") == 3 and not address.startswith("127.")]
-    return external[0] if external else socket.gethostname()
+async def default_address(backend: Scheduler) -> str:
+    """Return this host's address on the route to the hosts, else on the default route, else on any interface.
+
+    The default route of a login node leads to the internet, and compute nodes often cannot reach that address.
+    """
+    hosts = await backend.host_addresses() if isinstance(backend, Slurm | Ssh) else []
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(RESOLVE_SECONDS):
+            if address := await run_in_thread(lambda: address_towards(hosts[:RESOLVED_HOSTS])):
+                return address
+    entries = [entry for entries in psutil.net_if_addrs().values() for entry in entries]
+    own = [entry.address for family in (socket.AF_INET, socket.AF_INET6) for entry in entries if entry.family == family]
+    return address_towards(DEFAULT_ROUTE) or next(filter(is_external, own), socket.gethostname())

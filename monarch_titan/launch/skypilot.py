@@ -26,6 +26,10 @@ class SkyPilot:
         self._options, self._run = options, run
         self._launches: dict[str, Future[Any]] = {}
 
+    @property
+    def requests_gpus(self) -> bool:
+        return bool(self.task("", 1, [])["resources"].get("accelerators"))
+
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
         import sky
 

@@ -2,89 +2,171 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import re
 import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.launch.contracts import CommandFailed, JobEnded, output_of
+from monarch_titan.launch.contracts import CommandFailed, JobEnded, job_log, output_of, poll_interval
 from monarch_titan.options.schedulers import Slurm as Options
 
 PERMANENT_REASONS = {
     *("AssocMaxNodePerJobLimit", "BadConstraints", "InvalidAccount", "InvalidQOS", "PartitionConfig"),
-    *("PartitionNodeLimit", "PartitionTimeLimit", "QOSMaxNodePerUserLimit"),
+    *("PartitionNodeLimit", "PartitionTimeLimit"),
 }
 """Pending reasons that waiting does not resolve. sbatch accepts such jobs without a warning."""
 
-TEMPORARY_ERRORS = ("Unable to contact", "timed out", "temporarily")
-"""Parts of SLURM's error messages that indicate a temporary problem rather than a wrong request."""
+NO_SUCH_NODES = "Requested node configuration is not available"
+UNKNOWN_RESOURCE = "Invalid generic resource"
 
-QUEUED, RUNNING = ("PENDING", "CONFIGURING", "REQUEUED"), ("RUNNING", "COMPLETING", "SUSPENDED")
+PERMANENT_ERRORS = re.compile(
+    rf"{NO_SUCH_NODES}|invalid(?! authentication)|--help|mutually exclusive|denied|permitted|unsupported|PerJob|QOSMin"
+    "|No partition specified|not in this partition|Memory required|Duplicate generic|Unspecified error",
+    re.IGNORECASE,
+)
+"""Errors of sbatch that mean a wrong request; the last one is a site's submit filter. All others are retried."""
+
+NO_ANSWER = re.compile("timed out|Unable to contact|Zero Bytes|standby")
+"""Errors that are temporary whatever warnings precede them."""
+
+GPU_ARGUMENT = re.compile(r"(^|\s)(-G|--gpus|--(gres|tres-per-task)[= ]\S*(gpu|shard|mps))")
+"""An argument of sbatch that requests GPUs."""
+
+QUEUED = ("PENDING", "CONFIGURING", "REQUEUED", "REQUEUE_FED", "REQUEUE_HOLD", "RESV_DEL_HOLD")
+RUNNING = ("RUNNING", "COMPLETING", "SUSPENDED", "STOPPED", "SIGNALING", "RESIZING")
+
+CONNECTION_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
+
+USER_DEFAULTS = (
+    *("SBATCH_ACCOUNT", "SBATCH_PARTITION", "SBATCH_QOS", "SBATCH_RESERVATION", "SBATCH_CONSTRAINT"),
+    *("SBATCH_TIMELIMIT", "SBATCH_WCKEY", "SBATCH_CLUSTERS", "SLURM_CLUSTERS"),
+)
+"""Input variables of sbatch that say where a job runs and who pays. The others could change its layout."""
+
+
+@dataclass(slots=True)
+class _Listing:
+    """One answer of squeue, which all waiting jobs of a cluster share."""
+
+    time: float
+    jobs: dict[str, tuple[str, str]] = field(default_factory=dict)
+    """Job number -> state and reason."""
+    error: str | None = None
 
 
 class Slurm:
-    """Submits jobs with ``sbatch``.
+    """Submits jobs with ``sbatch``. A job's id is its number, or ``NUMBER;CLUSTER`` on another cluster.
 
     Args:
-        log: file for the output of a job's hosts; ``%x`` stands for the job name.
+        folder: the run's folder, which receives the logs of the hosts.
+        gpus: GPUs to request per node unless the options request some.
     """
 
-    def __init__(self, options: Options, log: Path) -> None:
-        self._options, self._log = options, log
+    def __init__(self, options: Options, folder: Path, gpus: int = 0) -> None:
+        self._options, self._folder = options, folder
+        directives = re.findall(r"^#SBATCH(.*)", options.setup, re.MULTILINE)
+        arguments = " ".join([f"--gres={options.gres}", *options.arguments, *directives])
+        self.requests_gpus = GPU_ARGUMENT.search(arguments) is not None
+        self._gpus = 0 if self.requests_gpus or options.gres.lower() == "none" else gpus
+        self._unconfirmed: set[str] = set()
+        """Names of submissions that failed, but that SLURM may have accepted."""
+        self._listings: dict[str, _Listing] = {}
+        self._lock = asyncio.Lock()
+        self._submitted = 0.0
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
-        # The controller may run in a job itself, whose variables must not reach the new job.
-        prefixes = ("SLURM_", "SBATCH_", "SRUN_")
-        environment = {
-            key: value for key, value in os.environ.items() if not key.startswith(prefixes) or key == "SLURM_CONF"
-        }
+        if self._unconfirmed:  # such a job may use up the user's limit of submitted jobs
+            await self._listing("")
+        gpus, sbatch = self._gpus, self._sbatch(name, hosts, exclude)
         try:
-            sbatch = self._sbatch(name, hosts, exclude)
-            output = await output_of(*sbatch, text=self._script(command), environment=environment)
+            output = await _run(*sbatch, text=self._script(command), keep=USER_DEFAULTS)
         except CommandFailed as failure:
-            if any(text in str(failure) for text in TEMPORARY_ERRORS):
-                raise
-            raise LaunchError(str(failure)) from failure
-        return output.partition(";")[0]  # a cluster name may follow the job id
+            message = str(failure)
+            if gpus and UNKNOWN_RESOURCE in message and not self.requests_gpus:  # this SLURM does not manage GPUs
+                self._gpus = 0
+                return await self.submit(name, hosts, command, exclude)
+            if gpus and NO_SUCH_NODES in message:
+                message += f" (with --gres=gpu:{gpus}; to train on CPUs, set monarch.require_gpus = false)"
+            if PERMANENT_ERRORS.search(message) and not NO_ANSWER.search(message):
+                raise LaunchError(message) from failure
+            self._unconfirmed.add(name)
+            raise
+        self.requests_gpus |= bool(gpus)
+        self._submitted = asyncio.get_running_loop().time()
+        return output.rpartition("\n")[2]  # a site's wrapper may print a notice first
 
     def _sbatch(self, name: str, hosts: int, exclude: Sequence[str] = ()) -> list[str]:
-        flags = {
-            key: getattr(self._options, key) for key in ("partition", "account", "qos", "time", "constraint", "gres")
-        }
+        options = self._options
+        flags = {key: getattr(options, key) for key in ("partition", "account", "qos", "time", "constraint")}
+        # A job step does not get the GPUs that its job has only because it is exclusive.
+        flags["gres"] = ",".join(filter(None, [options.gres, f"gpu:{self._gpus}" if self._gpus else ""]))
+        log = str(self._folder / job_log(name)).replace("%", "%%")
+        # sbatch uses only the last --exclude.
+        own = re.findall(r"(?:^| )(?:--exclude[= ]|-x ?)(\S+)", " ".join(options.arguments))[-1:]
         return [
-            *("sbatch", "--parsable", "--no-requeue", f"--job-name={name}", f"--output={self._log}"),
+            *("sbatch", "--parsable", "--no-requeue", f"--job-name={name}", f"--output={log}", "--open-mode=append"),
             *(f"--nodes={hosts}", "--ntasks-per-node=1"),
             *(f"--{key}={value}" for key, value in flags.items() if value),
-            *(["--exclusive", "--mem=0"] if self._options.exclusive else []),
-            *([f"--exclude={','.join(exclude)}"] if exclude else []),
-            *self._options.arguments,
+            *(["--exclusive", "--mem=0"] if options.exclusive else []),
+            *options.arguments,
+            *([f"--exclude={','.join([*own, *exclude])}"] if exclude else []),
         ]
 
     def _script(self, command: Sequence[str]) -> str:
-        # A failing host must not kill the others. All ranks of a host are one SLURM task, so it is not pinned.
-        run = f"exec srun --kill-on-bad-exit=0 --cpu-bind=none {shlex.join(command)}"
+        # A host that exits must not end the others. All ranks of a host are one SLURM task, so it is not pinned.
+        run = f"exec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none {shlex.join(command)}"
         return "".join(f"{line}\n" for line in ("#!/bin/bash", self._options.setup, run) if line)
 
     async def pending_reason(self, job: str) -> str:
-        try:
-            answer = await output_of("squeue", "--noheader", f"--jobs={job}", "--states=all", "--format=%T %r")
-        except CommandFailed as failure:
-            if "Invalid job id" in str(failure):  # SLURM forgets a job some minutes after its end
-                raise JobEnded(f"SLURM has no job {job}") from failure
-            raise
-        state, _, reason = answer.partition(" ")
+        listing, number = await self._listing(job), job.partition(";")[0]
+        if listing.error is not None:
+            raise CommandFailed(listing.error)
+        if number not in listing.jobs:  # SLURM forgets a job some minutes after its end
+            raise JobEnded(f"SLURM has no job {job}")
+        state, reason = listing.jobs[number]
         if reason in PERMANENT_REASONS:
             raise LaunchError(f"SLURM will never start job {job}: {reason}")
         if state in QUEUED:
             return "" if reason == "None" else reason
         if state in RUNNING:
             return ""
-        raise JobEnded(f"SLURM job {job} has ended: {state.lower() or 'unknown'}")
+        raise JobEnded(f"SLURM job {job} has ended: {state.lower()}")
+
+    async def _listing(self, job: str) -> _Listing:
+        """Return a recent listing of this job's cluster. Sites limit the rate of SLURM's commands."""
+        number, _, cluster = job.partition(";")
+        async with self._lock:
+            now, last = asyncio.get_running_loop().time(), self._listings.get(cluster)
+            if last is not None and last.time > self._submitted:
+                started = number in last.jobs and last.jobs[number][0] not in QUEUED
+                if now - last.time < poll_interval(0 if started else now - self._submitted):
+                    return last
+            try:
+                self._listings[cluster] = _Listing(now, await self._list_jobs(cluster))
+            except CommandFailed as failure:
+                self._listings[cluster] = _Listing(asyncio.get_running_loop().time(), error=str(failure))
+            return self._listings[cluster]
+
+    async def _list_jobs(self, cluster: str) -> dict[str, tuple[str, str]]:
+        """List the user's jobs, and cancel those that were created although their submission failed."""
+        squeue = ("squeue", "--me", "--all", "--noheader", "--states=all", "--format=%i|%T|%r|%j")
+        rows = re.findall(r"^(\d+)\|(\w+)\|(.*)\|(.*)$", await _run(*squeue, cluster=cluster), re.MULTILINE)
+        for number, _, _, name in rows:
+            if name in self._unconfirmed:
+                with contextlib.suppress(CommandFailed):
+                    await self.cancel(f"{number};{cluster}")
+                    self._unconfirmed.remove(name)
+        return {number: (state, reason) for number, state, reason, _ in rows}
 
     async def seconds_left(self, job: str) -> float | None:
-        left = await output_of("squeue", "--noheader", f"--jobs={job}", "--format=%L")
+        number, _, cluster = job.partition(";")
+        output = await _run("squeue", "--noheader", f"--jobs={number}", "--format=%L", cluster=cluster)
+        left = output.rpartition("\n")[2]  # the cluster's name may come first
         if re.fullmatch(r"(\d+-)?[\d:]+", left) is None:  # such as UNLIMITED
             return None
         days, _, clock = left.rpartition("-")
@@ -92,7 +174,31 @@ class Slurm:
         return 86_400 * int(days or 0) + sum(part * 60**power for power, part in enumerate(reversed(parts)))
 
     async def cancel(self, job: str) -> None:
-        await output_of("scancel", job)
+        number, _, cluster = job.partition(";")
+        await _run("scancel", number, cluster=cluster)
+
+    async def host_addresses(self) -> list[str]:
+        """Return the addresses or names of the partition's nodes; none if SLURM does not answer."""
+        partition = self._options.partition or os.environ.get("SBATCH_PARTITION")
+        selection = [f"--partition={partition}"] if partition else []
+        try:
+            return (await _run("sinfo", "--noheader", "--Node", "--format=%o", *selection)).split()
+        except (CommandFailed, LaunchError):
+            return []
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         return f"{shlex.join(self._sbatch(name, hosts))} <<'EOF'\n{self._script(command)}EOF"
+
+
+async def _run(program: str, *arguments: str, cluster: str = "", text: str = "", keep: Sequence[str] = ()) -> str:
+    """Run a command of SLURM without SLURM's variables, except those in ``keep``.
+
+    They describe the controller's own job, or are filters such as ``SQUEUE_PARTITION`` that would hide our jobs.
+    """
+    prefixes = ("SLURM_", "SBATCH_", "SRUN_", "SQUEUE_", "SCANCEL_", "SINFO_")
+    if "SLURM_JOB_ID" in os.environ:
+        prefixes += ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL")
+    kept = {*CONNECTION_VARIABLES, *keep}
+    environment = {key: value for key, value in os.environ.items() if key in kept or not key.startswith(prefixes)}
+    clusters = [f"--clusters={cluster}"] if cluster else []
+    return await output_of(program, *clusters, *arguments, text=text, environment=environment)

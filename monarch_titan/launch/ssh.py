@@ -13,7 +13,7 @@ from pathlib import Path
 
 from monarch_titan.control.timeouts import SSH_RECONNECT_SECONDS
 from monarch_titan.launch.agent_connection import ControllerEndpoint
-from monarch_titan.launch.contracts import JobEnded
+from monarch_titan.launch.contracts import HOST_NAME, JobEnded, job_log
 from monarch_titan.options.schedulers import Ssh as Options
 
 
@@ -23,6 +23,8 @@ class Ssh:
     Args:
         folder: the run's folder, which receives the logs of the hosts.
     """
+
+    requests_gpus = False
 
     def __init__(self, options: Options, folder: Path) -> None:
         self._options, self._folder, self._started = options, folder, time.monotonic()
@@ -39,10 +41,10 @@ class Ssh:
         self._free.sort(key=exclude.__contains__)  # excluded hosts come last, but are better than none
         taken, self._free = self._free[:hosts], self._free[hosts:]
         job = ",".join(taken)
-        with (self._folder / "hosts" / f"{name}.log").open("ab") as log:
+        with (self._folder / job_log(name)).open("ab") as log:
             self._running[job] = [
                 await asyncio.create_subprocess_exec(
-                    *self._ssh(host, index, command),
+                    *self._ssh(name, host, index, command),
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -52,9 +54,15 @@ class Ssh:
             ]
         return job
 
-    def _ssh(self, host: str, index: int, command: Sequence[str]) -> list[str]:
-        remote_command = f"cd {shlex.quote(os.getcwd())} && exec env MONARCH_TITAN_HOST={index} {shlex.join(command)}"
-        return [*self._options.ssh, host, remote_command]
+    def _ssh(self, name: str, host: str, index: int, command: Sequence[str]) -> list[str]:
+        # The host writes its log itself, because it outlives the connection. The login shell may lack sh's syntax.
+        logged = ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(self._folder / job_log(name)), *command]
+        remote = shlex.join(["env", f"MONARCH_TITAN_HOST={index}", f"{HOST_NAME}={host}", *logged])
+        return [*self._options.ssh, host, f"cd {shlex.quote(os.getcwd())} && exec {remote}"]
+
+    async def host_addresses(self) -> list[str]:
+        """Return the hosts' names or addresses, without user names."""
+        return [name.rpartition("@")[2] for name in self._options.names]
 
     async def pending_reason(self, job: str) -> str:
         if not job:
@@ -79,4 +87,4 @@ class Ssh:
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         if not self._options.names:
             return "\n".join([f"monarch-titan join {shlex.quote(str(self._folder))}"] * hosts)
-        return "\n".join(shlex.join(self._ssh("HOST", index, command)) for index in range(hosts))
+        return "\n".join(shlex.join(self._ssh(name, "HOST", index, command)) for index in range(hosts))

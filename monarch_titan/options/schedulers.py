@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from monarch_titan.control.timeouts import SSH_CONNECT_SECONDS, SSH_KEEPALIVE_SECONDS
 from monarch_titan.released import OldNames
 
 
@@ -27,7 +28,8 @@ class Slurm:
     """Features that the hosts must have."""
 
     gres: str = ""
-    """Generic resources per host, such as ``gpu:8``. Exclusive hosts include all of their resources."""
+    """Generic resources per host, such as ``gpu:h100:8``. Unless this or ``arguments`` requests GPUs, jobs request
+    one GPU per rank."""
 
     exclusive: bool = True
     """Allocate whole hosts, with all cores and memory. If false, request enough of both in ``arguments``."""
@@ -47,7 +49,12 @@ class Ssh:
     """Host names for ssh. A host serves one replica or spare at a time. If empty, the run prints the command that joins
     a host to it."""
 
-    ssh: list[str] = field(default_factory=lambda: ["ssh", "-o", "BatchMode=yes"])
+    ssh: list[str] = field(
+        default_factory=lambda: [
+            *("ssh", "-o", "BatchMode=yes"),
+            *("-o", f"ConnectTimeout={SSH_CONNECT_SECONDS}", "-o", f"ServerAliveInterval={SSH_KEEPALIVE_SECONDS}"),
+        ]
+    )
     """Remote shell command. The host name and the command to run are appended."""
 
 

@@ -197,7 +197,8 @@ class Monarch(metaclass=OldNames):
     scheduler."""
 
     controller_address: str | None = None
-    """Address at which the hosts of a cluster reach the controller. Default: the address of its default route."""
+    """Address at which the hosts of a cluster reach the controller. Default: its address on the route to the SLURM
+    nodes or ssh hosts, else on its default route."""
 
     network: str | None = None
     """Network for states and exchanges between the hosts of a cluster: an interface such as ``ib0``, or a subnet such
@@ -239,6 +240,10 @@ class Monarch(metaclass=OldNames):
     host_check: Literal["quick", "none"] = "quick"
     """Health check of each cluster host before a replica trains on it, or ``none``. ``quick`` takes a few seconds and
     requests other hosts if a GPU gives wrong results or is slower than the rest."""
+
+    require_gpus: bool | None = None
+    """Refuse cluster hosts on which torch finds no GPU. Default: on if jobs request GPUs, or once a checked host has
+    had some. With ``false``, SLURM jobs request no GPUs by default."""
 
     fork_server: bool | None = None
     """Fork trainers from one preloaded process: they start in seconds instead of tens of seconds, with half the memory.

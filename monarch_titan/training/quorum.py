@@ -11,6 +11,7 @@ from datetime import timedelta
 import torchft
 
 from monarch_titan import upstream
+from monarch_titan.control.addresses import bracketed
 from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
 from monarch_titan.control.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.float8.collectives import Wire
@@ -69,7 +70,7 @@ class ReplicaManager(torchft.Manager):
             connect_timeout=timeout,
             lighthouse_addr=context.lighthouse,
             replica_id=member_name(context.replica, context.attempt),
-            hostname=context.hostname,
+            hostname=bracketed(context.hostname),
             checkpoint_transport=StateServer(context.hostname, timeout),
             # All replicas start from the same seed or checkpoint. TorchFT's initial sync would discard the first window
             # of every replica but one.

@@ -101,4 +101,4 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
 
 def _is_host_program(pid: int, job: str) -> bool:
     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    return b"monarch_titan.actors.host_agent" in words and job.encode() in words
+    return b"monarch_titan.actors.host_agent" in words and any(word.startswith(job.encode()) for word in words)

@@ -25,5 +25,5 @@ def test_replicas_train_on_clusters_of_their_own(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *options, environment={"PYTHONPATH": f"{STAND_INS}:{ROOT}"}) as run:
         assert run.finish() == 0, run.terminal()
         assert run.left_over() == []
-    assert {event.number for event in run.events(HostsLent)} == {"run-replica0", "run-replica1"}
+    assert {event.number.rpartition("-")[0] for event in run.events(HostsLent)} == {"run-replica0", "run-replica1"}
     assert run.verdict().sound

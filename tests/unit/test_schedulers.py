@@ -10,12 +10,15 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.launch import ssh
+from monarch_titan.launch import launcher, ssh
+from monarch_titan.launch import slurm as slurm_module
 from monarch_titan.launch.agent_connection import ControllerEndpoint
-from monarch_titan.launch.contracts import CommandFailed, JobEnded
+from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, poll_interval
 from monarch_titan.launch.slurm import Slurm
 from monarch_titan.launch.ssh import Ssh
 from monarch_titan.options import schedulers
+from monarch_titan.options.sections import Monarch
+from tests.simulation.clock import VirtualTime, now
 
 
 @pytest.fixture
@@ -33,20 +36,24 @@ def commands(tmp_path, monkeypatch):
 @pytest.fixture
 def slurm(tmp_path):
     options = schedulers.Slurm(partition="gpu", time="24:00:00", arguments=["--nice"], setup="module load rocm")
-    return Slurm(options, tmp_path / "%x.log")
+    return Slurm(options, tmp_path)
 
 
 def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, commands, tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "1")
     monkeypatch.setenv("SLURM_CONF", "/etc/here")
+    monkeypatch.setenv("SBATCH_ACCOUNT", "ours")
+    monkeypatch.setenv("SBATCH_MEM_BIND", "local")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
     commands("sbatch", f'echo "$@" > {tmp_path}/asked; env >> {tmp_path}/asked; cat >> {tmp_path}/asked; echo "42;big"')
-    assert asyncio.run(slurm.submit("replica1", 2, ["python", "-m", "x y"], exclude=["n3", "n4"])) == "42"
+    assert asyncio.run(slurm.submit("replica1", 2, ["python", "-m", "x y"], exclude=["n3", "n4"])) == "42;big"
     asked = (tmp_path / "asked").read_text()
     options = "--nodes=2 --ntasks-per-node=1 --partition=gpu --time=24:00:00 --exclusive --mem=0"
-    assert f"{options} --exclude=n3,n4 --nice\n" in asked
+    assert f"{options} --nice --exclude=n3,n4\n" in asked
     assert "SLURM_JOB_ID" not in asked and "SLURM_CONF=/etc/here" in asked
+    assert "SBATCH_ACCOUNT=ours" in asked and "SBATCH_MEM_BIND" not in asked and "CUDA_VISIBLE" not in asked
     assert asked.endswith(
-        "#!/bin/bash\nmodule load rocm\nexec srun --kill-on-bad-exit=0 --cpu-bind=none python -m 'x y'\n"
+        "#!/bin/bash\nmodule load rocm\nexec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none python -m 'x y'\n"
     )
 
 
@@ -56,6 +63,13 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
         ("sbatch: error: Batch job submission failed: Invalid partition name specified", LaunchError),
         ("sbatch: error: Batch job submission failed: Socket timed out on send/recv operation", CommandFailed),
         ("sbatch: error: Unable to contact slurm controller (connect failure)", CommandFailed),
+        ("sbatch: error: Required partition not available (inactive or drain)", CommandFailed),
+        ("sbatch: error: Slurm backup controller in standby mode", CommandFailed),
+        ("sbatch: invalid mail address\nsbatch: error: Zero Bytes were transmitted or received", CommandFailed),
+        ("sbatch: error: QOSMaxSubmitJobPerUserLimit\nsbatch: error: Job violates accounting/QOS", CommandFailed),
+        ("sbatch: error: QOSMaxWallDurationPerJobLimit\nsbatch: error: Job violates accounting/QOS", LaunchError),
+        ("sbatch: error: Requested node configuration is not available", LaunchError),
+        ("Try sbatch --help for more information", LaunchError),
     ],
 )
 def test_what_is_wrong_for_ever_is_told_from_what_may_go_later(slurm, commands, said, error):
@@ -72,19 +86,25 @@ def test_machine_without_slurm_is_one_line(slurm, monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(
     ("answer", "meant"),
-    [("PENDING Priority", "Priority"), ("PENDING None", ""), ("RUNNING None", ""), ("CONFIGURING None", "")],
+    [
+        ("PENDING|QOSMaxNodePerUserLimit", "QOSMaxNodePerUserLimit"),
+        ("PENDING|ReqNodeNotAvail, Reserved", "ReqNodeNotAvail, Reserved"),
+        ("PENDING|None", ""),
+        ("RUNNING|None", ""),
+        ("CONFIGURING|None", ""),
+    ],
 )
 def test_why_a_job_waits(slurm, commands, answer, meant):
-    commands("squeue", f"echo '{answer}'")
+    commands("squeue", f"echo '7|{answer}|a'")
     assert asyncio.run(slurm.pending_reason("7")) == meant
 
 
 @pytest.mark.parametrize(
     ("answer", "error"),
     [
-        ("echo 'PENDING PartitionConfig'", LaunchError),
-        ("echo 'CANCELLED None'", JobEnded),
-        ("echo 'slurm_load_jobs error: Invalid job id specified' >&2; exit 1", JobEnded),
+        ("echo '7|PENDING|PartitionConfig|a'", LaunchError),
+        ("echo '7|CANCELLED|None|a'", JobEnded),
+        ("echo '77|RUNNING|None|a'", JobEnded),
         ("echo 'slurm_load_jobs error: Unable to contact slurm controller' >&2; exit 1", CommandFailed),
     ],
 )
@@ -100,6 +120,99 @@ def test_a_job_that_will_not_come(slurm, commands, answer, error):
 def test_time_that_is_left(slurm, commands, left, seconds):
     commands("squeue", f"echo {left}")
     assert asyncio.run(slurm.seconds_left("7")) == seconds
+
+
+@pytest.mark.parametrize(
+    ("options", "require_gpus", "gres", "requested"),
+    [
+        ({}, None, ["--gres=gpu:4"], True),
+        ({}, False, [], False),
+        ({"gres": "gpu:h100:8"}, None, ["--gres=gpu:h100:8"], True),
+        ({"gres": "nvme:1"}, None, ["--gres=nvme:1,gpu:4"], True),
+        ({"gres": "none"}, None, ["--gres=none"], False),
+        ({"arguments": ["--gpus-per-node=8"]}, None, [], True),
+        ({"arguments": ["--gres", "gpu:8"]}, None, [], True),
+        ({"setup": "#SBATCH -G 8"}, None, [], True),
+    ],
+)
+def test_jobs_request_gpus_exactly_once(commands, tmp_path, options, require_gpus, gres, requested):
+    commands("sbatch", 'echo "$@"')
+    monarch = Monarch(scheduler="slurm", procs_per_host=4, require_gpus=require_gpus, slurm=schedulers.Slurm(**options))
+    slurm = launcher.scheduler(monarch, tmp_path)
+    arguments = asyncio.run(slurm.submit("replica0", 1, ["x"])).split()
+    assert [each for each in arguments if each.startswith("--gres=")] == gres
+    assert slurm.requests_gpus is requested
+
+
+def test_only_the_default_gpu_request_is_dropped_if_slurm_manages_no_gpus(commands, tmp_path):
+    commands("sbatch", 'case "$*" in *--gres*) echo Invalid generic resource >&2; exit 1;; esac; echo 7')
+    slurm = Slurm(schedulers.Slurm(), tmp_path, gpus=4)
+    assert asyncio.run(slurm.submit("replica0", 1, ["x"])) == "7" and not slurm.requests_gpus
+    with pytest.raises(LaunchError, match="Invalid generic resource"):
+        asyncio.run(Slurm(schedulers.Slurm(gres="gpu:4"), tmp_path, gpus=4).submit("replica0", 1, ["x"]))
+
+
+def test_bad_nodes_are_added_to_the_users_exclusions(commands, tmp_path):
+    commands("sbatch", 'echo "$@"')
+    slurm = Slurm(schedulers.Slurm(arguments=["-x", "n[1-2]"]), tmp_path)
+    assert asyncio.run(slurm.submit("replica0", 1, ["x"], ["n7"])).endswith(" --exclude=n[1-2],n7")
+
+
+def test_job_on_another_cluster_is_polled_and_cancelled_there(slurm, commands, tmp_path, monkeypatch):
+    for name in ("SLURM_CLUSTERS", "SQUEUE_PARTITION", "SCANCEL_STATE"):
+        monkeypatch.setenv(name, "other")
+    on_b = 'test "$1$SLURM_CLUSTERS$SQUEUE_PARTITION$SCANCEL_STATE" = --clusters=b || exit 1; echo "CLUSTER: b"'
+    commands("squeue", f'{on_b}; case "$*" in *"--jobs=42 "*) echo 1:00;; *) echo "42|PENDING|Priority|a";; esac')
+    commands("scancel", f'{on_b}; echo "$2" > {tmp_path}/cancelled')
+    assert asyncio.run(slurm.pending_reason("42;b")) == "Priority"
+    assert asyncio.run(slurm.seconds_left("42;b")) == 60
+    asyncio.run(slurm.cancel("42;b"))
+    assert (tmp_path / "cancelled").read_text() == "42\n"
+
+
+def test_ten_waiting_jobs_share_two_squeue_calls_a_minute(slurm, monkeypatch):
+    jobs, calls = [], []
+
+    async def output_of(program, *_, **__):
+        if program == "sbatch":
+            jobs.append(str(len(jobs)))
+            return jobs[-1]
+        calls.append(now())
+        listing = "\n".join(f"{job}|PENDING|Priority|a" for job in jobs)
+        await asyncio.sleep(1.5)  # other jobs are submitted meanwhile, and are missing from this answer
+        return listing
+
+    async def wait(delay):
+        await asyncio.sleep(delay)
+        job = await slurm.submit("replica0", 1, ["x"])
+        while now() < 720:
+            assert await slurm.pending_reason(job) == "Priority"
+            await asyncio.sleep(poll_interval(now() - delay))
+
+    async def scenario():
+        await asyncio.gather(*map(wait, range(10)))
+
+    monkeypatch.setattr(slurm_module, "output_of", output_of)
+    with asyncio.Runner(loop_factory=VirtualTime) as runner:
+        runner.run(scenario())
+    assert 10 <= sum(time > 120 for time in calls) <= 21
+
+
+def test_ssh_host_has_its_configured_name_and_logs_without_the_connection(tmp_path):
+    (tmp_path / "hosts").mkdir()
+    (log := tmp_path / "hosts" / "replica0.log").write_text("earlier\n")
+    hosts = Ssh(schedulers.Ssh(names=["me@10.0.0.7"], ssh=["sh", "-c", 'exec sh -c "$1" >&- 2>&-']), tmp_path)
+
+    async def scenario():
+        assert await hosts.host_addresses() == ["10.0.0.7"]
+        job = await hosts.submit("replica0-abc", 1, ["printenv", HOST_NAME])
+        async with asyncio.timeout(120):
+            while not await hosts.pending_reason(job):
+                await asyncio.sleep(0.01)
+
+    with pytest.raises(JobEnded, match="exit code 0"):
+        asyncio.run(scenario())
+    assert log.read_text() == "earlier\nme@10.0.0.7\n"
 
 
 def test_machines_of_an_earlier_controller_are_not_free(tmp_path, monkeypatch):

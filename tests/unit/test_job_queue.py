@@ -1,0 +1,162 @@
+"""Submission, retries and bad hosts, with a simulated scheduler in virtual time."""
+
+import asyncio
+import itertools
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.events import HostsAwaited, HostsLeftOut
+from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.control.timeouts import MAX_RETRY_SECONDS, REPLACEMENT_SECONDS
+from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity
+from monarch_titan.launch.job_queue import JobQueue
+from tests.simulation.clock import VirtualTime, now
+
+
+class Cluster:
+    """A scheduler that gives a job the first node that is neither busy nor excluded."""
+
+    requests_gpus = False
+
+    def __init__(self, *nodes, faulty=(), busy=(), **errors):
+        self.nodes, self.faulty, self.busy, self.errors = nodes, set(faulty), set(busy), errors
+        self.jobs, self.active, self.attempts, self.submitted, self.events = {}, {}, {}, [], []
+        self.queue = JobQueue(
+            self, Path("run"), self.jobs, ConditionSignal(), hosts=1, save=lambda: None, log=self.events.append
+        )
+
+    def _fail(self, call):
+        if self.errors.get(call):
+            raise self.errors[call].pop()
+
+    async def submit(self, name, hosts, command, exclude=()):
+        self.attempts[name] = now()
+        self._fail("submit")
+        if not (allowed := [node for node in self.nodes if node not in exclude]):
+            raise LaunchError("no such nodes")
+        self.active[name] = allowed
+        self.submitted.append(now())
+        await asyncio.sleep(1)
+        return name
+
+    async def pending_reason(self, job):
+        self._fail("poll")
+        if (node := next((node for node in self.active[job] if node not in self.busy), None)) is None:
+            return "Resources"
+        if node in self.faulty:
+            self.jobs[job].faulty = node, f"a GPU of {node} is broken"
+        else:
+            connection = SimpleNamespace(send=lambda **_: None)
+            self.jobs[job].hosts[0] = SimpleNamespace(name=node, devices=["H100"], connection=connection)
+        return ""
+
+    async def seconds_left(self, job):
+        return 1000
+
+    async def cancel(self, job):
+        self._fail("cancel")
+        del self.active[job]
+
+    async def node(self):
+        _, (host,) = await self.queue.allocate("replica0")
+        return host.name
+
+
+@pytest.fixture
+def runner():
+    with asyncio.Runner(loop_factory=VirtualTime) as runner:
+        yield runner
+
+
+def gaps(times):
+    return [later - earlier for earlier, later in itertools.pairwise(times)]
+
+
+def test_temporary_refusal_is_retried_with_growing_waits_and_new_names(runner):
+    cluster = Cluster("a", submit=[CommandFailed("busy")] * 20)
+    assert runner.run(cluster.node()) == "a"
+    waits = gaps(cluster.attempts.values())
+    assert len(waits) == 20 and waits == sorted(waits) and waits[0] < waits[-1] == MAX_RETRY_SECONDS
+    assert [(each.job, each.reason) for each in cluster.events if isinstance(each, HostsAwaited)] == [
+        ("replica0", "busy")
+    ]
+
+
+def test_lack_of_capacity_is_not_a_failure(runner):
+    cluster = Cluster("a", poll=[NoCapacity("sold out")] * 20)
+    assert runner.run(cluster.node()) == "a"
+    assert gaps(cluster.submitted)[-1] >= MAX_RETRY_SECONDS and len(cluster.active) == 1
+
+
+def test_only_node_is_faulty_and_gets_few_jobs(runner):
+    cluster, failures = Cluster("a", faulty="a"), 8
+    for _ in range(failures):
+        with pytest.raises(JobEnded, match="a GPU of a is broken"):
+            runner.run(cluster.node())
+    assert sum(time < 60 for time in cluster.submitted) == 3 and gaps(cluster.submitted)[-1] >= MAX_RETRY_SECONDS
+    assert sum(isinstance(event, HostsLeftOut) for event in cluster.events) == 1
+
+
+def test_job_that_avoids_a_faulty_node_keeps_its_place_in_the_queue(runner):
+    cluster = Cluster("a", "b", faulty="a", busy="b")
+    runner.get_loop().call_later(5.5 * REPLACEMENT_SECONDS, cluster.busy.clear)
+    assert runner.run(cluster.node()) == "b"
+    assert list(cluster.active) == [list(cluster.attempts)[1]] and len(cluster.submitted) == 2 + 5
+
+
+def test_repaired_node_is_used_again_if_no_other_is_free(runner):
+    cluster = Cluster("a", "b", faulty="a", busy="b")
+    runner.get_loop().call_later(1.5 * REPLACEMENT_SECONDS, cluster.faulty.clear)
+    assert runner.run(cluster.node()) == "a" and len(cluster.active) == 1
+    cluster.busy.clear()
+    assert runner.run(cluster.node()) == "a"
+
+
+def test_suspected_node_is_preferred_to_a_faulty_one(runner):
+    cluster = Cluster("a", "b", faulty="a")
+    cluster.queue.exclude(["b"], "replicas failed there")
+    assert runner.run(cluster.node()) == "b"
+
+
+@pytest.mark.parametrize("seconds", [0.5, 100, REPLACEMENT_SECONDS + 0.5, REPLACEMENT_SECONDS + 100])
+def test_cancelled_allocation_leaves_no_job(runner, seconds):
+    cluster = Cluster("a", "b", busy="ab")
+    cluster.queue.exclude(["a"], "replicas failed there")
+    with pytest.raises(TimeoutError):
+        runner.run(asyncio.wait_for(cluster.node(), seconds))
+    assert cluster.submitted and not cluster.active and not cluster.jobs
+
+
+def test_failed_cancellation_is_retried(runner):
+    cluster = Cluster("a", cancel=[CommandFailed("busy")] * 3)
+    job, _ = runner.run(cluster.queue.allocate("replica0"))
+    runner.run(cluster.queue.cancel(job))
+    assert cluster.active
+    runner.run(asyncio.sleep(MAX_RETRY_SECONDS))
+    assert not cluster.active
+
+
+def test_gpus_are_expected_once_a_host_has_had_some(runner):
+    cluster = Cluster("a")
+    assert not cluster.queue.expects_gpus
+    runner.run(cluster.node())
+    assert cluster.queue.expects_gpus
+
+
+def test_replicas_move_one_after_the_other_before_the_time_limit(runner):
+    cluster = Cluster("a")
+
+    async def move(name):
+        job, _ = await cluster.queue.allocate(name)
+        await asyncio.sleep(1)
+        await cluster.queue.near_time_limit(job)
+        return now()
+
+    async def scenario():
+        return sorted(await asyncio.gather(*(move(f"replica{number}") for number in range(3))))
+
+    times = runner.run(scenario())
+    assert times[0] > 500 and times[-1] < 950 and min(gaps(times)) > 100
