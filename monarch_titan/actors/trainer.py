@@ -243,6 +243,7 @@ class TrainerActor(Actor):
                 report=self.port.send,
                 load_step=launch.load_step,
                 heals=launch.heals,
+                peers={peer: addresses[self.rank] for peer, addresses in launch.peers.items()},
                 positions=self.positions,
                 progress=self.assignment.progress,
             )

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from monarch_titan.control.contracts import Failure
-from monarch_titan.control.events import Event, OuterStepCommitted, ReplicasDiffer, ReplicaState
+from monarch_titan.control.events import Event, OuterStepCommitted, ReplicasDiffer, ReplicaState, StateAdopted
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.tasks import ConditionSignal
 
@@ -42,13 +42,13 @@ class Agreement:
         self._lineages.forget(replica)
         self._states.forget(replica)
 
-    def take(self, report: OuterStepCommitted | ReplicaState) -> None:
+    def take(self, report: OuterStepCommitted | StateAdopted | ReplicaState) -> None:
         """Compare the state that a rank reports with the other ranks' reports."""
         voters = {record.replica_id for record in self._records if record.attempt.votes}
         if report.replica not in voters:
             return  # a late report from an ended attempt
         source = report.replica, report.rank, report.outer_step
-        if isinstance(report, OuterStepCommitted):
+        if isinstance(report, OuterStepCommitted | StateAdopted):
             differ = self._lineages.take(*source, report.lineage, voters)
         else:
             differ = self._states.take(*source, f"{report.global_parameters} {report.outer_optimizer}", voters)

@@ -94,6 +94,8 @@ class Launch:
     """Whether the replica must copy a peer's state before it trains."""
     load_step: int | None = None
     """Step of the checkpoint to load, if any. A healing replica loads none: it may have been deleted by now."""
+    peers: dict[int, dict[int, str]] = field(default_factory=dict)
+    """Replica -> rank -> address of its state server, for the peers to heal from in order of preference."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ from monarch_titan.control.events import (
     Report,
     RunEnding,
     SpareReady,
+    StateAdopted,
     Step,
     TrainerFinished,
 )
@@ -190,6 +191,7 @@ class Controller:
         if isinstance(report, OuterStepCommitted):
             for late in (each for each in self._records if each.queued):
                 late.attempt.has_state = False
+        if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
         if isinstance(report, TrainerFinished) and record.held and len(record.outer_steps) == 1:
             self._log(ReplicaFinished(replica=report.replica, step=report.step, outer_step=report.outer_step))

@@ -123,6 +123,20 @@ class ReplicaBehind(Event):
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class ReplicaRejoined(Event):
+    """A restarted replica has a state again and trains the rest of its peers' window."""
+
+    replica: int
+    outer_step: int
+    """The last committed outer step."""
+    step: int
+    """Inner step after which it continues."""
+    source: int | None
+    """The peer that it healed from; None if it restored its own copy from host memory."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class SpareStarted(Event):
     """All trainer processes of a hot spare are up and start building the model."""
 
@@ -287,6 +301,8 @@ class OuterStep(Event):
     """Shard -> batches of rank 0's part of it that the global parameters have seen now."""
     shard: int | None = None
     """The shard read in this window: the replica's own, or that of an absent peer."""
+    weight: float = 1.0
+    """Share of its window that the replica has trained, and its weight in the average. Always 1 in older files."""
 
 
 @_kind
@@ -472,6 +488,21 @@ class QuorumFormed(Report):
 
     has_state: bool
     """Whether peers can heal from the rank: it had a state already or has just healed."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StateServed(Report):
+    """This rank's state server is ready for returning peers."""
+
+    address: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StateAdopted(Report):
+    """This rank has loaded a state within a window, and all ranks of its replica have received theirs."""
+
+    outer_step: int
+    lineage: str
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

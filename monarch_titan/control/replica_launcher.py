@@ -25,6 +25,9 @@ from monarch_titan.control.spares import Launched, Spares
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.control.timeouts import QUEUE_SECONDS
 
+MAX_PEERS = 4
+"""Number of peers that a returning replica asks for their state and progress."""
+
 
 class ReplicaLauncher:
     """Launches replicas with the current data positions, checkpoint step and lighthouse attempt."""
@@ -136,7 +139,15 @@ class ReplicaLauncher:
             lighthouse_attempt=self._lighthouse.attempt,
             heals=heals,
             load_step=None if heals else self.load_step,
+            peers=self._peers_of(record),
         )
+
+    def _peers_of(self, record: ReplicaRecord) -> dict[int, dict[int, str]]:
+        """Return the addresses of the next replicas by number, so that simultaneous restarts use different peers."""
+        others = [*self._records[record.replica_id + 1 :], *self._records[: record.replica_id]]
+        serving = [peer for peer in others if peer.healthy and len(peer.attempt.addresses) == peer.ranks]
+        serving.sort(key=lambda peer: not peer.attempt.has_state)
+        return {peer.replica_id: dict(peer.attempt.addresses) for peer in serving[:MAX_PEERS]}
 
     def missed_orders(self, launch: Launch) -> list[Order]:
         """Return the orders that a replica missed while its processes were starting."""

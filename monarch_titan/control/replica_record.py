@@ -5,7 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from monarch_titan.control.contracts import Allocation, Failure, Replica
-from monarch_titan.control.events import OuterStepCommitted, QuorumFormed, QuorumRequested, Report, TrainerFinished
+from monarch_titan.control.events import (
+    OuterStepCommitted,
+    QuorumFormed,
+    QuorumRequested,
+    Report,
+    StateAdopted,
+    StateServed,
+    TrainerFinished,
+)
 
 
 @dataclass(slots=True)
@@ -27,6 +35,8 @@ class Attempt:
     """Whether it has no state yet and has requested a quorum to heal in."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
+    addresses: dict[int, str] = field(default_factory=dict)
+    """Rank -> address of its state server."""
     finished: dict[int, TrainerFinished] = field(default_factory=dict)
     """Ranks that have trained all steps and are held."""
 
@@ -123,6 +133,10 @@ class ReplicaRecord:
                 if report.has_state:
                     attempt.with_state.add(report.rank)
                 attempt.has_state = attempt.has_state or len(attempt.with_state) == self.ranks
+            case StateServed():
+                attempt.addresses[report.rank] = report.address
+            case StateAdopted():
+                attempt.has_state, self.outer_step = True, report.outer_step
             case OuterStepCommitted():
                 attempt.has_state = True
                 self.committed.add(report.rank)

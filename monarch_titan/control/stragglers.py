@@ -33,14 +33,14 @@ class Stragglers:
             self._outer_step, self._seconds = event.outer_step, {}
             self._contributed.clear()
         self._seconds[event.replica] = event.training_seconds
-        if event.contributed:
+        if event.contributed and event.weight == 1:
             self._contributed.add(event.replica)
         return stragglers
 
     def _compare(self) -> list[ReplicaSlow]:
         slow, stragglers = {}, []
         for replica, seconds in self._seconds.items():
-            # A replica that arrived late and healed trained too long, and one that just started did not train at all.
+            # A replica that arrived late and healed trained too long, and one that just restarted trained too briefly.
             # Neither is a baseline for its peers.
             peers = [self._seconds[peer] for peer in self._contributed if peer != replica]
             if not peers or seconds <= self._factor * (others := statistics.median(peers)):

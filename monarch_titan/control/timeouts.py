@@ -126,6 +126,9 @@ ASSIGN_SECONDS = 5.0
 FAILURE_REPORT_SECONDS = 3.0
 """Wait for the controller's failure report after the connection to a peer breaks."""
 
+PEER_STATUS_SECONDS = 3.0
+"""Timeout for a peer to tell a returning replica its step. A peer that misses it is not asked again."""
+
 ALIGN_SECONDS = 600.0
 """Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
 

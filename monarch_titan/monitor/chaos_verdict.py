@@ -86,8 +86,10 @@ class Soak:
             differences=len(self._different),
         )
 
-    def _contributors(self, outer_step: int) -> int:
-        return len({event.replica for event in self._commits.get(outer_step, []) if event.contributed})
+    def _windows(self, outer_step: int) -> float:
+        """Return the windows that an outer step has committed. A partly trained window counts with its share."""
+        commits = self._commits.get(outer_step, [])
+        return sum({event.replica: event.weight for event in commits if event.contributed}.values())
 
     def _committed_at(self, outer_step: int) -> float:
         return min(event.time for event in self._commits[outer_step])
@@ -95,7 +97,7 @@ class Soak:
     def _undisturbed(self) -> list[float]:
         durations = []
         for outer_step in sorted(self._commits):
-            if {self._contributors(outer_step - 1), self._contributors(outer_step)} != {self._replicas}:
+            if {self._windows(outer_step - 1), self._windows(outer_step)} != {self._replicas}:
                 continue
             begin, end = self._committed_at(outer_step - 1), self._committed_at(outer_step)
             if not any(begin <= time <= end for time in self._failure_times):
@@ -105,7 +107,7 @@ class Soak:
     def _goodput(self, pace: float) -> float:
         first, *others = sorted(self._commits)
         seconds = self._committed_at(max(self._commits)) - self._committed_at(first)
-        return sum(map(self._contributors, others)) * pace / (self._replicas * seconds)
+        return sum(map(self._windows, others)) * pace / (self._replicas * seconds)
 
     def _lost_and_repeated(self) -> tuple[int, int]:
         """Count lost and repeated batches: gaps and overlaps between a shard's seen batches and its next window."""

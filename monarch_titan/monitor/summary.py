@@ -317,6 +317,8 @@ class RunSummary:
                     self._note(event, "good", f"spare {event.spare} takes the place of replica {event.replica}")
             case events.ReplicaBehind():
                 self._replica(event.replica).state = State.BEHIND
+            case events.ReplicaRejoined():
+                self._add_rejoined(event)
             case events.SpareStarted():
                 self.spares[event.spare] = State.STARTING
             case events.SpareReady():
@@ -486,14 +488,24 @@ class RunSummary:
         self.step = max(self.step, event.step)
         if replica.state in ALIVE:
             replica.state = State.TRAINING
-            self._mark_recovered(event, replica)
+            self._mark_recovered(event, replica, "healed from its peers" if replica.healed else "commits again")
 
-    def _mark_recovered(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
-        """Mark the replica's open failures as recovered at this outer step."""
+    def _add_rejoined(self, event: events.ReplicaRejoined) -> None:
+        replica = self._replica(event.replica)
+        if replica.state not in ALIVE:
+            return
+        replica.state, replica.healed, replica.loss = State.TRAINING, True, None
+        replica.outer_step, replica.step, replica.reports_from = event.outer_step, event.step, event.step + 1
+        how = "continues from its copy in memory" if event.source is None else "healed from its peers"
+        self._mark_recovered(event, replica, how)
+
+    def _mark_recovered(
+        self, event: events.OuterStep | events.ReplicaRejoined, replica: ReplicaSummary, how: str
+    ) -> None:
+        """Mark the replica's open failures as recovered by this event."""
         recovered = [failure for failure in replica.failures if failure.back is None]
         for failure in recovered:
             failure.back = event.time
-        how = "healed from its peers" if replica.healed else "commits again"
         if recovered:
             subject = "the fault" if recovered[0].injected else "its failure"
             after = f", back {recovered[0].recovery_seconds:.1f} s after {subject}"

@@ -52,6 +52,8 @@ class ReplicaContext:
     """Step of the checkpoint to continue from, if any."""
     heals: bool = False
     """Whether the replica loads a peer's state before it trains."""
+    peers: dict[int, str] = field(default_factory=dict)
+    """Replica -> address of this rank's counterpart, for a few peers that were running at the launch."""
     positions: KnownPositions = field(default_factory=KnownPositions)
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     load_shard: Callable[[int], Any] | None = None

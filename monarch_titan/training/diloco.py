@@ -7,7 +7,8 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
     g <- outer_optimizer(g, d)             by default SGD, learning rate 0.7, Nesterov momentum 0.9
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
-w_i is 1, or 0 for a replica that has just healed: its parameters are a copy of a peer's, which would count twice.
+w_i is the share of its window's tokens that the replica has trained: 1 unless it has rejoined within the window, see
+``training.rejoin``. It is 0 after healing in a quorum, which copies a peer's parameters: they would count twice.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -30,7 +31,6 @@ them loses a window.
 
 from __future__ import annotations
 
-import functools
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -38,12 +38,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import titan
 from monarch_titan.control import tasks
 from monarch_titan.training.exchange import Exchange, PendingSum
 from monarch_titan.training.fragments import FloatBuffers, Fragment, outer_optimizer, split
 from monarch_titan.training.global_request import MAX_STEPS_CUT
-from monarch_titan.training.tensors import digest
+from monarch_titan.training.tensors import digest, on_side_stream
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance, Float8Comm
@@ -57,6 +57,8 @@ class SyncResult:
 
     committed: bool
     contributed: bool
+    weight: float = 1.0
+    """Weight of the contribution, if there was one."""
     participants: int
     bytes: int
     seconds: float
@@ -71,39 +73,12 @@ class _Pending:
 
     fragment: Fragment
     buffer: torch.Tensor
-    contributed: bool
+    weight: float
     position: Position
     seconds: float
     """Time for which the attempt has blocked this rank so far."""
     attempt: Callable[[], PendingSum]
     """Waits for the exchange."""
-
-
-@functools.cache
-def _side_stream(device: int) -> torch.Stream:
-    """Return the device's stream for exchanges. It is reused, because freed memory stays cached per stream."""
-    return torch.Stream(device)
-
-
-def _on_side_stream(call: Callable[[], PendingSum]) -> Callable[[], PendingSum]:
-    """Wrap ``call`` to run on a side stream, after the GPU work queued so far and concurrently with later work.
-
-    On the training stream, the next step would wait for the exchange.
-    """
-    if upstream.accelerator() is None:
-        return call
-    device = torch.accelerator.current_device_index()
-    stream = _side_stream(device)
-    stream.wait_stream(torch.accelerator.current_stream())
-
-    def run() -> PendingSum:
-        torch.accelerator.set_device_index(device)
-        with stream:
-            result = call()
-        stream.synchronize()
-        return result
-
-    return run
 
 
 class OuterSync:
@@ -148,6 +123,8 @@ class OuterSync:
         self._buffers = FloatBuffers(model_parts)
         self.interval = config.interval
         """Inner steps between consecutive outer steps of any fragment."""
+        self.on_step: Callable[[], None] = lambda: None
+        """Called after an inner step is counted and before its outer step. It may count skipped steps."""
         self._steps = 0
         self._synced_fragments = 0
         """Outer steps since the last inner step."""
@@ -164,19 +141,67 @@ class OuterSync:
     def _load_window(self, window: tuple[int, int]) -> None:
         self._steps, self._synced_fragments = window
 
+    def window_state(self) -> dict[str, Any]:
+        """Return the position in the window and the weights of the fragments, without tensors."""
+        fragments = [(part.contributes, part.steps, part.skipped) for part in self.fragments]
+        return {"window": (self._steps, self._synced_fragments), "fragments": fragments}
+
+    def load_window_state(self, state: dict[str, Any]) -> None:
+        """Restore the result of this replica's ``window_state``, after the fragments' states."""
+        self._load_window(state["window"])
+        for part, saved in zip(self.fragments, state["fragments"], strict=True):
+            part.contributes, part.steps, part.skipped = saved
+
+    def restart_from_globals(self) -> None:
+        """Set the parameters to the global ones, and count each fragment's steps since its outer step as skipped."""
+        for fragment in self.fragments:
+            steps = fragment.steps
+            fragment.restore()
+            fragment.steps = fragment.skipped = steps
+
+    @property
+    def exchanging(self) -> bool:
+        """Whether an exchange runs alongside the inner steps."""
+        return self._pending is not None
+
+    @property
+    def steps_to_quorum(self) -> int:
+        """Inner steps until this window's quorum."""
+        return self.interval - self._delay - self._steps
+
+    def count_steps(self, steps: int, *, trained: bool) -> None:
+        """Advance in the window. Steps that were not trained lower this replica's weight."""
+        self._steps += steps
+        self._synced_fragments = 0
+        for fragment in self.fragments:
+            fragment.steps += steps
+            fragment.skipped += 0 if trained else steps
+
     def begin_step(self) -> None:
         """Do nothing: replicas are independent within a window."""
 
-    def end_step(self, cut: bool = False) -> None:
+    def end_step(self, cut: bool = False, *, trained: bool = True) -> None:
         """Count an inner step, then start the exchange or take the outer step if either is due.
 
         Args:
-            cut: end the window now, unless its exchange has already started.
+            cut: end the window now, see ``cut_window``.
+            trained: whether the step had data.
         """
-        self._cut = cut and self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
-        self._steps += 1
-        self._synced_fragments = 0
-        if self._cut or self._at_end() or self._steps >= self.interval - (self._delay if self._pending is None else 0):
+        self._cut = False
+        self.count_steps(1, trained=trained)
+        self.on_step()
+        if cut:
+            self.cut_window()
+        self.join_if_due()
+
+    def cut_window(self) -> None:
+        """Make the last inner step the end of the window, unless its exchange has already started."""
+        self._cut = self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
+
+    def join_if_due(self) -> None:
+        """Start the exchange or take the outer step if either is due."""
+        ends = self._cut or (self._at_end() and self._synced_fragments < len(self.fragments))
+        if ends or self._steps >= self.interval - (self._delay if self._pending is None else 0):
             self.join()
 
     def join(self) -> None:
@@ -220,12 +245,13 @@ class OuterSync:
             self._batches.rejoin()
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
-        contributed, position = fragment.contributes, self._batches.present.position()
+        weight, position = fragment.weight, self._batches.present.position()
         sizes = self._sizes(fragment)
         buffer = fragment.pseudo_gradient(extra=sum(sizes[2:]))
         _, _, floats, counts = buffer.split(sizes)
-        if contributed:
+        if weight:
             self._buffers.write(floats)
+            floats *= weight
         self._seen.write(counts, position.shard, position.drawn)
 
         def exchange() -> PendingSum:
@@ -234,10 +260,10 @@ class OuterSync:
         self._pending = _Pending(
             fragment=fragment,
             buffer=buffer,
-            contributed=contributed,
+            weight=weight,
             position=position,
             seconds=time.monotonic() - begin,
-            attempt=exchange if self._is_due() else tasks.start(_on_side_stream(exchange), "outer step").result,
+            attempt=exchange if self._is_due() else tasks.start(on_side_stream(exchange), "outer step").result,
         )
 
     def _sizes(self, fragment: Fragment) -> list[int]:
@@ -267,7 +293,8 @@ class OuterSync:
         self._report(
             SyncResult(
                 committed=committed,
-                contributed=pending.contributed,
+                contributed=pending.weight > 0,
+                weight=pending.weight,
                 participants=self._manager.num_participants(),
                 bytes=attempt.bytes,
                 seconds=pending.seconds + time.monotonic() - begin,
@@ -279,6 +306,8 @@ class OuterSync:
     def state_dict(self) -> dict[str, Any]:
         """Return the state to checkpoint: position in the window, global parameters and outer optimizer."""
         state = {"steps": self._steps, "contributes": [fragment.contributes for fragment in self.fragments]}
+        state["fragment_steps"] = [fragment.steps for fragment in self.fragments]
+        state["skipped_steps"] = [fragment.skipped for fragment in self.fragments]
         for fragment in self.fragments:
             state |= fragment.tensors()
         return {name: value for name, value in state.items() if self._saved is None or name in self._saved}
@@ -300,6 +329,11 @@ class OuterSync:
             contributes = [all(contributes)] * len(self.fragments)
         for fragment, flag in zip(self.fragments, contributes, strict=True):
             fragment.contributes = flag
+        counts = list(zip(state.get("fragment_steps", []), state.get("skipped_steps", []), strict=True))
+        if len(counts) != len(self.fragments):
+            counts = [(self._steps, 0)] * len(self.fragments)
+        for fragment, (steps, skipped) in zip(self.fragments, counts, strict=True):
+            fragment.steps, fragment.skipped = steps, skipped
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 MOMENTUM = "momentum_buffer"
 """Key of the momentum in SGD's state."""
 
+MIN_WEIGHT_WITH_FEEDBACK = 0.25
+"""Smallest divisor of a sum that includes residuals. They are not weighted, so a smaller one would amplify them."""
+
 
 def outer_sgd(config: FaultTolerance) -> dict[str, Any]:
     """Return the arguments of ``torch.optim.SGD`` for the global parameters."""
@@ -60,24 +63,38 @@ class Fragment:
         self.optimizer = outer(self.globals) if self.globals else None
         self.numel = sum(shard.numel() for shard in self.globals)
         self.contributes = True
-        """False from healing until this fragment's next outer step, because a peer trained this window."""
+        """False from healing in a quorum until this fragment's next outer step, because a peer trained this window."""
+        self.steps = 0
+        """Inner steps since this fragment's last outer step."""
+        self.skipped = 0
+        """Those of ``steps`` that this replica has not trained."""
         self.residual: torch.Tensor | None = None
         """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
+
+    @property
+    def weight(self) -> float:
+        """The share of this window that the replica has trained, from 0 to 1."""
+        if not self.contributes:
+            return 0.0
+        return (self.steps - self.skipped) / self.steps if self.skipped else 1.0
 
     def pseudo_gradient(self, extra: int = 0) -> torch.Tensor:
         """Return a float32 buffer (numel + 1 + extra,): the weighted pseudo-gradient, its weight, then zeros."""
         buffer = torch.zeros(self.numel + 1 + extra, dtype=torch.float32, device=self._device)
-        if self.contributes:
+        if weight := self.weight:
             for view, globals_, parameter in zip(self._views(buffer), self.globals, self._parameters, strict=True):
                 torch.sub(globals_, local(parameter), out=view)
-            buffer[self.numel] = 1.0
+            if weight < 1:
+                buffer *= weight
+            buffer[self.numel] = weight
         return buffer
 
     def step(self, buffer: torch.Tensor) -> None:
         """Update the global parameters from the summed ``buffer``. If all weights were 0, the gradient is zero."""
         if self.optimizer is None:
             return
-        buffer[: self.numel] /= buffer[self.numel].clamp(min=1.0)
+        weight = buffer[self.numel].where(buffer[self.numel] > 0, 1.0)
+        buffer[: self.numel] /= weight if self.residual is None else weight.clamp(min=MIN_WEIGHT_WITH_FEEDBACK)
         for view, globals_ in zip(self._views(buffer), self.globals, strict=True):
             globals_.grad = view
         self.optimizer.step()
@@ -88,7 +105,7 @@ class Fragment:
         for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
             shard = local(parameter)
             shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
-        self.contributes = True
+        self.contributes, self.steps, self.skipped = True, 0, 0
 
     def require_finite(self) -> None:
         """Raise FloatingPointError for the first parameter that would contribute a NaN or an infinity."""
@@ -99,12 +116,8 @@ class Fragment:
             raise FloatingPointError(f"{self._names[finite.index(False)]} is not finite after this window")
 
     def state_dict(self) -> dict[str, Any]:
-        """Return CPU copies of the global parameters and the outer optimizer's state."""
-        moments = [
-            {name: host_copy(value) if isinstance(value, torch.Tensor) else value for name, value in state.items()}
-            for state in self._optimizer_states()
-        ]
-        return {"globals": [host_copy(tensor) for tensor in self.globals], "known": moments}
+        """Return the global parameters and the outer optimizer's state, without copying them."""
+        return {"globals": list(self.globals), "known": self._optimizer_states(), "steps": self.steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a peer's global parameters and optimizer state, and stop contributing for the current window."""
@@ -113,12 +126,12 @@ class Fragment:
             if self.optimizer is not None:
                 # The state arrives on the CPU. Step counts stay there; per-element state moves to the device.
                 self.optimizer.state[globals_] = {
-                    name: torch.empty_like(globals_).copy_(value) if _is_like(value, globals_) else copy.copy(value)
+                    name: torch.empty_like(globals_).copy_(value) if _is_like(value, globals_) else copy.deepcopy(value)
                     for name, value in moments.items()
                 }
         if self.residual is not None:
             self.residual.zero_()  # it belonged to the replaced state
-        self.contributes = False
+        self.contributes, self.steps, self.skipped = False, state["steps"], 0
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the global parameters, optimizer state and residual by name, sharded like the parameters.

@@ -1,18 +1,19 @@
 """The trainer state that a replica sends to a healing peer: everything except the data position.
 
 TorchFT moves the state between the same ranks of two replicas, so plain local shards suffice for any parallelism within
-the replica.
+the replica. A saved state shares the trainer's memory: the transport copies it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from monarch_titan import titan
-from monarch_titan.training.tensors import host_copy, local, sharded
+from monarch_titan.training.tensors import live, local, sharded
 
 if TYPE_CHECKING:
     import torchft
@@ -20,21 +21,34 @@ if TYPE_CHECKING:
 State = dict[str, Any]
 
 
+def state_functions(trainer: titan.Trainer) -> dict[str, tuple[Callable[[Any], None], Callable[[], Any]]]:
+    """Return name -> (load, save) for the parameters and buffers, inner optimizers, schedule and step."""
+    return {
+        "model": (partial(_load_model, trainer), partial(_save_model, trainer)),
+        "optimizer": (partial(_load_optimizers, trainer), partial(_save_optimizers, trainer)),
+        "lr_scheduler": (trainer.lr_schedulers.load_state_dict, trainer.lr_schedulers.state_dict),
+        "trainer": (trainer.load_state_dict, trainer.state_dict),
+        **{
+            name: (partial(_load_tensors, holder), partial(_save_tensors, holder))
+            for name, holder in trainer.other_tensor_states().items()
+        },
+    }
+
+
 def register(manager: torchft.Manager, trainer: titan.Trainer) -> None:
-    """Register the state functions for parameters, buffers, inner optimizers, schedule and step with the manager."""
-    manager.register_state_dict_fn("model", lambda s: _load_model(trainer, s), lambda: _save_model(trainer))
-    manager.register_state_dict_fn(
-        "optimizer", lambda s: _load_optimizers(trainer, s), lambda: _save_optimizers(trainer)
-    )
-    schedulers = trainer.lr_schedulers
-    manager.register_state_dict_fn("lr_scheduler", schedulers.load_state_dict, schedulers.state_dict)
-    manager.register_state_dict_fn("trainer", trainer.load_state_dict, trainer.state_dict)
-    for name, holder in trainer.other_tensor_states().items():
-        manager.register_state_dict_fn(name, partial(_load_tensors, holder), partial(_save_tensors, holder))
+    """Register the trainer's state functions with the manager."""
+    for name, (load, save) in state_functions(trainer).items():
+        manager.register_state_dict_fn(name, load, save)
+
+
+def buffers(trainer: titan.Trainer) -> State:
+    """Return the state "model" without the parameters."""
+    parts = enumerate(trainer.model_parts)
+    return {f"{part}.{name}": live(buffer) for part, model in parts for name, buffer in model.named_buffers()}
 
 
 def _save_tensors(holder: Any) -> State:
-    return {name: host_copy(value) for name, value in holder.state_dict().items() if isinstance(value, torch.Tensor)}
+    return {name: live(value) for name, value in holder.state_dict().items() if isinstance(value, torch.Tensor)}
 
 
 def _load_tensors(holder: Any, state: State) -> None:
@@ -53,12 +67,13 @@ def _model_tensors(trainer: titan.Trainer) -> dict[str, torch.Tensor]:
 
 
 def _save_model(trainer: titan.Trainer) -> State:
-    return {name: host_copy(tensor) for name, tensor in _model_tensors(trainer).items()}
+    return {name: live(tensor) for name, tensor in _model_tensors(trainer).items()}
 
 
 def _load_model(trainer: titan.Trainer, state: State) -> None:
-    for name, tensor in _model_tensors(trainer).items():
-        tensor.copy_(state[name])
+    own = _model_tensors(trainer)
+    for name, tensor in state.items():
+        own[name].copy_(tensor)
 
 
 def _save_optimizers(trainer: titan.Trainer) -> list[State]:
@@ -69,7 +84,7 @@ def _save_optimizers(trainer: titan.Trainer) -> list[State]:
             for group in optimizer.param_groups
         ]
         moments = [
-            {key: host_copy(value) if isinstance(value, torch.Tensor) else value for key, value in entry.items()}
+            {key: live(value) if isinstance(value, torch.Tensor) else value for key, value in entry.items()}
             # Indexing would create a missing entry, which init_optim_state would mistake for state.
             for entry in (optimizer.state.get(parameter, {}) for parameter in _parameters(optimizer))
         ]

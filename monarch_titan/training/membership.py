@@ -17,6 +17,7 @@ from monarch_titan.training.diloco import OuterSync, SyncResult
 from monarch_titan.training.global_request import GlobalRequest
 from monarch_titan.training.gradients import GradientSync
 from monarch_titan.training.quorum import PeersFinished, ReplicaManager
+from monarch_titan.training.rejoin import Rejoin
 from monarch_titan.training.tensors import digest
 
 if TYPE_CHECKING:
@@ -60,12 +61,15 @@ class Membership:
         self.batches = Shards(own, self.seen, self._open_shard, context.positions)
         parts, batches, seen, float8 = trainer.model_parts, self.batches, self.seen, config.float8_comm
         self.sync: OuterSync | GradientSync
+        self.rejoin: Rejoin | None = None
         if self._every_step:
             self.sync = GradientSync(manager, parts, batches, seen, self.report, float8)
         else:
             self.sync = OuterSync(
                 manager, parts, config.fault_tolerance, batches, seen, self.report, self._at_end, float8
             )
+            self.rejoin = Rejoin(self, self.sync)
+            self.sync.on_step, manager.server.source.at_end = self.rejoin.follow, self._at_end
 
     def _open_shard(self, shard: int) -> Batches:
         """Open an absent replica's shard without changing the random state."""
@@ -98,16 +102,21 @@ class Membership:
             trainer.lr_schedulers.step()
 
     def catch_up(self) -> None:
-        """Join the peers' next outer step at once, rather than train a window that healing throws away.
+        """Heal from a peer if this replica has no state: within the peers' window, or else in their next quorum.
 
         Gradients averaged every step need no such step: the quorum before the first one heals.
         """
-        if self.manager.must_heal and isinstance(self.sync, OuterSync):
-            with self.until_peers_finished():
+        if self.rejoin is None or not isinstance(self.sync, OuterSync):
+            return
+        with self.until_peers_finished():
+            if self.manager.must_heal and not self.rejoin.heal():
                 self.sync.join()
-            if self.committed and self.trainer.checkpointer is not None:  # as its peers do at this step
-                step = self.trainer.step
-                self.trainer.checkpointer.save(step, last_step=step == self._facts.steps)
+            elif self.rejoin.following:
+                self.sync.join_if_due()
+        self.rejoin.publish()
+        if self.committed and self.trainer.checkpointer is not None:  # as its peers do at this step
+            step = self.trainer.step
+            self.trainer.checkpointer.save(step, last_step=step == self._facts.steps)
 
     @contextlib.contextmanager
     def until_peers_finished(self) -> Generator[None]:
@@ -121,6 +130,8 @@ class Membership:
     def begin_step(self) -> None:
         self.committed = False
         self.sync.begin_step()
+        if self.rejoin is not None:
+            self.rejoin.begin_step()
         if self.trainer.config.monarch.global_batch == "fixed":
             self._take_share()
 
@@ -165,6 +176,7 @@ class Membership:
                     participants=result.participants,
                     committed=result.committed,
                     contributed=result.contributed,
+                    weight=round(result.weight, 6) if result.contributed else 0.0,
                     seconds=round(result.seconds, 4),
                     bytes=result.bytes * self.trainer.parallel_dims.world_size,
                     error=None if result.committed else self.manager.failure_reason(),
@@ -175,6 +187,8 @@ class Membership:
                 )
             )
         if result.committed:
+            if self.rejoin is not None:
+                self.rejoin.begin_window()
             with context.progress.waiting():  # may have to open a dataset
                 self.batches.begin_window()
 

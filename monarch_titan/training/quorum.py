@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from typing import Any
 
 import torchft
 
@@ -18,6 +19,7 @@ from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.peer_status import Activity
 from monarch_titan.training.process_groups import member_name, process_group
 from monarch_titan.training.state_transport import StateServer
 
@@ -58,6 +60,8 @@ class ReplicaManager(torchft.Manager):
         # In the vote, ranks whose exchange succeeded wait for ranks whose exchange has to time out.
         self._vote_timeout = 3 * timeout
         self._group = process_group(fault_tolerance, context.members, offloaded=offloaded)
+        self.server = StateServer(context.hostname, timeout)
+        self._state_functions: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
         super().__init__(
             pg=self._group,
             load_state_dict=None,
@@ -71,14 +75,16 @@ class ReplicaManager(torchft.Manager):
             lighthouse_addr=context.lighthouse,
             replica_id=member_name(context.replica, context.attempt),
             hostname=bracketed(context.hostname),
-            checkpoint_transport=StateServer(context.hostname, timeout),
+            checkpoint_transport=self.server,
             # All replicas start from the same seed or checkpoint. TorchFT's initial sync would discard the first window
             # of every replica but one.
             init_sync=False,
             quorum_retries=LIGHTHOUSE_RETRIES,
         )
         self.context = context
-        self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, context.members.enter)
+        self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, self._on_formed)
+        self.members: list[int] = []
+        """Replicas of the last quorum in rank order."""
         self.held = False
         """Whether this replica has trained all steps and only stays to let peers heal."""
         self.must_heal = context.heals
@@ -101,6 +107,43 @@ class ReplicaManager(torchft.Manager):
     def waiting(self) -> contextlib.AbstractContextManager[None]:
         """Mark a wait for peers, which does not count as a hang."""
         return self.context.progress.waiting()
+
+    def register_state_dict_fn(
+        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
+    ) -> None:
+        """Add a part to the state that a healing peer loads, in a quorum or within a window."""
+        super().register_state_dict_fn(key, load_state_dict, state_dict)
+        self._state_functions[key] = load_state_dict, state_dict
+
+    def live_state(self, without: str) -> dict[str, Any]:
+        """Return all parts of the state but one. Its tensors are not copied."""
+        state = {key: save() for key, (_, save) in self._state_functions.items() if key != without}
+        return state | {"manager": self.state_dict()}
+
+    def load_live_state(self, state: dict[str, Any]) -> None:
+        """Load a peer's state outside a quorum."""
+        self.load_state_dict(state["manager"])
+        for key, (load, _) in self._state_functions.items():
+            load(state[key])
+
+    def adopt_members(self, members: list[int]) -> None:
+        """Take the place that an earlier attempt of this replica had in the peers' last quorum."""
+        self.members = members
+        if self.context.replica in members:
+            self.rank_and_size = (members.index(self.context.replica), len(members))
+
+    def on_all_ranks(self, healed: bool) -> bool:
+        """Wait for this replica's slowest transfer, and return whether all its ranks have received their state.
+
+        A transfer may take any time while it makes progress, so the timeout of an exchange does not apply.
+        """
+        timeout = timedelta(seconds=self._quorum_timeout_seconds)
+        return self.client.should_commit(self.context.rank, self.current_step(), healed, timeout=timeout)
+
+    def _on_formed(self, members: list[str]) -> None:
+        self.context.members.enter(members)
+        self.members = [int(member.rpartition("_")[2]) for member in members]
+        self.server.source.update(activity=Activity.EXCHANGING)
 
     def _on_healed(self, held: bool) -> None:
         """Record that we have healed. TorchFT calls this first when it applies a peer's state."""
@@ -135,6 +178,7 @@ class ReplicaManager(torchft.Manager):
         ids = self.context.ids()
         begin = time.monotonic()
         self.healed = False
+        self.server.source.end_window()
         if not self.held:
             self.context.report(QuorumRequested(**ids))
         super().start_quorum(allow_heal, shrink_only, timeout)
@@ -161,13 +205,9 @@ class ReplicaManager(torchft.Manager):
         if not self.healed and not (self.must_heal and self.context.members.lost_within(FAILURE_REPORT_SECONDS)):
             # The peers expect us in their next collective: fail now rather than let them wait.
             raise RuntimeError(f"could not take the state of a peer: {_first_line(self.errored())}")
-        if self.must_heal:
-            healed = self.client.should_commit(
-                self.context.rank, self.current_step(), self.healed, timeout=self._vote_timeout
-            )
-            if not healed:
-                self.healed = False
-                self._mark_as_behind()
+        if not self.on_all_ranks(self.healed):
+            self.healed = False
+            self._mark_as_behind()
 
     def _mark_as_behind(self) -> None:
         self.load_state_dict({"step": NEEDS_STATE, "batches_committed": 0})

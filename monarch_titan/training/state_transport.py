@@ -6,38 +6,40 @@ proxy, blocks the training thread while a peer reads, never frees its copy and h
 
 from __future__ import annotations
 
-import bisect
-import io
-import itertools
+import dataclasses
+import json
 import logging
-import pickle
 import re
+import secrets
 import socket
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, NamedTuple
 
-import torch
 import xxhash
 from torchft.checkpointing.transport import CheckpointTransport
 
 from monarch_titan import upstream
+from monarch_titan.control.addresses import host_port
+from monarch_titan.control.data_interface import data_address
+from monarch_titan.control.timeouts import PEER_STATUS_SECONDS
+from monarch_titan.training.peer_status import Activity, PeerStatus
+from monarch_titan.training.state_bytes import StateBytes, TensorBytes, allocate
+from monarch_titan.training.state_source import Snapshot, StateSource
 
 logger = logging.getLogger(__name__)
 
 CONNECTIONS = 8
 CHUNK_BYTES = 2**24
 """Size of one request. After a checksum error, only this much is sent again."""
-PIECE_BYTES = 2**20
-"""Size of one read or write, small enough to hash while it is in the CPU cache. Each gets the full timeout."""
 TRIES = 3
 """Attempts to fetch a chunk with a correct checksum."""
 POLL_SECONDS = 0.02
@@ -46,68 +48,19 @@ CHECKSUM_BYTES = xxhash.xxh3_64().digest_size
 """Size of the xxh3 checksum that ends each response."""
 
 
-class TensorBytes:
-    """A readable and writable view of CPU tensors as one sequence of bytes."""
+class _Key(NamedTuple):
+    """The name of a served state: that of a quorum at an outer step, or a snapshot before an inner step."""
 
-    def __init__(self, tensors: list[torch.Tensor]) -> None:
-        self._parts = [tensor.reshape(-1).view(torch.uint8).numpy().data for tensor in tensors]
-        self._starts = list(itertools.accumulate(map(len, self._parts), initial=0))
+    kind: str
+    """``outer`` or ``inner``."""
+    step: int
 
-    def __len__(self) -> int:
-        return self._starts[-1]
+    def __str__(self) -> str:
+        return f"{self.kind} step {self.step}"
 
-    def pieces(self, start: int, stop: int) -> Iterator[memoryview]:
-        """Yield views of the bytes from ``start`` to ``stop``, of at most ``PIECE_BYTES`` each."""
-        index = bisect.bisect_right(self._starts, start) - 1
-        while start < stop:
-            begin = self._starts[index]
-            piece = self._parts[index][start - begin : min(stop, start + PIECE_BYTES) - begin]
-            if piece:
-                yield piece
-                start += len(piece)
-            else:
-                index += 1
-
-
-class _Pickler(pickle.Pickler):
-    """Pickles a state without the contents of its tensors, and collects the tensors."""
-
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self.tensors: list[torch.Tensor] = []
-        self._indices: dict[int, int] = {}
-
-    def persistent_id(self, value: Any) -> tuple[int, torch.dtype, torch.Size] | None:
-        if type(value) is not torch.Tensor or value.layout != torch.strided or value.is_quantized:
-            return None
-        index = self._indices.setdefault(id(value), len(self.tensors))
-        if index == len(self.tensors):
-            self.tensors.append(value.detach().cpu().contiguous())
-        return index, value.dtype, value.shape
-
-
-class _Unpickler(pickle.Unpickler):
-    """Unpickles a state with uninitialised tensors, and collects the tensors."""
-
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file)
-        self.tensors: list[torch.Tensor] = []
-
-    def persistent_load(self, reference: tuple[int, torch.dtype, torch.Size]) -> torch.Tensor:
-        index, dtype, shape = reference
-        if index == len(self.tensors):
-            self.tensors.append(torch.empty(shape, dtype=dtype))
-        return self.tensors[index]
-
-
-class _Served:
-    """A state ready to serve: its pickled structure and the bytes of its tensors."""
-
-    def __init__(self, step: int, state: object) -> None:
-        file = io.BytesIO()
-        pickler = _Pickler(file)
-        pickler.dump(state)
-        self.step, self.structure, self.payload = step, file.getbuffer(), TensorBytes(pickler.tensors)
+    @property
+    def path(self) -> str:
+        return f"/{self.kind}/{self.step}"
 
 
 class StateServer(CheckpointTransport[Any]):
@@ -119,22 +72,29 @@ class StateServer(CheckpointTransport[Any]):
     """
 
     def __init__(self, hostname: str, timeout: timedelta) -> None:
-        self._served: _Served | None = None
+        self._hostname, self._timeout = hostname, timeout
+        self.source = StateSource()
+        self._served: Snapshot | None = None
         self._newest = -1
         """The last outer step whose state was served."""
         # A connection keeps the state that it reads alive, even after training has continued.
-        self._held: weakref.WeakValueDictionary[int, _Served] = weakref.WeakValueDictionary()
+        self._held: weakref.WeakValueDictionary[_Key, Snapshot] = weakref.WeakValueDictionary()
         self._server = _Server(hostname, self._handler(timeout))
-        self._address = f"{hostname}:{self._server.server_port}"
+        # After a restart, another rank may listen on the same port.
+        self._status_path = f"/status/{secrets.token_hex(8)}"
+        self.address = f"{host_port(hostname, self._server.server_port)}{self._status_path}"
+        """The address for ``fetch_status`` and ``fetch_snapshot``."""
         threading.Thread(target=self._server.serve_forever, name="state server", daemon=True).start()
 
     def metadata(self) -> str:
-        """Return the address of this server."""
-        return self._address
+        """Return the address of this server on the data network."""
+        return host_port(data_address(self._hostname), self._server.server_port)
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
-        """Serve a state until :meth:`disallow_checkpoint`. Its tensors must not change."""
-        self._served = self._held[step] = _Served(step, state_dict)
+        """Copy a state to CPU memory, and serve it until :meth:`disallow_checkpoint`."""
+        state = StateBytes(state_dict)
+        state.copy_tensors()
+        self._served = self._held[_Key("outer", step)] = Snapshot(step, state)
         self._newest = step
 
     def disallow_checkpoint(self) -> None:
@@ -151,20 +111,33 @@ class StateServer(CheckpointTransport[Any]):
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         """Fetch a peer's state into CPU memory. Raises OSError if the peer fails or times out."""
-        with closing(HTTPConnection(metadata, timeout=timeout.total_seconds())) as connection:
-            unpickler = _Unpickler(io.BytesIO(_fetch_structure(connection, step, timeout)))
-            state, payload = unpickler.load(), TensorBytes(unpickler.tensors)
-            starts = iter(range(0, len(payload), CHUNK_BYTES))  # shared by all threads
+        return _fetch(metadata, _Key("outer", step), timeout.total_seconds(), timeout.total_seconds())
 
-            def fetch_chunks() -> None:
-                with closing(HTTPConnection(metadata, timeout=timeout.total_seconds())) as chunk_connection:
-                    for start in starts:
-                        _fetch_chunk(chunk_connection, step, payload, start, min(start + CHUNK_BYTES, len(payload)))
+    def fetch_snapshot(self, address: str, step: int, wait_seconds: float) -> Any:
+        """Fetch a peer's state before an inner step, waiting up to ``wait_seconds`` for the peer to reach it.
 
-            with ThreadPoolExecutor(CONNECTIONS, "healing") as threads:
-                for future in [threads.submit(fetch_chunks) for _ in range(CONNECTIONS)]:
-                    future.result()
-        return state
+        Raises OSError or HTTPException if the peer fails, times out or refuses.
+        """
+        if (status := fetch_status(address)) is None:
+            raise ConnectionError("the peer has no state")
+        return _fetch(status.address, _Key("inner", step), self._timeout.total_seconds(), wait_seconds)
+
+    def _status(self) -> bytes:
+        status = self.source.status()
+        return json.dumps(status and dataclasses.asdict(status) | {"address": self.metadata()}).encode()
+
+    def _find(self, key: _Key) -> Snapshot | None:
+        if (snapshot := self._held.get(key)) is not None or key.kind == "outer":
+            return snapshot
+        if (snapshot := self.source.reserve(key.step)) is not None:
+            self._held[key] = snapshot
+        return snapshot
+
+    def _is_gone(self, key: _Key, snapshot: Snapshot | None) -> bool:
+        """Return whether a state that is not ready will never be."""
+        if key.kind == "outer":
+            return key.step <= self._newest and key not in self._held
+        return snapshot is None or snapshot.cancelled or self.source.at_end()
 
     def _handler(self, limit: timedelta) -> type[BaseHTTPRequestHandler]:
         server = self
@@ -172,18 +145,27 @@ class StateServer(CheckpointTransport[Any]):
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
             timeout = limit.total_seconds()
-            served: _Served | None = None
+            served: Snapshot | None = None
 
             def do_GET(self) -> None:
-                match = re.fullmatch(r"/(\d+)(?:/(\d+)/(\d+))?", self.path)
-                step, start, stop = map(int, match.groups("0")) if match else (-1, 0, 0)
-                self.served = self.served or server._held.get(step)
-                if self.served is None or self.served.step != step:
-                    self._respond(HTTPStatus.GONE if 0 <= step <= server._newest else HTTPStatus.NOT_FOUND, 0, [])
-                elif stop:
-                    self._respond(HTTPStatus.OK, stop - start, self.served.payload.pieces(start, stop))
+                if self.path == server._status_path:
+                    status = server._status()
+                    self._respond(HTTPStatus.OK, len(status), [memoryview(status)])
+                elif match := re.fullmatch(r"/(inner|outer)/(\d+)(?:/(\d+)/(\d+))?", self.path):
+                    step, start, stop = map(int, match.groups("0")[1:])
+                    self._send_state(_Key(match[1], step), start, stop)
                 else:
-                    self._respond(HTTPStatus.OK, len(self.served.structure), [self.served.structure])
+                    self._respond(HTTPStatus.NOT_FOUND, 0, [])
+
+            def _send_state(self, key: _Key, start: int, stop: int) -> None:
+                if self.served is None or self.served.step != key.step:
+                    self.served = server._find(key)
+                if self.served is None or (state := self.served.state) is None:
+                    self._respond(HTTPStatus.GONE if server._is_gone(key, self.served) else HTTPStatus.NOT_FOUND, 0, [])
+                elif stop:
+                    self._respond(HTTPStatus.OK, stop - start, state.payload.pieces(start, stop))
+                else:
+                    self._respond(HTTPStatus.OK, len(state.structure), [state.structure])
 
             def _respond(self, status: HTTPStatus, size: int, pieces: Iterable[memoryview]) -> None:
                 self.send_response(status)
@@ -219,31 +201,63 @@ class _Server(ThreadingHTTPServer):
         logger.info("lost the connection to a healing peer", exc_info=True)
 
 
+def fetch_status(address: str) -> PeerStatus | None:
+    """Return a peer's status, or None if it has no state. Raises OSError or HTTPException if it does not answer."""
+    host, _, path = address.partition("/")
+    with closing(HTTPConnection(host, timeout=PEER_STATUS_SECONDS)) as connection:
+        body = _checked_body(_get(connection, f"/{path}"))
+    if body is None:
+        raise ConnectionError("no valid status at the peer's address")
+    fields = json.loads(body)
+    return fields and PeerStatus(**fields | {"activity": Activity(fields["activity"])})
+
+
+def _fetch(host: str, key: _Key, timeout: float, wait_seconds: float) -> Any:
+    with closing(HTTPConnection(host, timeout=timeout)) as connection:
+        state, payload = allocate(_fetch_structure(connection, key, wait_seconds))
+        starts = iter(range(0, len(payload), CHUNK_BYTES))  # shared by all threads
+
+        def fetch_chunks() -> None:
+            with closing(HTTPConnection(host, timeout=timeout)) as chunk_connection:
+                for start in starts:
+                    _fetch_chunk(chunk_connection, key, payload, start, min(start + CHUNK_BYTES, len(payload)))
+
+        with ThreadPoolExecutor(CONNECTIONS, "healing") as threads:
+            for future in [threads.submit(fetch_chunks) for _ in range(CONNECTIONS)]:
+                future.result()
+    return state
+
+
+def _checked_body(response: HTTPResponse) -> bytes | None:
+    """Read a response. Returns None unless its status and checksum are right."""
+    data = response.read()
+    body, checksum = data[:-CHECKSUM_BYTES], data[-CHECKSUM_BYTES:]
+    return body if response.status == HTTPStatus.OK and xxhash.xxh3_64(body).digest() == checksum else None
+
+
 def _get(connection: HTTPConnection, path: str) -> HTTPResponse:
     connection.request("GET", path)
     return connection.getresponse()
 
 
-def _fetch_structure(connection: HTTPConnection, step: int, timeout: timedelta) -> bytes:
+def _fetch_structure(connection: HTTPConnection, key: _Key, wait_seconds: float) -> bytes:
     """Wait until the peer serves its state, and return the pickled structure without tensor contents."""
-    deadline = time.monotonic() + timeout.total_seconds()
+    deadline = time.monotonic() + wait_seconds
     while True:
-        response = _get(connection, f"/{step}")
-        body = response.read()
-        structure = body[:-CHECKSUM_BYTES]
-        if response.status == HTTPStatus.OK and xxhash.xxh3_64(structure).digest() == body[-CHECKSUM_BYTES:]:
+        response = _get(connection, key.path)
+        if (structure := _checked_body(response)) is not None:
             return structure
         if response.status == HTTPStatus.GONE:
-            raise ConnectionError(f"the peer has continued training after outer step {step}")
+            raise ConnectionError(f"the peer has continued training after {key}")
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the peer did not serve its state of outer step {step}")
+            raise TimeoutError(f"the peer did not serve its state of {key}")
         time.sleep(POLL_SECONDS)
 
 
-def _fetch_chunk(connection: HTTPConnection, step: int, payload: TensorBytes, start: int, stop: int) -> None:
+def _fetch_chunk(connection: HTTPConnection, key: _Key, payload: TensorBytes, start: int, stop: int) -> None:
     """Fetch a byte range of the peer's tensors into ours."""
     for _ in range(TRIES):
-        response, checksum = _get(connection, f"/{step}/{start}/{stop}"), xxhash.xxh3_64()
+        response, checksum = _get(connection, f"{key.path}/{start}/{stop}"), xxhash.xxh3_64()
         for piece in payload.pieces(start, stop):
             _fill(response, piece)
             checksum.update(piece)

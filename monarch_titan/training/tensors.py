@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
+
+from monarch_titan import upstream
+
+T = TypeVar("T")
 
 CHUNK = 2**24
 """Elements per pass of ``checksums``, which needs 32 bytes of temporary memory for each."""
@@ -40,11 +46,41 @@ def shard_like(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
 
 
 def host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    """Copy this rank's shard to CPU memory, even if it is already there.
-
-    The copy is served while training continues. It is sent from the CPU, so a copy on the GPU would waste memory.
-    """
+    """Copy this rank's shard to CPU memory, even if it is already there."""
     return local(tensor).to("cpu", copy=True)
+
+
+def live(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's shard for a state dict without copying it. A tensor subclass is pickled, so it is copied."""
+    shard = local(tensor)
+    return shard if type(shard) is torch.Tensor else host_copy(shard)
+
+
+@functools.cache
+def _side_stream(device: int) -> torch.Stream:
+    """Return the device's stream for background work. It is reused, because freed memory stays cached per stream."""
+    return torch.Stream(device)
+
+
+def on_side_stream(call: Callable[[], T]) -> Callable[[], T]:
+    """Wrap ``call`` to run on a side stream, after the GPU work queued so far and concurrently with later work.
+
+    On the training stream, the next step would wait for the call.
+    """
+    if upstream.accelerator() is None:
+        return call
+    device = torch.accelerator.current_device_index()
+    stream = _side_stream(device)
+    stream.wait_stream(torch.accelerator.current_stream())
+
+    def run() -> T:
+        torch.accelerator.set_device_index(device)
+        with stream:
+            result = call()
+        stream.synchronize()
+        return result
+
+    return run
 
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:

@@ -63,7 +63,8 @@ class FaultyDataLoader(LocalTextDataLoader):
         """The run's events.jsonl."""
 
         batch_seconds: float = 0.0
-        """How long a batch takes to come: steps that last without using the processor."""
+        """How long a batch takes to come: steps that last without using the processor. A file of this name in
+        ``record`` overrides it while it exists."""
 
         record: str = ""
         """Folder for one file a shard, and ``failed_0`` and so on with the time of each fault."""
@@ -168,6 +169,12 @@ class FaultyDataLoader(LocalTextDataLoader):
             case _:
                 os.kill(os.getpid(), signal.Signals[how])
 
+    def _batch_seconds(self) -> float:
+        try:
+            return float((self._folder / "batch_seconds").read_text() or self._pause)
+        except FileNotFoundError:
+            return self._pause
+
     def __iter__(self) -> Iterator[Any]:
         record = self._folder / f"shard_{self.dp_rank}"
         with record.open("a") as file:
@@ -178,7 +185,7 @@ class FaultyDataLoader(LocalTextDataLoader):
             if self._batch_fault is not None and self._batch_fault[0] == batch:
                 (_, how), self._batch_fault = self._batch_fault, None
                 self._fail(how)
-            time.sleep(self._pause)
+            time.sleep(self._batch_seconds())
             labels = sample[1] if isinstance(sample, list) else sample.labels  # TorchTitan 0.3 or 0.4
             with record.open("a") as file:
                 print("".join(f"{token:03x}" for token in labels.flatten().tolist()), file=file)

@@ -18,6 +18,7 @@ from monarch_titan.control.events import (
     Event,
     LighthouseStarted,
     OuterStep,
+    ReplicaRejoined,
     ReplicaStarted,
     ReplicaState,
     Step,
@@ -199,7 +200,7 @@ class TrainingRun:
         for state in (state for state in self.events(ReplicaState) if state.outer_step != but):
             states.setdefault((state.outer_step, state.rank), []).append(state)
         assert len(states) > 1
-        healed = 0
+        healed = len(self.events(ReplicaRejoined))
         for group in states.values():
             assert len({(s.global_parameters, s.outer_optimizer, s.lr, s.step) for s in group}) == 1, group
             peers = {s.optimizer for s in group if not s.healed}
