@@ -38,6 +38,10 @@ class RecoveryPolicy(metaclass=OldNames):
     max_backoff_seconds: float = 60.0
     """Maximum delay before a restart. The default is at least ``backoff_seconds``."""
 
+    heal_within_window: bool = True
+    """Heal a restarted replica at once, so that it trains the rest of the window. If false, it waits for the next outer
+    step."""
+
     commit_retries: int = 3
     """Consecutive outer steps that may fail to commit before the trainer stops and reports the cause."""
 

@@ -141,8 +141,10 @@ class Rejoin:
 
     def heal(self) -> bool:
         """Load a peer's state and enter its window. Returns False, with our state unchanged, if no peer can help."""
-        replica, transfer = self._context.replica, 0.0
-        fixed_batch = self._trainer.config.monarch.global_batch == "fixed"
+        monarch = self._trainer.config.monarch
+        if not monarch.recovery.heal_within_window:
+            return False
+        replica, fixed_batch, transfer = self._context.replica, monarch.global_batch == "fixed", 0.0
         for attempt, notice in enumerate(NOTICE_SECONDS):
             offers = [
                 (peer, step)

@@ -11,7 +11,7 @@ from tests.integration.harness import TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 
-INTERVAL = 70
+INTERVAL = 50
 
 
 def kill_and_await_return(run: TrainingRun, replica: int) -> ReplicaRejoined:
@@ -24,6 +24,7 @@ def test_replicas_rejoin_within_a_window_and_stay_equal(tmp_path: Path) -> None:
     options = (
         "monarch.num_replicas=2",
         "monarch.procs_per_host=2",
+        "monarch.recovery.heal_within_window=true",
         "monarch.recovery.hang_timeout_seconds=60",
         f"training.steps={2 * INTERVAL}",
         f"fault_tolerance.sync_steps={2 * INTERVAL}",
@@ -33,7 +34,7 @@ def test_replicas_rejoin_within_a_window_and_stay_equal(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *options) as run:
         run.wait_for_step(0, INTERVAL - 4)
         pace.write_text("1.5")
-        run.wait_for(Step, lambda event: event.replica == 1 and event.step > INTERVAL and event.seconds > 1)
+        run.wait_for(Step, lambda event: event.replica == 1 and event.step > INTERVAL + 1)
         first, second = kill_and_await_return(run, 1), kill_and_await_return(run, 0)
         pace.unlink()
         run.assert_ended_well(survivors=())

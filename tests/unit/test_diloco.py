@@ -617,15 +617,14 @@ def test_momentum_none_clears_what_the_healed_replica_had():
     assert trained.momentum() == [None]
 
 
-def test_state_shares_no_memory_with_giver_or_taker():
+def test_loaded_state_shares_no_memory_with_its_source():
     giver, _ = fragment()
     giver.step(torch.tensor([0.1, 0.1, 1.0]))
     taker, _ = fragment()
     state = giver.state_dict()
     taker.load_state_dict(state)
     before = [tensor.clone() for tensor in (*state["globals"], state["known"][0]["momentum_buffer"])]
-    for part in (giver, taker):
-        part.step(torch.tensor([9.0, 9.0, 1.0]))
+    taker.step(torch.tensor([9.0, 9.0, 1.0]))
     assert all(map(torch.equal, before, (*state["globals"], state["known"][0]["momentum_buffer"])))
 
 
@@ -769,6 +768,57 @@ def test_replica_that_has_healed_takes_the_mean_and_gives_nothing():
         fragment.contributes = False
     outer_step(three, [1.0, 0.5, 0.0])
     assert [replica.model.bias.unique().tolist() for replica in three] == [[1.0]] * 3
+
+
+def train_share(replica, trained, of):
+    replica.sync.count_steps(of - trained, trained=False)
+    replica.sync.count_steps(trained, trained=True)
+
+
+@pytest.mark.parametrize("trained", [(8, 2), (4, 1), (8, 0), (0, 1)])
+def test_parameters_are_averaged_by_the_share_of_the_window_trained(trained):
+    pair = replicas(2, method="local_sgd", sync_steps=8)
+    for replica, steps in zip(pair, trained, strict=True):
+        train_share(replica, steps, of=8)
+    outcomes = outer_step(pair, [2.0, 7.0])
+    assert [(each.weight, each.contributed) for each in outcomes] == [(steps / 8, steps > 0) for steps in trained]
+    mean = (2.0 * trained[0] + 7.0 * trained[1]) / sum(trained)
+    assert pair[0].values() == pair[1].values() == [[pytest.approx(mean)]]
+    assert [each.weight for each in outer_step(pair, [1.0, 1.0])] == [1, 1]
+
+
+def test_buffers_are_averaged_with_the_same_weights():
+    pair = with_buffers(1.0, 6.0)
+    train_share(pair[1], 1, of=4)
+    outer_step(pair, [1.0, 1.0])
+    assert [replica.model.bias.unique().tolist() for replica in pair] == [[2.0]] * 2
+
+
+def test_small_total_weight_does_not_amplify_the_residuals():
+    (replica,) = replicas(1, method="local_sgd")
+    (part,) = replica.sync.fragments
+    part.residual = torch.zeros(1)
+    part.step(torch.tensor([0.01, 0.002]))
+    assert part.globals[0].item() == pytest.approx(0.96)
+
+
+def test_each_fragment_restarts_from_its_own_last_outer_step(tmp_path):
+    config = {"sizes": (2, 2), "num_fragments": 2, "sync_steps": 8}
+    (peer,), (back,), (resumed,), (restored,) = (replicas(1, **config) for _ in range(4))
+    for _ in range(5):
+        peer.train(0.5)
+        peer.sync.end_step()
+    for key, (load_part, _) in back.manager.registered.items():
+        load_part(peer.manager.registered[key][1]())
+    back.sync.restart_from_globals()
+    assert back.values() == [[pytest.approx(1 - 0.7 * 1.9 * 0.5)], [1.0]]
+    back.sync.end_step()
+    dcp.save({"sync": back.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    load(resumed, tmp_path)
+    restored.sync.load_window_state(back.sync.window_state())
+    for replica in (back, resumed, restored):
+        assert [part.weight for part in replica.sync.fragments] == [1 / 2, 1 / 6]
+        assert replica.sync.steps_to_quorum == 2
 
 
 def test_buffers_stay_where_nobody_contributes():

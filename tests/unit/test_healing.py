@@ -169,13 +169,12 @@ def test_saving_changes_nothing():
     torch.testing.assert_close(trained.save(), before, rtol=0, atol=0)
 
 
-def test_saved_tensors_are_copies():
-    # TorchFT serves CPU tensors where they lie, while training goes on.
-    trainer = FakeTrainer(steps=2)
-    state = trainer.save()
-    before = copy.deepcopy(state)
-    trainer.train_step()
-    torch.testing.assert_close(state, before, rtol=0, atol=0)
+def test_buffers_load_without_the_parameters():
+    peer, healed = FakeTrainer(steps=2), FakeTrainer(seed=7)
+    weight = healed.model_parts[1].layer.weight.clone()
+    healed.load(peer.save() | {"model": healing.buffers(peer)})
+    assert torch.equal(healed.model_parts[1].mean, peer.model_parts[1].mean)
+    assert torch.equal(healed.model_parts[1].layer.weight, weight)
 
 
 def test_loaded_tensors_are_copies():

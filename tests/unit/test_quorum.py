@@ -45,6 +45,7 @@ class Script:
 
     def vote(self, group_rank, step, should_commit, timeout):
         """That of a replica's ranks, which TorchFT's server counts."""
+        self.vote_timeout = timeout
         self.votes.append((group_rank, should_commit))
         return self.next(self.others_healed) and should_commit
 
@@ -239,6 +240,13 @@ def test_a_replica_with_a_state_of_its_own_does_not_wait_for_another_quorum_to_h
     late.context.members.gone("attempt_0_replica_2")
     with pytest.raises(RuntimeError, match="could not take the state of a peer"):
         late.start_quorum()
+
+
+@pytest.mark.parametrize("attempt", [0, 1])
+def test_healed_rank_waits_for_a_slow_rank_as_long_as_for_a_quorum(manager, script, attempt):
+    script.quorums = ["heal"]
+    manager(attempt=attempt, max_quorum_wait_seconds=5000).start_quorum()
+    assert script.vote_timeout.total_seconds() == 5000
 
 
 def test_held_is_the_first_state_to_be_applied(manager):
