@@ -1,6 +1,10 @@
 # For clusters of AMD's GPUs:
 #   docker build --file docs/rocm.Dockerfile --tag ours/monarch-titan:1 .
-FROM rocm/pytorch:latest
+ARG BASE=rocm/pytorch:rocm10.0_ubuntu24.04_py3.12_pytorch_release_2.13.0
+FROM $BASE
+# Without libibverbs, RCCL falls back to TCP between hosts.
+RUN apt-get update && apt-get install --yes --no-install-recommends libibverbs1 ibverbs-providers librdmacm1 \
+    && rm -rf /var/lib/apt/lists/* && python -c "import ctypes; ctypes.CDLL('libibverbs.so.1')"
 WORKDIR /src
 COPY pyproject.toml setup.py MANIFEST.in LICENSE README.md ./
 COPY configs configs
@@ -9,5 +13,5 @@ COPY kernels kernels
 COPY monarch_titan monarch_titan
 # The image's own build of torch stays, or pip says why it cannot.
 RUN python -c "import importlib.metadata as found; print('torch==' + found.version('torch'))" > /constraints.txt \
-    && pip install --no-cache-dir --constraint /constraints.txt -C gpus=all . kubernetes
+    && pip install --no-cache-dir --constraint /constraints.txt -C gpus=all '.[kubernetes,prometheus]'
 WORKDIR /

@@ -38,6 +38,7 @@ from monarch_titan.arguments import (
     write_new,
 )
 from monarch_titan.errors import ConfigError
+from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.released import RENAMED_COMMANDS
 from monarch_titan.run_commands import add_run_commands
 
@@ -78,6 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options.overrides += rest
     if hasattr(options, "config") and (untried := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)
+    set_gpu_environment()
     sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
     # Keep library logs off the terminal until the run has opened its log files.
     logging.getLogger().addHandler(logging.NullHandler())
@@ -121,7 +123,9 @@ def manifests(options: argparse.Namespace) -> int:
     from monarch_titan.run import kubernetes_manifests
 
     with _described(options) as config:
-        print(kubernetes_manifests(config), end="")
+        print(kubernetes_manifests(config, storage=options.storage), end="")
+    if config.monarch.kubernetes.storage and not options.storage:
+        print(f"{PROGRAM}: the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
     return 0
 
 
@@ -359,6 +363,8 @@ def _parser() -> argparse.ArgumentParser:
         overrides(command, OVERRIDES)
         if function is train:
             command.add_argument("--dry-run", action="store_true", help="print the jobs without submitting them")
+        if function is manifests:
+            command.add_argument("--storage", action="store_true", help="print only the claim for the runs' volume")
         if function is plan:
             plan_options(command)
     command = add(commands, check)

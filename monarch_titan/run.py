@@ -16,7 +16,7 @@ from typing import Any
 from rich.console import Console
 
 from monarch_titan import titan, upstream
-from monarch_titan.config.checks import check, check_here
+from monarch_titan.config.checks import check, check_here, check_kubernetes
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resume import checkpoint_folders, checkpoint_to_resume, resume_point
 from monarch_titan.config.writer import to_toml
@@ -31,13 +31,17 @@ from monarch_titan.control.files import output_to, write_atomically
 from monarch_titan.control.requests import Interrupted, interruptible, terminable
 from monarch_titan.control.tasks import alongside, run_in_thread, suspend_running_loop
 from monarch_titan.control.time_limit import time_to_save
+from monarch_titan.control.timeouts import LOCK_SECONDS
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.estimate.job import check_memory
-from monarch_titan.launch import own_job
+from monarch_titan.launch import manifests, own_job
+from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.monitor.observers import build_observers
+from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import messages, shown
+from monarch_titan.options.given import require
 from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
@@ -86,6 +90,7 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
         facts.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
     resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
     if config.monarch.scheduler == "local":
+        set_gpu_environment()
         titan.adapt_to_device(config)
     check(config)
     titan.check_weights(config)
@@ -93,7 +98,7 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     check_memory(config)
     folder = Path(config.dump_folder).absolute()
     folder.mkdir(parents=True, exist_ok=True)
-    with terminable(), _lock_folder(folder):
+    with terminable(), _lock_folder(folder, config.monarch.kubernetes.grace_seconds):
         checkpoint = resume_point(config, folder)
         if checkpoint.step:
             saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
@@ -112,13 +117,18 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
     return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
 
 
-def kubernetes_manifests(config: MonarchTrainer.Config) -> str:
-    """Return the manifests of a run whose controller also runs in Kubernetes. Raises ConfigError."""
-    from monarch_titan.launch.kubernetes import render
-
+def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
+    """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
+    options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus
+    if storage:
+        require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
+        require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)
+        return manifests.render_storage(options)
     config.monarch.scheduler = "kubernetes"
     check(config, files=False)
-    return render(to_toml(config), config.monarch.kubernetes, Path(config.dump_folder).name)
+    check_kubernetes(options)
+    port = parse_address(metrics)[1] if metrics else None
+    return manifests.render(to_toml(config), options, Path(config.dump_folder), port)
 
 
 def _write_config(text: str, path: Path) -> None:
@@ -132,11 +142,15 @@ def _write_config(text: str, path: Path) -> None:
 
 
 @contextlib.contextmanager
-def _lock_folder(folder: Path) -> Generator[None]:
-    """Lock the folder against other runs. The lock also shows commands that this run is alive."""
+def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
+    """Lock the folder against other runs. The lock also shows commands that this run is alive.
+
+    A Kubernetes pod waits for the lock: it starts while its predecessor still saves, or just after its node has died.
+    """
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(requests.lock_folder(folder))
+            wait = grace_seconds + LOCK_SECONDS if own_job.is_kubernetes_job() else 0
+            stack.enter_context(requests.lock_folder(folder, wait))
         except requests.InUse as other:
             value = f"{str(folder)!r}, where {other} writes"
             raise ConfigError(f"dump_folder must be no other run's, got {value}.") from other
@@ -241,10 +255,11 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             max_replicas=monarch.shards,
             ledger=_ledger(config, folder, checkpoint),
         )
+        stop_command = asyncio.Event()
         time_limit = asyncio.create_task(_end_before_time_limit(config, controller))
         background = [
             time_limit,
-            asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller))),
+            asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller, stop_command))),
             asyncio.create_task(injector.inject_at_random()),
         ]
         try:
@@ -253,6 +268,10 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             await interruptible(run, lambda number: checkpoints and controller.end(number.name))
             if time_limit.done() and time_limit.result():
                 raise Interrupted(signal.SIGTERM, TIME_LIMIT)
+        except Interrupted as interrupted:
+            if stop_command.is_set() and own_job.is_kubernetes_job():
+                interrupted.exit_code = 0  # after any other code, the Job would restart the run
+            raise
         finally:
             for task in background:
                 task.cancel()
@@ -278,9 +297,10 @@ def _versions() -> dict[str, str]:
     return {name: importlib.metadata.version(name) for name in PACKAGES}
 
 
-def _handle_request(controller: Controller, request: dict[str, Any]) -> str:
+def _handle_request(controller: Controller, stop_command: asyncio.Event, request: dict[str, Any]) -> str:
     """Execute a ``stop`` or ``scale`` request and return a one-line reply."""
     if request.get("stop"):
+        stop_command.set()
         os.kill(os.getpid(), signal.SIGTERM)
         return "the run is stopping; repeat the command to stop it immediately"
     return controller.scale(request["replicas"], reason="monarch-titan scale")

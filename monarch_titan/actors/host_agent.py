@@ -30,6 +30,7 @@ from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECO
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.contracts import ADDRESS, job_owner, reserved_port
+from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.interfaces import NoInterface
 
 
@@ -117,6 +118,7 @@ class HostAgent:
         self, address: str, forks: bool | None, alone: bool, tls: dict[str, str]
     ) -> tuple[dict[str, str], list[str]]:
         """Start the fork server if wanted; return the environment and the command for new processes."""
+        set_gpu_environment()
         upstream.set_monarch_environment(forks=forks is not False)
         environment = {**os.environ, ADDRESS: address, **tls}
         environment.setdefault(compiled.CACHE, str(self._folder))

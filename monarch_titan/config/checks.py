@@ -21,7 +21,9 @@ from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.interfaces import is_network
+from monarch_titan.launch.kubernetes import pod_template
 from monarch_titan.launch.local import local_devices
+from monarch_titan.launch.skypilot import user_task
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.training import callbacks
 from monarch_titan.training.fragments import custom_outer_optimizer
@@ -63,7 +65,9 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
             "small model here: monarch-titan train llama3_debug"
         )
     if scheduler == "kubernetes":
-        _check_kubernetes(config.monarch.kubernetes)
+        check_kubernetes(config.monarch.kubernetes)
+    if scheduler == "skypilot":
+        user_task(config.monarch.skypilot)
     try:
         os.close(os.pidfd_open(os.getpid()))
     except OSError as error:
@@ -85,11 +89,12 @@ def _check_client(scheduler: str) -> None:
         raise ConfigError(f'monarch.scheduler "{scheduler}" needs its client: pip install {package}')
 
 
-def _check_kubernetes(options: Kubernetes) -> None:
-    """Check that the pods have an image or a template."""
+def check_kubernetes(options: Kubernetes) -> None:
+    """Check the limits of the controller's Job, and that the pods have an image or a template."""
+    for name in ("grace_seconds", "backoff_limit"):
+        require(getattr(options, name) >= 0, f"monarch.kubernetes.{name}", "be at least 0", getattr(options, name))
     if options.template:
-        rule = "be a YAML file with a pod template"
-        require(Path(options.template).is_file(), "monarch.kubernetes.template", rule, options.template)
+        pod_template(options)
     else:
         rule = "name the image of the pods, unless template is set"
         require(bool(options.image), "monarch.kubernetes.image", rule, options.image)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
 from monarch_titan.config.timeouts import contradictions
+from monarch_titan.errors import ConfigError
+from monarch_titan.launch import kubernetes, skypilot
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -34,6 +37,8 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *download_notes(config),
         *oversubscription_notes(config),
         *gloo_notes(config),
+        *scheduler_notes(config),
+        *trace_protocol_notes(config),
         *contradictions(config),
     ]
 
@@ -46,6 +51,26 @@ def survivor_notes(config: MonarchTrainer.Config) -> list[str]:
         "monarch.num_replicas = 2: if one replica fails, the other waits for it at the next outer step; "
         "use 3 replicas or monarch.min_replicas = 1"
     ]
+
+
+def scheduler_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if pods reserve no CPUs or memory, or if SkyPilot may put replicas in different networks."""
+    monarch = config.monarch
+    with contextlib.suppress(ConfigError):  # check_here reports an unreadable template or task
+        if monarch.scheduler == "kubernetes" and not {"cpu", "memory"} <= kubernetes.pod_resources(monarch.kubernetes):
+            return ["monarch.kubernetes.resources: set cpu and memory, or the pods are the first to be evicted"]
+        if monarch.scheduler == "skypilot" and not skypilot.specifies(monarch.skypilot, "infra", "cloud", "region"):
+            return ["monarch.skypilot.infra is not set: replicas in different regions cannot reach each other"]
+    return []
+
+
+def trace_protocol_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if the environment asks for traces over gRPC."""
+    names = ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL")
+    name = next(filter(os.environ.get, names), None)
+    if not config.monarch.telemetry.opentelemetry or name is None or os.environ[name] != "grpc":
+        return []
+    return [f"{name}=grpc is not applied: spans are sent over HTTP, which collectors accept on port 4318, not 4317"]
 
 
 def gloo_notes(config: MonarchTrainer.Config) -> list[str]:

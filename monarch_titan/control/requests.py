@@ -13,6 +13,7 @@ import json
 import logging
 import os
 import signal
+import sys
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Generator
@@ -47,12 +48,12 @@ class Interrupted(KeyboardInterrupt):
 
 
 @contextlib.contextmanager
-def lock_folder(folder: Path) -> Generator[None]:
-    """Lock the folder for this run. Raises InUse if another run holds the lock."""
+def lock_folder(folder: Path, wait: float = 0) -> Generator[None]:
+    """Lock the folder for this run. Raises InUse if another run still holds the lock after ``wait`` seconds."""
     lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _acquire(lock, folder, wait)
         except BlockingIOError:
             raise InUse(f"process {os.read(lock, 20).decode() or 'unknown'}") from None
         except OSError as error:  # some network file systems have no locks
@@ -62,6 +63,20 @@ def lock_folder(folder: Path) -> Generator[None]:
         yield
     finally:
         os.close(lock)  # releases the lock, as exiting would
+
+
+def _acquire(lock: int, folder: Path, wait: float) -> None:
+    deadline, announced = time.monotonic() + wait, False
+    while True:
+        try:
+            return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                raise
+        if not announced:
+            announced = True
+            print(f"waiting up to {wait:g} s for another controller to release {folder / LOCK}", file=sys.stderr)
+        time.sleep(POLL_SECONDS)
 
 
 def is_running(folder: Path) -> bool:
@@ -91,7 +106,7 @@ def ask(folder: Path, question: dict[str, object]) -> str:
     deadline = time.monotonic() + ANSWER_SECONDS
     try:
         while not answer.exists():
-            if not is_running(folder):
+            if not is_running(folder) and not answer.exists():
                 raise Refused(f"the run in {folder} has just ended.")
             if time.monotonic() > deadline:
                 raise Refused(f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s.")

@@ -86,6 +86,16 @@ SAVE_MARGIN_SECONDS = 60.0
 """Time reserved for a checkpoint before a time limit. A long job reserves a tenth of its remaining time, up to
 ``monarch.recovery.stall_timeout_seconds``."""
 
+CONTAINER_RETRY_SECONDS = 600.0
+"""Time for which Kubernetes may fail to pull an image or to create a container."""
+
+DEAD_NODE_SECONDS = 30
+"""Time after which Kubernetes replaces the controller's pod on a node that it has marked as unreachable."""
+
+LOCK_SECONDS = 300.0
+"""Time, beyond ``monarch.kubernetes.grace_seconds``, for which a controller's pod waits for the lock of its
+predecessor. A file server keeps the lock of a dead node for a while."""
+
 # Processes
 
 IMPORT_SECONDS = 600.0
@@ -140,6 +150,9 @@ COLLECTIVE_MARGIN_SECONDS = 60
 ANSWER_SECONDS = 15.0
 """Timeout for a run to answer a command such as ``scale`` or ``stop``."""
 
+LAST_VALUES_SECONDS = 150.0
+"""Time for which metrics stay available after a run, if the process lives: over two default Prometheus scrapes."""
+
 
 class Order(NamedTuple):
     """Two timeouts, each named by its constant or option, of which the first must be shorter."""
@@ -150,6 +163,7 @@ class Order(NamedTuple):
 
 
 ORDERS = (
+    Order("DEAD_NODE_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit before Kubernetes replaces their controller"),
     Order("POLL_SECONDS", "RECONNECT_SECONDS", "a cancelled job is replaced late"),
     Order("MAX_POLL_SECONDS", "REPLACEMENT_SECONDS", "excluded hosts are tried before a failed job is noticed"),
     Order("HEARTBEAT_SECONDS", "PROBE_AFTER_SECONDS", "healthy hosts are probed"),

@@ -122,12 +122,16 @@ def architecture() -> str | None:
 
     Does not initialize the driver, which would not survive a fork.
     """
-    return _amd_architecture() or _nvidia_architecture()
+    return amd_architecture() or _nvidia_architecture()
 
 
-def _amd_architecture() -> str | None:
+def amd_architecture() -> str | None:
+    """Return the architecture of the first AMD GPU that this process may use, if any."""
     for properties in sorted(TOPOLOGY.glob("*/properties")):
-        match = re.search(r"^gfx_target_version (\d+)$", properties.read_text(), re.MULTILINE)
+        try:
+            match = re.search(r"^gfx_target_version (\d+)$", properties.read_text(), re.MULTILINE)
+        except OSError:  # the kernel refuses GPUs outside our cgroup
+            continue
         if match and (version := int(match[1])):  # a CPU has 0
             major, minor, stepping = version // 10000, version // 100 % 100, version % 100
             return f"gfx{major}{minor:x}{stepping:x}"

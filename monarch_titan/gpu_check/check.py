@@ -24,6 +24,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import GIB, measure
 from monarch_titan.gpu_check import devices, float8_kernels, nccl
 from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
+from monarch_titan.launch.gpu_variables import needed_variables
 from monarch_titan.launch.local import Devices, local_devices
 from monarch_titan.monitor.summary import RunSummary
 
@@ -111,8 +112,18 @@ def _tail(log: Path) -> list[str]:
     return log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
 
 
+def variable_findings() -> Iterator[Finding]:
+    """Yield the value of each variable that this host's GPUs need."""
+    for variable in needed_variables():
+        value = os.environ.get(variable.name, variable.value)
+        override = "" if value == variable.value else f" (your value; the default is {variable.value})"
+        message = f"{variable.name}={value}{override}: {variable.reason}"
+        yield Finding(subject="variable", message=message, figures={"source": variable.source})
+
+
 def _findings(gpus: Devices, folder: Path, expected: int) -> Iterator[Finding]:
     """Run all tests and yield each finding as soon as it is known."""
+    yield from variable_findings()
     with _HostCheck(gpus, folder) as host_check:
         yield from host_check.each_gpu(expected)
         if len(host_check.healthy) > 1:

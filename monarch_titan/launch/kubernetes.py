@@ -1,4 +1,4 @@
-"""Kubernetes: an indexed Job for each replica, and the manifests that run the controller in the cluster.
+"""Kubernetes: an indexed Job for each replica.
 
 Indexed Jobs need no operator, and Kueue can queue them.
 """
@@ -6,26 +6,31 @@ Indexed Jobs need no operator, and Kueue can queue them.
 from __future__ import annotations
 
 import functools
+import os
 import re
-import secrets
+import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any, TypeVar
 
 import yaml
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.tasks import run_in_thread
+from monarch_titan.control.timeouts import COMMAND_SECONDS, CONTAINER_RETRY_SECONDS
 from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, with_image_python
+from monarch_titan.launch.yaml_file import read_mapping
 from monarch_titan.options.schedulers import Kubernetes as Options
 
 T = TypeVar("T")
 
-PERMANENT_REASONS = {
-    *("CreateContainerConfigError", "CreateContainerError", "ImagePullBackOff", "InvalidImageName"),
-    "RunContainerError",
-}
+PERMANENT_REASONS = {"ErrImageNeverPull", "InvalidImageName"}
 """Reasons for a waiting container that further waiting does not resolve."""
+
+RETRIED_REASONS = {
+    *("CreateContainerConfigError", "CreateContainerError", "RunContainerError"),
+    *("ErrImagePull", "ImagePullBackOff"),
+}
+"""Errors that a slow registry or a busy node also causes. They are permanent after ``CONTAINER_RETRY_SECONDS``."""
 
 TEMPORARY_ERRORS = (408, 409, 429)
 """HTTP client errors that are worth a retry."""
@@ -36,10 +41,8 @@ SHARED_MEMORY = "/dev/shm"
 LABELS = {"app.kubernetes.io/name": "monarch-titan"}
 """Labels of every pod of every run."""
 
-CONFIG_PATH = "/config/run.toml"
-
-CONFIG_ERROR_CODE = 2
-"""Exit code of ``train`` for errors that a retry would repeat."""
+RUN_LABEL, RUN_VARIABLE = "monarch-titan/run", "MONARCH_TITAN_KUBERNETES_RUN"
+"""The label of all objects of a run whose controller is a Job, and the controller's variable with its value."""
 
 
 class Kubernetes:
@@ -52,11 +55,12 @@ class Kubernetes:
 
     def __init__(self, options: Options, run: str, api: Any = None) -> None:
         self._options, self._run, self._client = options, label(run), api
+        self._failing_since: dict[str, float] = {}
+        """Job -> time at which one of its containers first failed to start."""
 
     @functools.cached_property
     def requests_gpus(self) -> bool:
-        limits = pod_template(self._options)["spec"]["containers"][0].get("resources", {}).get("limits", {})
-        return any("gpu" in name and str(count) != "0" for name, count in limits.items())
+        return any(re.search(r"gpu|/mig-", name) for name in pod_resources(self._options))
 
     @functools.cached_property
     def _api(self) -> tuple[Any, Any]:
@@ -77,7 +81,8 @@ class Kubernetes:
 
         def call() -> Any:
             jobs, pods = self._api
-            return getattr(jobs if "_job" in method else pods, method)(*arguments, **fields)
+            timeouts = COMMAND_SECONDS, COMMAND_SECONDS
+            return getattr(jobs if "_job" in method else pods, method)(*arguments, **fields, _request_timeout=timeouts)
 
         try:
             return await run_in_thread(call)
@@ -89,10 +94,10 @@ class Kubernetes:
             if error.status == 404:
                 raise JobEnded(message) from error
             permanent = 400 <= (error.status or 0) < 500 and error.status not in TEMPORARY_ERRORS
-            raise (LaunchError if permanent else CommandFailed)(message) from error
+            raise (LaunchError if permanent and "exceeded quota" not in message else CommandFailed)(message) from error
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
-        manifest = self.manifest(f"{name}-{secrets.token_hex(3)}", hosts, command, exclude)
+        manifest = self.manifest(name, hosts, command, exclude)
         await self._call("create_namespaced_job", self._options.namespace, manifest)
         return manifest["metadata"]["name"]
 
@@ -109,12 +114,15 @@ class Kubernetes:
             mounts.append({"name": "shared-memory", "mountPath": SHARED_MEMORY})
             pod.setdefault("volumes", []).append({"name": "shared-memory", "emptyDir": {"medium": "Memory"}})
         if exclude:
-            expression = {"key": "kubernetes.io/hostname", "operator": "NotIn", "values": [*exclude]}
-            preference = {"weight": 100, "preference": {"matchExpressions": [expression]}}
+            # The hostname label need not be the node's name. A field selector takes only one value.
+            fields = [{"key": "metadata.name", "operator": "NotIn", "values": [host]} for host in exclude]
+            preference = {"weight": 100, "preference": {"matchFields": fields}}
             affinity = pod.setdefault("affinity", {}).setdefault("nodeAffinity", {})
             affinity.setdefault("preferredDuringSchedulingIgnoredDuringExecution", []).append(preference)
         pod |= {"restartPolicy": "Never", "automountServiceAccountToken": False}
         labels = {**LABELS, "app.kubernetes.io/instance": job}
+        if run := os.environ.get(RUN_VARIABLE):
+            labels[RUN_LABEL] = run
         template["metadata"]["labels"] |= labels
         queue = {"kueue.x-k8s.io/queue-name": options.kueue_queue} if options.kueue_queue else {}
         return {
@@ -140,19 +148,36 @@ class Kubernetes:
             return "it is suspended, for example until Kueue has quota"
         select = {"label_selector": f"app.kubernetes.io/instance={job}"}
         pods = (await self._call("list_namespaced_pod", self._options.namespace, **select)).items
-        return next(filter(None, map(_pod_pending_reason, pods)), "") if pods else await self._no_pods_reason(job)
+        if not pods:
+            return await self._no_pods_reason(job)
+        return self._container_error(job, pods) or next(filter(None, map(_pod_pending_reason, pods)), "")
+
+    def _container_error(self, job: str, pods: Sequence[Any]) -> str:
+        """Return why a container fails to start, or "". Raises LaunchError if the error is permanent."""
+        for pod in pods:
+            for container in [*(pod.status.init_container_statuses or []), *(pod.status.container_statuses or [])]:
+                waiting = container.state and container.state.waiting
+                if not waiting or waiting.reason not in PERMANENT_REASONS | RETRIED_REASONS:
+                    continue
+                message = f"pod {pod.metadata.name} cannot start: {waiting.reason}: {waiting.message}"
+                since = self._failing_since.setdefault(job, time.monotonic())
+                if waiting.reason in PERMANENT_REASONS or time.monotonic() - since >= CONTAINER_RETRY_SECONDS:
+                    raise LaunchError(message)
+                return message
+        return ""
 
     async def _no_pods_reason(self, job: str) -> str:
         """Return why a Job has no pods, such as an exhausted quota."""
         selector = {"field_selector": f"involvedObject.name={job}"}
         events = (await self._call("list_namespaced_event", self._options.namespace, **selector)).items
-        messages = [event.message for event in events if event.reason == "FailedCreate"]
-        return messages[-1] if messages else "its pods are being created"
+        refusals = [event for event in events if event.reason == "FailedCreate"]
+        return max(refusals, key=_last_seen).message if refusals else "its pods are being created"
 
     async def seconds_left(self, job: str) -> float | None:
         return None
 
     async def cancel(self, job: str) -> None:
+        self._failing_since.pop(job, None)
         try:
             await self._call("delete_namespaced_job", job, self._options.namespace, propagation_policy="Background")
         except JobEnded:
@@ -164,7 +189,7 @@ class Kubernetes:
 
 def pod_template(options: Options) -> dict[str, Any]:
     """Build the template of all pods of a run: the user's template, overridden by the options."""
-    template = yaml.safe_load(Path(options.template).read_text(encoding="utf-8")) if options.template else {}
+    template = read_mapping(options.template, "monarch.kubernetes.template", "a pod template")
     template.setdefault("metadata", {}).setdefault("labels", {})
     (container, *_) = template.setdefault("spec", {}).setdefault("containers", [{}])
     if options.image:
@@ -178,70 +203,27 @@ def pod_template(options: Options) -> dict[str, Any]:
     return template
 
 
+def pod_resources(options: Options) -> set[str]:
+    """Return the names of the resources that a replica's pods request or limit."""
+    resources = pod_template(options)["spec"]["containers"][0].get("resources") or {}
+    amounts = (resources.get("requests") or {}) | (resources.get("limits") or {})
+    return {name for name, amount in amounts.items() if str(amount) != "0"}
+
+
 def label(text: str) -> str:
     """Convert text to a valid Kubernetes object name."""
     return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:40].rstrip("-") or "run"
 
 
+def _last_seen(event: Any) -> float:
+    """Return when an event last occurred. The API lists events in no particular order."""
+    seen = event.last_timestamp or event.event_time or event.metadata.creation_timestamp
+    return seen.timestamp()
+
+
 def _pod_pending_reason(pod: Any) -> str:
-    """Return why a pod is pending, or "" if it is running. Raises LaunchError if it can never start."""
-    for container in pod.status.container_statuses or []:
-        waiting = container.state and container.state.waiting
-        if waiting and waiting.reason in PERMANENT_REASONS:
-            raise LaunchError(f"pod {pod.metadata.name} cannot start: {waiting.reason}: {waiting.message}")
+    """Return why a pod is pending, or "" if it is running."""
     for condition in pod.status.conditions or []:
         if condition.type == "PodScheduled" and condition.status == "False":
             return f"{condition.reason}: {condition.message}"
     return "" if pod.status.phase == "Running" else "its pods are starting"
-
-
-def render(toml: str, options: Options, run: str) -> str:
-    """Return the manifests for ``kubectl apply``: the controller's Job, its permissions and its configuration."""
-    return yaml.safe_dump_all(_manifests(toml, options, label(run)), sort_keys=False)
-
-
-def _manifests(toml: str, options: Options, run: str) -> list[dict[str, Any]]:
-    def manifest(version: str, kind: str, **fields: Any) -> dict[str, Any]:
-        metadata = {"name": run, "namespace": options.namespace, "labels": dict(LABELS)}
-        return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}
-
-    rbac, jobs = "rbac.authorization.k8s.io", {"apiGroups": ["batch"], "resources": ["jobs"]}
-    rules = [
-        {**jobs, "verbs": ["create", "get", "delete"]},
-        {"apiGroups": [""], "resources": ["pods", "events"], "verbs": ["list"]},
-    ]
-    account = {"kind": "ServiceAccount", "name": run, "namespace": options.namespace}
-    ingress = {"from": [{"podSelector": {"matchLabels": dict(LABELS)}}]}
-    policy = {"podSelector": {"matchLabels": dict(LABELS)}, "policyTypes": ["Ingress"], "ingress": [ingress]}
-    manifests = [
-        manifest("v1", "ServiceAccount"),
-        manifest(f"{rbac}/v1", "Role", rules=rules),
-        manifest(
-            f"{rbac}/v1", "RoleBinding", subjects=[account], roleRef={"apiGroup": rbac, "kind": "Role", "name": run}
-        ),
-        manifest("v1", "ConfigMap", data={"run.toml": toml}),
-        manifest("networking.k8s.io/v1", "NetworkPolicy", spec=policy),
-        manifest("batch/v1", "Job", spec=_controller_job(options, run)),
-    ]
-    if options.storage:
-        storage = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": options.storage}}}
-        manifests.insert(0, manifest("v1", "PersistentVolumeClaim", spec=storage))
-        manifests[0]["metadata"]["name"] = options.pvc
-    return manifests
-
-
-def _controller_job(options: Options, run: str) -> dict[str, Any]:
-    template = pod_template(options)
-    pod = template["spec"]
-    container = pod["containers"][0]
-    container |= {
-        "name": "controller",
-        "command": ["monarch-titan", "train", CONFIG_PATH],
-        "resources": {"requests": {"cpu": "2", "memory": "8Gi"}},  # no GPU
-    }
-    container.setdefault("volumeMounts", []).append({"name": "config", "mountPath": CONFIG_PATH.rpartition("/")[0]})
-    pod.setdefault("volumes", []).append({"name": "config", "configMap": {"name": run}})
-    pod |= {"restartPolicy": "Never", "serviceAccountName": run}
-    template["metadata"]["labels"] |= LABELS
-    no_retry = {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [CONFIG_ERROR_CODE]}}
-    return {"backoffLimit": 100, "podFailurePolicy": {"rules": [no_retry]}, "template": template}

@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING
 from monarch_titan import upstream
 from monarch_titan.control.faults import send_here
 from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.launch.gpu_variables import CUDA, HIP
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
-
-CUDA, HIP = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
 
 MIG_PREFIX = "MIG-"
 """Prefix of the names of MIG instances. A process sees only the first instance that it is given."""

@@ -10,8 +10,14 @@ from pathlib import Path
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.timeouts import COMMAND_SECONDS
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
+from monarch_titan.launch.kubernetes import RUN_VARIABLE
 from monarch_titan.launch.slurm import Slurm
 from monarch_titan.options import schedulers
+
+
+def is_kubernetes_job() -> bool:
+    """Return whether this process is the controller in a Job from ``monarch-titan manifests``."""
+    return RUN_VARIABLE in os.environ
 
 
 async def seconds_left() -> float | None:

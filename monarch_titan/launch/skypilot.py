@@ -1,17 +1,20 @@
-"""SkyPilot: a cluster for each replica, on any cloud that has capacity."""
+"""SkyPilot: a cluster for each replica."""
 
 from __future__ import annotations
 
+import contextlib
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from pathlib import Path
 from typing import Any
 
 import yaml
 
+from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.tasks import run_in_thread, start
-from monarch_titan.launch.contracts import JobEnded, with_image_python
+from monarch_titan.errors import one_line
+from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity, with_image_python
+from monarch_titan.launch.yaml_file import read_mapping
 from monarch_titan.options.schedulers import SkyPilot as Options
 
 
@@ -28,12 +31,12 @@ class SkyPilot:
 
     @property
     def requests_gpus(self) -> bool:
-        return bool(self.task("", 1, [])["resources"].get("accelerators"))
+        return specifies(self._options, "accelerators")
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
         import sky
 
-        cluster = f"{self._run}-{name}"
+        cluster = f"mt-{self._run}-{name}"  # a cluster name starts with a letter
         task = self.task(name, hosts, command)
         # The launch blocks until the command runs on all hosts; pending_reason() reports its progress.
         self._launches[cluster] = start(
@@ -44,10 +47,10 @@ class SkyPilot:
     def task(self, name: str, hosts: int, command: Sequence[str]) -> dict[str, Any]:
         """Build the task that runs a command on ``hosts`` hosts: the user's task, overridden by the options."""
         options = self._options
-        task = yaml.safe_load(Path(options.task).read_text(encoding="utf-8")) if options.task else {}
+        task = user_task(options)
         overrides = {"infra": options.infra, "accelerators": options.accelerators, "image_id": options.image}
         resources: dict[str, Any] = {
-            **task.get("resources", {}),
+            **(task.get("resources") or {}),
             **{key: value for key, value in overrides.items() if value},
         }
         if options.spot:
@@ -56,21 +59,21 @@ class SkyPilot:
         return {**task, "name": name, "num_nodes": hosts, "resources": resources, "run": run}
 
     async def pending_reason(self, job: str) -> str:
-        launch = self._launches.get(job)
-        if launch is not None and launch.done() and (error := launch.exception()) is not None:
-            lines = str(error).strip().splitlines() or [type(error).__name__]
-            raise JobEnded(f"SkyPilot's cluster {job}: {lines[0]}")
-        if launch is not None and not launch.done():
-            return "SkyPilot is provisioning hosts"
-        if not await run_in_thread(lambda: self._clusters(job)):
-            raise JobEnded(f"SkyPilot's cluster {job} no longer exists")
-        return ""
-
-    @staticmethod
-    def _clusters(name: str) -> list[Any]:
         import sky
 
-        return sky.get(sky.status(cluster_names=[name]))
+        if (launch := self._launches.get(job)) is not None:
+            if not launch.done():
+                return "SkyPilot is provisioning hosts"
+            if (error := launch.exception()) is not None:
+                raise _launch_error(error)(f"SkyPilot's cluster {job}: {one_line(error)}")
+        # Without a refresh, SkyPilot lists hosts that the cloud has taken back.
+        clusters = await _request(lambda: sky.status(cluster_names=[job], refresh=sky.StatusRefreshMode.FORCE))
+        if not clusters or clusters[0]["status"] != sky.ClusterStatus.UP:
+            raise JobEnded(f"SkyPilot's cluster {job} is no longer up")
+        for status in (await _request(lambda: sky.job_status(job))).values():
+            if status is not None and status.is_terminal():
+                raise JobEnded(f"the task on SkyPilot's cluster {job} has ended: {status.name}")
+        return ""
 
     async def seconds_left(self, job: str) -> float | None:
         return None
@@ -79,7 +82,46 @@ class SkyPilot:
         import sky
 
         self._launches.pop(job, None)
-        await run_in_thread(lambda: sky.get(sky.down(job)))
+        with contextlib.suppress(JobEnded):
+            await _request(lambda: sky.down(job))
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
         return yaml.safe_dump(self.task(name, hosts, command), sort_keys=False)
+
+
+def user_task(options: Options) -> dict[str, Any]:
+    """Return the task in the user's file; empty without one. Raises ConfigError."""
+    return read_mapping(options.task, "monarch.skypilot.task", "a SkyPilot task")
+
+
+def specifies(options: Options, *fields: str) -> bool:
+    """Return whether the options or the user's task set one of these resource fields, in every alternative."""
+    resources = SkyPilot(options, "").task("", 1, [])["resources"]
+    alternatives = resources.get("any_of") or resources.get("ordered") or [{}]
+    return all(any(map((resources | alternative).get, fields)) for alternative in alternatives)
+
+
+async def _request(send: Callable[[], Any]) -> Any:
+    """Send a request and return its result. Raises JobEnded if its cluster is gone, and otherwise CommandFailed."""
+    import sky
+
+    try:
+        return await run_in_thread(lambda: sky.get(send()))
+    except Exception as error:  # SkyPilot passes on the errors of each cloud's library
+        kind = JobEnded if isinstance(error, sky.exceptions.ClusterDoesNotExist) else CommandFailed
+        raise kind(f"SkyPilot: {one_line(error)}") from error
+
+
+def _launch_error(error: BaseException) -> type[Exception]:
+    """Classify a failed launch as temporary (NoCapacity), permanent (LaunchError) or unknown (JobEnded)."""
+    import sky
+
+    errors = sky.exceptions
+    if isinstance(error, errors.ResourcesUnavailableError):
+        # The history is empty if no cloud offers the resources, and has other errors if only checks have failed.
+        history = getattr(error, "failover_history", [])
+        tried = any(isinstance(attempt, errors.ResourcesUnavailableError) for attempt in history)
+        return NoCapacity if tried else LaunchError
+    if isinstance(error, (errors.ApiServerConnectionError, errors.ServerTemporarilyUnavailableError)):
+        return NoCapacity
+    return LaunchError if isinstance(error, (errors.NoCloudAccessError, errors.NotSupportedError)) else JobEnded

@@ -14,6 +14,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from monarch_titan.control import events
+from monarch_titan.control.timeouts import LAST_VALUES_SECONDS
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import ReplicaSummary, RunSummary, State
@@ -27,9 +28,6 @@ OPTION = "monarch.telemetry.prometheus"
 
 OUTER_STEP_SECONDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250)
 RECOVERY_SECONDS = (1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500)
-
-LAST_VALUES_SECONDS = 60.0
-"""Time for which metrics stay available after a run, if the process lives. Prometheus scrapes every 60 s by default."""
 
 STATUSES = ("running", "ending", "succeeded", "failed", "interrupted")
 
@@ -47,7 +45,7 @@ class Prometheus:
     """
 
     def __init__(self, address: str) -> None:
-        host, port = _parse_address(address)
+        host, port = parse_address(address)
         try:
             from prometheus_client import CollectorRegistry, start_http_server
         except ImportError as error:
@@ -87,7 +85,8 @@ class Prometheus:
         self._server.server_close()
 
 
-def _parse_address(address: str) -> tuple[str, int]:
+def parse_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of the option's value. Raises ConfigError."""
     match = re.fullmatch(r"(?:\[([\da-fA-F:.]+(?:%\w+)?)\]|([^\s:\[\]/]*)):(\d{1,5})", address, re.ASCII)
     host, port = (match[1] or match[2], int(match[3])) if match else ("", 0)
     require(0 < port < 2**16, OPTION, 'be HOST:PORT, such as "127.0.0.1:9400"', address)

@@ -74,7 +74,7 @@ class Kubernetes(metaclass=OldNames):
     """Container image with this package installed."""
 
     resources: dict[str, str] = field(default_factory=dict)
-    """Resource limits per pod, such as ``{"amd.com/gpu" = "8"}``."""
+    """Resource limits per pod, such as ``{"amd.com/gpu" = "8", cpu = "96", memory = "1500Gi"}``."""
 
     kueue_queue: str = ""
     """Kueue queue to submit to. Kueue then decides when a replica gets its pods."""
@@ -86,11 +86,17 @@ class Kubernetes(metaclass=OldNames):
     """Mount path of ``pvc``."""
 
     storage: str = ""
-    """Size of the claim that ``monarch-titan manifests`` defines, such as ``2Ti``. If empty, ``pvc`` must exist."""
+    """Size of the claim that ``monarch-titan manifests --storage`` prints, such as ``2Ti``."""
 
     template: str = ""
     """YAML file with a pod template for other settings: environment, tolerations, more volumes. Its first container
     runs this package."""
+
+    grace_seconds: int = 3600
+    """Time that the controller's pod gets for a final checkpoint when it is evicted or deleted."""
+
+    backoff_limit: int = 10
+    """Number of times that Kubernetes replaces a failed or evicted controller."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -98,7 +104,7 @@ class SkyPilot:
     """The SkyPilot cluster of each replica and spare."""
 
     infra: str = ""
-    """Cloud and region, such as ``aws/us-east-1`` or ``k8s``. Default: the cheapest."""
+    """Cloud and region, such as ``k8s`` or ``aws/us-east-1``. Set it here or in ``task``: replicas need one network."""
 
     accelerators: str = ""
     """GPUs per host, such as ``MI300X:8``."""

@@ -18,8 +18,9 @@ import kmock
 import yaml
 
 NAMESPACE = "train"
-MISSING = "missing"
-"""An image that cannot be pulled."""
+MISSING, INVALID = "missing", "Invalid"
+BAD_IMAGES = {MISSING: "ImagePullBackOff", INVALID: "InvalidImageName"}
+"""Image -> reason why its container waits."""
 
 
 class Nodes:
@@ -61,9 +62,9 @@ class Nodes:
         container = pod["containers"][0]
         for index in range(spec["parallelism"]):
             status: dict[str, Any] = {"phase": "Running"}
-            if container["image"] == MISSING:
-                waiting = {"reason": "ImagePullBackOff", "message": f'Back-off pulling image "{MISSING}"'}
-                state = {"name": "host", "image": MISSING, "imageID": "", "ready": False, "restartCount": 0}
+            if (image := container["image"]) in BAD_IMAGES:
+                waiting = {"reason": BAD_IMAGES[image], "message": f'cannot pull "{image}"'}
+                state = {"name": "host", "image": image, "imageID": "", "ready": False, "restartCount": 0}
                 status = {"phase": "Pending", "containerStatuses": [{**state, "state": {"waiting": waiting}}]}
             else:
                 path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"

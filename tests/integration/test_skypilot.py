@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -25,5 +26,6 @@ def test_replicas_train_on_clusters_of_their_own(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *options, environment={"PYTHONPATH": f"{STAND_INS}:{ROOT}"}) as run:
         assert run.finish() == 0, run.terminal()
         assert run.left_over() == []
-    assert {event.number.rpartition("-")[0] for event in run.events(HostsLent)} == {"run-replica0", "run-replica1"}
+    clusters = " ".join(sorted(event.number for event in run.events(HostsLent)))
+    assert re.fullmatch(r"mt-run-replica0-\w{6} mt-run-replica1-\w{6}", clusters), "other runs must not share them"
     assert run.verdict().sound

@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import json
+from datetime import UTC, datetime
+from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import kubernetes_validate
 import pytest
 import yaml
+from kubernetes.client.exceptions import ApiException
 
 from monarch_titan.cli import main
+from monarch_titan.config.notes import scheduler_notes
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.kubernetes import Kubernetes, label
+from monarch_titan.launch.manifests import render
 from monarch_titan.options.schedulers import Kubernetes as Options
+from monarch_titan.options.sections import Monarch
 
 VERSION = "1.32"
 
@@ -39,34 +48,140 @@ def test_a_replica_is_an_indexed_job(options):
     assert job["spec"]["template"]["spec"]["tolerations"]
 
 
-def test_render_prints_all_that_a_run_needs(tmp_path, capsys, options):
-    section = "\n".join(f"{key} = {json.dumps(getattr(options, key))}" for key in ("namespace", "image", "pvc"))
+@pytest.fixture
+def manifests(tmp_path, capsys, options):
+    """A function that runs ``monarch-titan manifests``, validates its output and returns it by kind."""
+    keys = ("namespace", "image", "pvc", "template")
+    section = "\n".join(f"{key} = {json.dumps(getattr(options, key))}" for key in keys)
     file = tmp_path / "run.toml"
     file.write_text(
-        '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
+        'dump_folder = "/runs/mine"\n[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
         f'[monarch.kubernetes]\n{section}\nstorage = "2Ti"\n'
     )
-    assert main(["manifests", str(file), "dump_folder=/runs/mine"]) == 0
-    made = [*yaml.safe_load_all(capsys.readouterr().out)]
-    for manifest in made:
-        kubernetes_validate.validate(manifest, VERSION, strict=True)
-    by_kind = {manifest["kind"]: manifest for manifest in made}
-    assert by_kind["PersistentVolumeClaim"]["metadata"]["name"] == "runs"
-    assert 'scheduler = "kubernetes"' in by_kind["ConfigMap"]["data"]["run.toml"]
-    assert [rule["verbs"] for rule in by_kind["Role"]["rules"]] == [["create", "get", "delete"], ["list"]]
+
+    def run(*arguments):
+        code, output = main(["manifests", str(file), *arguments]), capsys.readouterr()
+        if code:
+            return code, output.err
+        documents = [*yaml.safe_load_all(output.out)]
+        for manifest in documents:
+            kubernetes_validate.validate(manifest, VERSION, strict=True)
+        return {manifest["kind"]: manifest for manifest in documents}
+
+    return run
 
 
-def test_quota_that_is_used_up_is_told_and_waited_for(options):
-    of_job = SimpleNamespace(status=None, spec=SimpleNamespace(suspend=False))
-    refused = SimpleNamespace(reason="FailedCreate", message="forbidden: exceeded quota: gpus")
-    answers = {"read_namespaced_job": of_job, "list_namespaced_pod": [], "list_namespaced_event": [refused]}
+def rendered(options, toml="", folder="/runs/mine"):
+    return {manifest["kind"]: manifest for manifest in yaml.safe_load_all(render(toml, options, Path(folder)))}
 
-    class Known(Kubernetes):
-        async def _call(self, of, *arguments, **more):
-            answer = answers[of]
-            return SimpleNamespace(items=answer) if isinstance(answer, list) else answer
 
-    assert asyncio.run(Known(options, "run").pending_reason("job")) == "forbidden: exceeded quota: gpus"
+def test_manifests_have_everything_but_the_volume(manifests):
+    run = manifests("monarch.telemetry.prometheus=':9400'")
+    assert [*run] == ["ServiceAccount", "Role", "RoleBinding", "ConfigMap", "NetworkPolicy", "Job"]
+    assert 'scheduler = "kubernetes"' in run["ConfigMap"]["data"]["run.toml"]
+    assert [rule["verbs"] for rule in run["Role"]["rules"]] == [["create", "get", "delete"], ["list"]]
+    assert run["NetworkPolicy"]["spec"]["ingress"][1] == {"ports": [{"protocol": "TCP", "port": 9400}]}
+    (claim,) = manifests("--storage").values()
+    assert (claim["kind"], claim["metadata"]["name"]) == ("PersistentVolumeClaim", "runs")
+
+
+@pytest.mark.parametrize(
+    "arguments", ["storage='' --storage", "grace_seconds=-1", "template=absent.yaml", f"template={__file__}"]
+)
+def test_bad_option_of_the_manifests_is_one_line(manifests, arguments):
+    code, error = manifests(*f"monarch.kubernetes.{arguments}".split())
+    assert code == 2 and f"monarch.kubernetes.{arguments.partition('=')[0]} must" in error.splitlines()[-1]
+
+
+def test_controller_has_time_to_save_and_is_replaced_when_its_node_dies(options):
+    job = rendered(options)["Job"]["spec"]
+    pod = job["template"]["spec"]
+    assert pod["terminationGracePeriodSeconds"] == 3600
+    assert "podFailurePolicy" not in job and job["backoffLimit"] == 10
+    assert [toleration.get("tolerationSeconds") for toleration in pod["tolerations"]] == [30, 30, None]
+
+
+def test_controller_gets_the_pod_template(options):
+    run = rendered(options)
+    pod = run["Job"]["spec"]["template"]["spec"]
+    assert pod["containers"][0]["command"][-1] == "monarch.kubernetes.template=/config/pod.yaml"
+    assert pod["volumes"][-1]["configMap"]["name"] == run["ConfigMap"]["metadata"]["name"]
+    assert run["ConfigMap"]["data"]["pod.yaml"] == Path(options.template).read_text()
+
+
+def test_changed_configuration_is_a_new_job_and_another_folder_is_another_run(options):
+    first = rendered(options)
+
+    def renamed(run):
+        return {kind for kind in run if run[kind]["metadata"]["name"] != first[kind]["metadata"]["name"]}
+
+    assert not renamed(rendered(options))
+    assert renamed(rendered(options, toml="training.steps = 9")) == {"Job", "ConfigMap"}
+    assert renamed(rendered(options, folder="/runs/tuesday/mine")) == {*first}
+
+
+def test_network_policy_covers_only_the_pods_of_its_run(options, monkeypatch):
+    run = rendered(options)
+
+    def covered(job):
+        selector = run["NetworkPolicy"]["spec"]["podSelector"]["matchLabels"]
+        return selector.items() <= job["spec"]["template"]["metadata"]["labels"].items()
+
+    assert covered(run["Job"]) and not covered(Kubernetes(options, "mine").manifest("replica0", 1, []))
+    for variable in run["Job"]["spec"]["template"]["spec"]["containers"][0]["env"]:
+        monkeypatch.setenv(variable["name"], variable["value"])
+    assert covered(Kubernetes(options, "mine").manifest("replica0", 1, []))
+
+
+def test_bad_nodes_are_avoided_by_their_names(options):
+    job = Kubernetes(options, "run").manifest("replica0", 1, [], exclude=["a", "b"])
+    kubernetes_validate.validate(job, VERSION, strict=True)
+    ((term,),) = job["spec"]["template"]["spec"]["affinity"]["nodeAffinity"].values()
+    fields = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in "ab"]
+    assert term["preference"] == {"matchFields": fields}
+
+
+def scheduler_with(options, pods=(), events=()):
+    """Return a scheduler whose API is a mock with one pending Job."""
+    scheduler, api = Kubernetes(options, "run"), Mock()
+    scheduler._api = api, api
+    api.read_namespaced_job.return_value = SimpleNamespace(status=None, spec=SimpleNamespace(suspend=False))
+    api.list_namespaced_pod.return_value.items, api.list_namespaced_event.return_value.items = pods, events
+    return scheduler
+
+
+def test_newest_refusal_is_the_reason_for_waiting(options):
+    events = [
+        SimpleNamespace(reason="FailedCreate", message=message, last_timestamp=datetime.fromtimestamp(second, UTC))
+        for second, message in ((1, "old"), (3, "exceeded quota: gpus"), (2, "old"))
+    ]
+    assert asyncio.run(scheduler_with(options, events=events).pending_reason("job")) == "exceeded quota: gpus"
+
+
+@pytest.mark.parametrize(("reason", "error"), [("exceeded quota: jobs", CommandFailed), ("no access", LaunchError)])
+def test_exhausted_quota_is_temporary_unlike_a_missing_permission(options, reason, error):
+    scheduler = scheduler_with(options)
+    scheduler._api[0].create_namespaced_job.side_effect = ApiException(status=403, reason=reason)
+    with pytest.raises(error, match=reason):
+        asyncio.run(scheduler.submit("replica0", 1, []))
+
+
+def test_failing_image_pull_is_permanent_only_after_a_while(options, monkeypatch):
+    container = Mock(state=Mock(waiting=Mock(reason="ImagePullBackOff", message="rate limit")))
+    scheduler = scheduler_with(
+        options, [Mock(status=Mock(init_container_statuses=None, container_statuses=[container]))]
+    )
+    assert asyncio.run(scheduler.pending_reason("job")).endswith("ImagePullBackOff: rate limit")
+    monkeypatch.setattr("monarch_titan.launch.kubernetes.CONTAINER_RETRY_SECONDS", 1e-9)
+    with pytest.raises(LaunchError, match="rate limit"):
+        asyncio.run(scheduler.pending_reason("job"))
+
+
+def test_pods_without_cpu_and_memory_get_a_note(options):
+    config = SimpleNamespace(monarch=Monarch(scheduler="kubernetes", kubernetes=options))
+    assert "set cpu and memory" in scheduler_notes(config)[0]
+    options.resources |= {"cpu": "96", "memory": "1Ti"}
+    assert scheduler_notes(config) == []
 
 
 @pytest.mark.parametrize(("text", "name"), [("Llama 3_8B", "llama-3-8b"), ("--", "run"), ("a" * 60, "a" * 40)])

@@ -12,6 +12,8 @@ import threading
 import time
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -19,6 +21,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import StatusCode
 from prometheus_client.parser import text_string_to_metric_families
 
+from monarch_titan.config.notes import trace_protocol_notes
 from monarch_titan.control.events import (
     OuterStep,
     ReplicaFailed,
@@ -33,6 +36,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.launch.contracts import reserved_port
 from monarch_titan.monitor.opentelemetry import Spans
 from monarch_titan.monitor.prometheus import Prometheus
+from monarch_titan.options.sections import Monarch
 from tests.unit.test_terminal import START, run_with_a_fault, until
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -454,3 +458,22 @@ def test_a_variable_that_the_sdk_refuses_is_a_users_mistake(monkeypatch):
     monkeypatch.setenv("OTEL_BSP_MAX_QUEUE_SIZE", "2")
     with pytest.raises(ConfigError, match=r"^monarch\.telemetry\.opentelemetry must .*max_queue_size\.$"):
         Spans()
+
+
+def test_request_for_grpc_gets_a_note(monkeypatch):
+    config = SimpleNamespace(monarch=Monarch())
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")
+    assert trace_protocol_notes(config) == []
+    config.monarch.telemetry.opentelemetry = True
+    assert trace_protocol_notes(config)[0].startswith("OTEL_EXPORTER_OTLP_PROTOCOL=grpc is not applied")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/protobuf")
+    assert trace_protocol_notes(config) == []
+
+
+def test_last_values_outlast_two_default_scrapes(monkeypatch):
+    timer = Mock()
+    monkeypatch.setattr("prometheus_client.start_http_server", lambda *_: (Mock(), None))
+    monkeypatch.setattr("monarch_titan.monitor.prometheus._idle", {})
+    monkeypatch.setattr("monarch_titan.monitor.prometheus.threading.Timer", timer)
+    Prometheus("127.0.0.1:9400")(RunFinished(status="failed", seconds=1.0, reason=""))
+    assert timer.call_args.args[0] > 2 * 60

@@ -1,0 +1,24 @@
+"""The user's YAML files with scheduler settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from monarch_titan.errors import ConfigError
+
+
+def read_mapping(path: str, option: str, content: str) -> dict[str, Any]:
+    """Return the mapping in the file that an option names; empty if the option is. Raises ConfigError."""
+    message = f'{option} must be a YAML file with {content}, got "{path}"'
+    try:
+        mapping = yaml.safe_load(Path(path).read_bytes()) if path else {}
+    except OSError as error:
+        raise ConfigError(f"{message}: {error.strerror}.") from error
+    except yaml.YAMLError as error:
+        raise ConfigError(f"{message}: {getattr(error, 'problem', 'invalid text')}.") from error
+    if not isinstance(mapping, dict):
+        raise ConfigError(f"{message}.")
+    return mapping
