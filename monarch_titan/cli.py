@@ -124,8 +124,6 @@ def manifests(options: argparse.Namespace) -> int:
 
     with _described(options) as config:
         print(kubernetes_manifests(config, storage=options.storage), end="")
-    if config.monarch.kubernetes.storage and not options.storage:
-        print(f"{PROGRAM}: the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
     return 0
 
 

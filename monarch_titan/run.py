@@ -8,6 +8,7 @@ import functools
 import importlib.metadata
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Generator, Iterable
 from pathlib import Path
@@ -127,6 +128,8 @@ def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False
     config.monarch.scheduler = "kubernetes"
     check(config, files=False)
     check_kubernetes(options)
+    if options.storage:
+        print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
     port = parse_address(metrics)[1] if metrics else None
     return manifests.render(to_toml(config), options, Path(config.dump_folder), port)
 

@@ -19,7 +19,6 @@ from monarch_titan.control.contracts import (
     Order,
     PeerGone,
     Pool,
-    SaveNow,
 )
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.end_of_run import EndBarrier
@@ -50,7 +49,7 @@ from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.stragglers import Stragglers
 from monarch_titan.control.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
-from monarch_titan.control.time_limit import save_margin
+from monarch_titan.control.time_limit import move_or_save
 from monarch_titan.errors import RunFailed, one_line
 
 T = TypeVar("T")
@@ -114,7 +113,7 @@ class Controller:
         self._agreement = Agreement(self._records, self._changes, log, self._fail_with)
         self._stragglers = Stragglers(policy.straggler_factor)
         self._lighthouse = Lighthouse(
-            cluster.start_lighthouse, lambda: self._needed, self._announce_lighthouse, policy, self._changes, log
+            cluster.start_lighthouse, self._quorum_size, self._announce_lighthouse, policy, self._changes, log
         )
         self._launcher = ReplicaLauncher(
             cluster, hosts, self._spares, self._lighthouse, self._records, self._ledger, self._changes
@@ -279,7 +278,8 @@ class Controller:
         """Wait until a replica ends or must be stopped. Returns its failure, or None if released or dismissed."""
         over = lambda: record.attempt.forced_failure is not None or record.attempt.dismissed  # noqa: E731
         stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
-        moves = asyncio.create_task(self._move(record, hosts))
+        longest_save = self._policy.stall_timeout_seconds
+        moves = asyncio.create_task(move_or_save(record, hosts, self._changes, self._tell_all, longest_save))
         try:
             await asyncio.wait([training, stopped, lost], return_when=asyncio.FIRST_COMPLETED)
             if training.done():
@@ -290,15 +290,6 @@ class Controller:
             return record.attempt.forced_failure
         finally:
             await cancel(training, stopped, lost, moves)
-
-    async def _move(self, record: ReplicaRecord, hosts: Allocation) -> None:
-        """Near the hosts' time limit, mark a replica to leave after an outer step and heal on new hosts."""
-        left = await hosts.near_time_limit()
-        record.committed.clear()
-        record.attempt.moves = True
-        self._changes.notify()
-        await asyncio.sleep(left - save_margin(left, self._policy.stall_timeout_seconds))
-        await self._tell_all(SaveNow())  # it is still here: its window is long, or no peer has the state
 
     async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
         """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
@@ -386,6 +377,9 @@ class Controller:
     def _needed(self) -> int:
         """Minimum number of live replicas, which is also the minimum size of a quorum."""
         return self._replicas_needed(sum(record.joined for record in self._records))
+
+    def _quorum_size(self) -> int:
+        return self._barrier.quorum_size(self._needed, minimum=self._replicas_needed(1))
 
     async def _announce_lighthouse(self) -> None:
         await self._tell_all(LighthouseRestarts(self._lighthouse.attempt))

@@ -33,6 +33,12 @@ class EndBarrier:
         self._changes.notify()
         return self.early
 
+    def quorum_size(self, needed: int, minimum: int) -> int:
+        """Lower the quorum size ``needed`` towards ``minimum`` if an urgent checkpoint would wait for queued peers."""
+        if not (self.early or any(record.attempt.expiring for record in self._records)):
+            return needed
+        return min(needed, max(minimum, sum(record.present for record in self._records)))
+
     async def announce_early_end(self) -> None:
         """Broadcast an early end once requested, repeatedly: a replica that is starting misses it. Never returns."""
         await self._changes.until(lambda: self.early)

@@ -29,6 +29,8 @@ class Attempt:
     """Whether it may leave, because the run scaled down or it moves to other hosts."""
     moves: bool = False
     """Whether it has to leave its hosts soon."""
+    expiring: bool = False
+    """Whether the time limit of its hosts is so near that a checkpoint is due."""
     asking: set[int] = field(default_factory=set)
     """Ranks that wait for a quorum."""
     behind: bool = False

@@ -1,4 +1,4 @@
-"""The moment for the last checkpoint before a scheduler's time limit.
+"""Before a scheduler's time limit, a replica moves to other hosts, or the run saves a checkpoint.
 
 The checkpoint cannot wait for the limit itself: SLURM then sends SIGTERM to every process, including the trainers.
 """
@@ -8,6 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from monarch_titan.control.contracts import Allocation, Order, SaveNow
+from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.tasks import ConditionSignal
 from monarch_titan.control.timeouts import SAVE_MARGIN_SECONDS
 
 
@@ -36,3 +39,21 @@ async def time_to_save(seconds_left: Callable[[], Awaitable[float | None]], long
             return False
         if left < 2 * margin:
             return True
+
+
+async def move_or_save(
+    record: ReplicaRecord,
+    hosts: Allocation,
+    changes: ConditionSignal,
+    tell_all: Callable[[Order], Awaitable[None]],
+    longest: float,
+) -> None:
+    """Near the hosts' time limit, mark a replica to leave after an outer step. Cancel this call when it has left."""
+    left = await hosts.near_time_limit()
+    record.committed.clear()
+    record.attempt.moves = True
+    changes.notify()
+    await asyncio.sleep(left - save_margin(left, longest))
+    await tell_all(SaveNow())  # it is still here: its window is long, or no peer has the state
+    record.attempt.expiring = True
+    changes.notify()

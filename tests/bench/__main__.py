@@ -21,6 +21,7 @@ BENCHES = [
     "compare",
     "recovery",
     "faults",
+    "stop",
     "observing",
     "case_study",
     "parity",

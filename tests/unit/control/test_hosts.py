@@ -8,7 +8,8 @@ import pytest
 
 from monarch_titan.control import replica_launcher
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import ReplicaFailed, ReplicaLeft, ReplicaLost
+from monarch_titan.control.events import ReplicaFailed, ReplicaLeft, ReplicaLost, Step
+from monarch_titan.options.sections import Monarch
 from tests.unit.control.harness import REALLOCATE, RESPAWN, Run, fail, policy, settle, train
 
 
@@ -222,3 +223,27 @@ def test_all_replicas_save_if_one_has_not_moved_shortly_before_its_time_limit():
         assert all(replica.saves and not replica.ends for replica in run.replicas)
 
     assert train(scenario).reason is None
+
+
+@pytest.mark.parametrize("cause", ["stop", "time limit"])
+@pytest.mark.parametrize(("min_replicas", "quorum"), [(None, 1), (2, 2)])
+def test_urgent_checkpoint_does_not_wait_for_a_queued_majority(monkeypatch, cause, min_replicas, quorum):
+    monkeypatch.setattr("monarch_titan.control.replica_launcher.QUEUE_SECONDS", 0)
+
+    def queue_replica_1(run):
+        run.before_hosts = lambda name: asyncio.Future() if name == "replica1" else asyncio.sleep(0)
+
+    async def scenario(run):
+        run.controller.receive(Step(replica=0, step=1, loss=1.0, tokens=1, seconds=1.0))
+        await settle()
+        assert run.lighthouses[-1].replicas_needed == 2
+        if cause == "stop":
+            assert run.controller.end("SIGTERM")
+        else:
+            run.hosts[0].seconds_left = 0.0
+            run.hosts[0].old.set()
+        await settle()
+        assert run.lighthouses[-1].replicas_needed == quorum
+
+    needed = Monarch(min_replicas=min_replicas).replicas_needed
+    assert train(scenario, setup=queue_replica_1, num_replicas=2, replicas_needed=needed).reason is None
