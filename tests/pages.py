@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.control import timeouts
+from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from tests.unit.test_imports import LAYERS
 
@@ -77,6 +78,7 @@ def options() -> str:
     lines = [INTRODUCTION]
     for name, section in SECTIONS.items():
         lines += [f"## `[{name}]`", "", *_head(section()), *_rows(name, section()), ""]
+    lines += ["## `[[data.sources]]`", "", *_head(Source(path="")), *_rows("data.sources", Source(path="")), ""]
     return "\n".join(lines)
 
 

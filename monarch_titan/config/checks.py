@@ -5,7 +5,6 @@ TorchTitan and TorchFT repeat many of these checks, but only in the trainers, mi
 
 from __future__ import annotations
 
-import codecs
 import importlib.util
 import inspect
 import os
@@ -19,6 +18,7 @@ import torch
 from monarch_titan import titan, upstream
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.data.sources import check_files, check_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.interfaces import is_network
 from monarch_titan.launch.kubernetes import pod_template
@@ -317,21 +317,11 @@ def _check_data(config: MonarchTrainer.Config, *, files: bool) -> None:
     rule = "be true with several replicas, or the first to run out of data would stop the others"
     require(facts.data.infinite or config.monarch.shards == 1, "dataloader.infinite", rule, False)
     for dataset in filter(None, (facts.data, facts.validation_data)):
-        if dataset.name == "local_text" and files:
-            _check_dataset(dataset.section, dataset.path, dataset.encoding)
-
-
-def _check_dataset(option: str, path: str | None, encoding: str) -> None:
-    from monarch_titan.data.text_files import check_dataset_path
-
-    try:
-        codecs.lookup(encoding)
-    except LookupError:
-        require(False, f"{option}.encoding", "be an encoding that Python knows, such as cp1252", encoding)
-    try:
-        check_dataset_path(path, encoding)
-    except ConfigError as error:
-        raise ConfigError(str(error).replace("dataloader.", f"{option}.")) from error
-    except OSError as error:
-        value = f"{error.filename!r}: {error.strerror}"
-        raise ConfigError(f"{option}.dataset_path must be readable, got {value}.") from error
+        if dataset.name != "local_text":
+            continue
+        try:
+            check_options(dataset.path, dataset.encoding, dataset.sources)
+            if files:
+                check_files(dataset.path, dataset.encoding, dataset.sources, getattr(facts.model, "vocab_size", None))
+        except ConfigError as error:
+            raise ConfigError(str(error).replace("dataloader.", f"{dataset.section}.")) from error

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
 from monarch_titan.config.timeouts import contradictions
+from monarch_titan.data.sources import open_sources
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch import kubernetes, skypilot
 
@@ -35,6 +36,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *checkpoint_delay_notes(config),
         *titan.notes(config),
         *download_notes(config),
+        *unread_file_notes(config),
         *oversubscription_notes(config),
         *gloo_notes(config),
         *scheduler_notes(config),
@@ -71,6 +73,17 @@ def trace_protocol_notes(config: MonarchTrainer.Config) -> list[str]:
     if not config.monarch.telemetry.opentelemetry or name is None or os.environ[name] != "grpc":
         return []
     return [f"{name}=grpc is not applied: spans are sent over HTTP, which collectors accept on port 4318, not 4317"]
+
+
+def unread_file_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note for each source of the training data that has token files next to its text."""
+    data = titan.facts(config).data
+    if data.name != "local_text" or not (data.path or data.sources):
+        return []
+    try:
+        return [corpus.note for corpus in open_sources(data.path, data.encoding, data.sources) if corpus.note]
+    except (ConfigError, OSError):
+        return []  # the checks report it
 
 
 def gloo_notes(config: MonarchTrainer.Config) -> list[str]:

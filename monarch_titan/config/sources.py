@@ -17,6 +17,7 @@ from typing import Any
 import tomli
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.data import with_dataloader_sources
 from monarch_titan.options.given import SourcedValue, give, stack
 from monarch_titan.released import meant_value, new_value, renamed_keys
 
@@ -46,6 +47,8 @@ def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
     """
     if not isinstance(given.value, dict):
         return dataclasses.replace(given, value=new_value(path, given.value))
+    if not path:
+        given = with_dataloader_sources(given)
     keys, prefix, table = renamed_keys(path), f"{path}." if path else "", {}
     for key, item in given.value.items():
         new = keys.get(key, key)

@@ -1,1 +1,1 @@
-"""Local text files as documents and packed samples."""
+"""Local text and token files as documents, and mixtures of them as packed samples."""

@@ -11,6 +11,9 @@ import torch
 # Rows stored per worker between two calls of ``take``. Further rows are only counted.
 CAPACITY = 1000
 
+# The first of these rows are stored with their reason, of at most this length.
+REASONS, REASON_BYTES = 8, 1024
+
 
 class SkippedRows:
     """Rows skipped by the processes of one dataloader, in shared memory.
@@ -20,30 +23,43 @@ class SkippedRows:
     """
 
     def __init__(self, workers: int) -> None:
-        self._counts = torch.zeros(max(1, workers), dtype=torch.int64)
-        self._rows = torch.zeros(max(1, workers), CAPACITY, dtype=torch.int64)
+        processes = max(1, workers)
+        self._counts = torch.zeros(processes, dtype=torch.int64)
+        self._taken = torch.zeros(processes, dtype=torch.int64)
+        self._rows = torch.zeros(processes, CAPACITY, dtype=torch.int64)
+        self._reasons = torch.zeros(processes, REASONS, REASON_BYTES, dtype=torch.uint8)
         if workers:
-            self._counts.share_memory_()
-            self._rows.share_memory_()
-        self._taken = [0] * max(1, workers)
+            for tensor in (self._counts, self._taken, self._rows, self._reasons):
+                tensor.share_memory_()
+        self.reasons: dict[int, str] = {}
+        """Row -> location and defect, for the first rows of the last ``take``."""
 
-    def add(self, worker: int, row: int) -> None:
+    def add(self, worker: int, row: int, why: str) -> None:
         """Record a skipped row. Called in the process that read it."""
         count = int(self._counts[worker])
-        self._rows[worker, count % CAPACITY] = row
+        waiting = count - int(self._taken[worker])
+        if waiting < CAPACITY:
+            self._rows[worker, count % CAPACITY] = row
+        if waiting < REASONS:
+            text = f"{row} {why}".encode(errors="replace")[:REASON_BYTES].ljust(REASON_BYTES)
+            self._reasons[worker, count % REASONS] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
         self._counts[worker] = count + 1
 
     def should_report(self) -> bool:
         """Whether the count has grown by a tenth since the last ``take``, so that reports become rarer as it grows."""
-        return int(self._counts.sum()) > 1.1 * sum(self._taken)
+        return int(self._counts.sum()) > 1.1 * int(self._taken.sum())
 
     def take(self) -> tuple[list[int], int]:
         """Return the rows skipped since the last call, and the number of further rows that were only counted."""
-        rows, more = [], 0
+        rows, more, self.reasons = [], 0, {}
         for worker, count in enumerate(self._counts.tolist()):
-            first = max(self._taken[worker], count - CAPACITY)
-            more += first - self._taken[worker]
-            rows += [int(self._rows[worker, number % CAPACITY]) for number in range(first, count)]
+            waiting = range(int(self._taken[worker]), count)
+            more += len(waiting[CAPACITY:])
+            rows += [int(self._rows[worker, number % CAPACITY]) for number in waiting[:CAPACITY]]
+            for number in waiting[:REASONS]:
+                text = bytes(self._reasons[worker, number % REASONS].tolist()).decode(errors="replace")
+                row, _, why = text.rstrip().partition(" ")
+                self.reasons[int(row)] = why
             self._taken[worker] = count
         return rows, more
 
@@ -68,3 +84,7 @@ class CrashMarker:
     def note(self, row: int) -> None:
         """Record the current row; -1 for none."""
         os.pwrite(self._file, row.to_bytes(8, signed=True), self._offset)
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._file)

@@ -1,149 +1,170 @@
-"""Documents from text files on disk, in an order that every rank computes independently.
+"""The documents of one source, in an order that every rank computes independently.
 
-Documents are read one *block* at a time: a file, 1024 lines or one row group, see ``data.documents``. Epoch 0 follows
-the order of the sorted files. Later epochs shuffle the blocks and the documents inside each block, seeded only by the
-epoch. Ranks need not communicate, and at most one block is in memory.
+Epoch 0 follows the order of the sorted files. Later epochs shuffle the files, the blocks of each file unless it is a
+stream, and the documents of each block, seeded only by the epoch. Nothing is counted or indexed in advance: only the
+list of files and the current block are in memory.
 
 Nothing here needs torch, so that a path can be checked before a process starts.
 """
 
 from __future__ import annotations
 
-import bisect
+import errno
+import hashlib
 import itertools
 import os
 import random
-import sysconfig
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
-from monarch_titan.data.documents import KINDS, UTF_8, Unusable, dataset_error
-
-NOT_STANDARD_LIBRARY = frozenset(
-    {"site-packages", "dist-packages", "test", "tests", "idlelib", "lib2to3", "__pycache__"}
-)
+from monarch_titan.data import text_formats
+from monarch_titan.data.content import UTF_8
+from monarch_titan.data.documents import DATASET_PATH, Block, DataFile, Document, ReadOptions
+from monarch_titan.data.listing import File, find_files
 
 CHECKED = 100
-"""Number of files whose content is checked before a run."""
+"""Number of files whose content is sampled before a run."""
+
+TO_CHANGE_DATA = "to change data, set checkpoint.exclude_from_loading to ['dataloader']"
 
 
-def _walk(folder: Path, *, skip: frozenset[str] = frozenset()) -> Iterator[Path]:
-    """Yield every file below a folder, except hidden files, hidden folders and folders named in ``skip``."""
+@dataclass(kw_only=True, slots=True)
+class Cursor:
+    """A position in a source. Files, blocks and documents are counted in the order of the epoch."""
 
-    def fail(error: OSError) -> None:
-        raise error
+    epoch: int = 0
+    file: int = 0
+    block: int = 0
+    first: int = 0
+    """Documents before the block."""
+    line: int = 0
+    """Lines of the file before the block."""
+    document: int = 0
+    token: int = 0
+    """Tokens of the document that were used as input."""
 
-    for parent, folders, names in os.walk(folder, onerror=fail):
-        folders[:] = (name for name in folders if not name.startswith(".") and name not in skip)
-        yield from (Path(parent, name) for name in names if not name.startswith("."))
+
+def shuffled(count: int, seed: int | str | None) -> Sequence[int]:
+    """Return the numbers below ``count``, in ascending order if ``seed`` is None."""
+    if seed is None or count < 2:
+        return range(count)
+    order = list(range(count))
+    random.Random(seed).shuffle(order)
+    return order
 
 
-def find_files(path: str | None) -> list[Path]:
-    """Return the files of ``dataloader.dataset_path``, sorted so that every rank has the same list.
+def shard_rows(cursor: Cursor, documents: int, shard: int, num_shards: int) -> Iterator[int]:
+    """Yield the indices of a shard's remaining documents in the cursor's block, moving the cursor to each.
 
-    A folder is searched for supported formats, skipping hidden files, empty files and links to folders. None selects
-    the sources of the running interpreter's standard library, without its tests.
-
-    Raises:
-        ConfigError: a ValueError, when there is nothing to read.
+    The document at position i of an epoch belongs to shard ``i % num_shards``.
     """
-    kinds = ", ".join(KINDS)
-    if path is None:
-        library = Path(sysconfig.get_path("stdlib"))
-        files = [file for file in _walk(library, skip=NOT_STANDARD_LIBRARY) if file.suffix == ".py"]
-        where = f"None and the standard library in {str(library)!r} has no sources"
-    elif not path.strip():
-        raise dataset_error("name a file or a folder (without it, the standard library is read)", repr(path))
-    elif (root := Path(path).expanduser()).is_dir():
-        files = [file for file in _walk(root) if file.suffix.lower() in KINDS]
-        where = repr(path)
-    elif not root.exists():
-        raise dataset_error("name a file or a folder that exists", repr(path))
-    elif root.suffix.lower() not in KINDS:
-        raise dataset_error(f"name a folder or a file that ends in one of {kinds}", repr(path))
-    else:
-        files, where = [root], repr(path)
-    files = sorted(file for file in files if file.stat().st_size)
-    if not files:
-        raise dataset_error(f"hold a file that is not empty and ends in one of {kinds}", where)
-    return files
+    first = cursor.first
+    lowest = max(first, cursor.document)
+    if positions := range(lowest + (shard - lowest) % num_shards, first + documents, num_shards):
+        # Seeded by position, so that a resumed epoch need not shuffle the earlier blocks.
+        order = shuffled(documents, f"{cursor.epoch} {first}" if cursor.epoch else None)
+        for position in positions:
+            if position != cursor.document:
+                cursor.document, cursor.token = position, 0
+            yield order[position - first]
 
 
-def check_dataset_path(path: str | None, encoding: str = UTF_8) -> None:
-    """Check in milliseconds, before any process starts, that ``dataloader.dataset_path`` is readable.
-
-    Checks all file names, and a few rows or the schema of the first hundred files. Isolated unusable rows are not an
-    error.
-
-    Raises:
-        ConfigError: a ValueError that names the option, the rule and the value.
-    """
-    files = find_files(path)
-    checked = [] if path is None else files[:CHECKED]  # the standard library is text
-    has_documents = [KINDS[file.suffix.lower()].check(file, encoding) for file in checked]
-    if checked == files and not any(has_documents):
-        raise _no_document(path)
-
-
-def _no_document(path: str | None) -> Exception:
-    return dataset_error("hold at least one document", repr(path))
+def _is_whole_text(file: File) -> bool:
+    return file.format == "text" and not file.compressed and file.size <= text_formats.WHOLE_TEXT
 
 
 class Corpus:
-    """All documents under a path, addressed by their position in an epoch.
+    """All documents under a path. The arguments after ``path`` are those of ``ReadOptions``.
 
-    ``len()`` is the number of documents, including unusable ones. Counting reads each ``.jsonl`` file once.
+    Raises ConfigError, a ValueError, if there is no file to read, and OSError.
     """
 
-    def __init__(self, path: str | None, encoding: str = UTF_8) -> None:
-        self._blocks = [
-            block for file in find_files(path) for block in KINDS[file.suffix.lower()].blocks(file, encoding)
-        ]
-        self._first = [0, *itertools.accumulate(block.documents for block in self._blocks)]
-        """The row of each block's first document. A document's row is its position in epoch 0."""
-        if not len(self):
-            raise _no_document(path)
-
-    def __len__(self) -> int:
-        return self._first[-1]
-
-    def why_unusable(self, row: int) -> Unusable | None:
-        """Return the defect of the document in this row, if it has one."""
-        block = bisect.bisect_right(self._first, row) - 1
-        (document,) = self._blocks[block].read([row - self._first[block]])
-        return document if isinstance(document, Unusable) else None
-
-    def read(
+    def __init__(
         self,
+        path: str | None,
+        encoding: str = UTF_8,
         *,
-        epoch: int = 0,
-        start: int = 0,
-        shard: int = 0,
-        num_shards: int = 1,
-        leave_out: Callable[[int, Unusable], None] = lambda row, why: None,
-    ) -> Iterator[tuple[int, int, str]]:
-        """Yield the position, row and text of a shard's documents in one epoch, from position ``start`` on.
+        option: str = DATASET_PATH,
+        dtype: str | None = None,
+        vocab_size: int | None = None,
+        eos_id: int | None = None,
+    ) -> None:
+        self.path = path
+        self.options = ReadOptions(option=option, encoding=encoding, dtype=dtype, vocab_size=vocab_size, eos_id=eos_id)
+        self.files, self.note = find_files(path, self.options)
+        sizes = hashlib.sha256(str([0 if _is_whole_text(file) else file.size for file in self.files]).encode())
+        self.fingerprint = f"{len(self.files)} files, checksum of sizes {sizes.hexdigest()[:8]}"
+        """Identifies the files as far as a cursor depends on them, so that they may be moved."""
 
-        A document belongs to shard ``position % num_shards``. Blocks without such a document are not read. Unusable
-        documents are passed to ``leave_out`` with their row.
+    def require_same(self, saved: object) -> None:
+        """Raise ConfigError unless a checkpoint's fingerprint is that of these files."""
+        if saved != self.fingerprint:
+            rule = f"hold the data of the checkpoint ({saved})"
+            raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")
+
+    def check(self) -> None:
+        """Check the permissions and headers of all files, and sample a hundred. Raises ConfigError and OSError.
+
+        Isolated unusable rows are not an error.
         """
-        blocks = list(zip(self._first, self._blocks, strict=False))
-        if epoch:
-            random.Random(epoch).shuffle(blocks)
-        first = 0
-        for row, block in blocks:
-            next_block = first + block.documents
-            lowest = max(first, start)
-            positions = range(lowest + (shard - lowest) % num_shards, next_block, num_shards)
-            if positions:
-                order = list(range(block.documents))
-                if epoch:
-                    # Seeded by position, so that a resumed epoch need not shuffle the earlier blocks.
-                    random.Random(f"{epoch} {first}").shuffle(order)
-                indices = [order[position - first] for position in positions]
-                for position, index, document in zip(positions, indices, block.read(indices), strict=True):
-                    if isinstance(document, Unusable):
-                        leave_out(row + index, document)
-                    else:
-                        yield position, row + index, document
-            first = next_block
+        stride = -(-len(self.files) // CHECKED)
+        for number, file in enumerate(self.files):
+            if not os.access(file.path, os.R_OK):
+                raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), file.path)
+            if number % stride == 0 and self.path is not None:  # the standard library is text
+                self.open(file).check()
+            elif file.format in ("parquet", "tokens"):
+                self.open(file)
+        self.count(1)
+
+    def open(self, file: File) -> DataFile:
+        """Open one of the files. Raises ConfigError for a wrong header."""
+        if file.format == "tokens":
+            from monarch_titan.data.token_formats import Megatron, TokenArray  # imports numpy
+
+            stem, suffix = os.path.splitext(file.path)
+            if suffix == ".bin" and os.path.exists(index := f"{stem}.idx"):
+                return Megatron(file.path, index, self.options)
+            return TokenArray(file.path, self.options)
+        if file.format == "text":
+            return (text_formats.WholeText if _is_whole_text(file) else text_formats.CutText)(file.path, self.options)
+        return (text_formats.JsonLines if file.format == "jsonl" else text_formats.Parquet)(file.path, self.options)
+
+    def count(self, limit: int) -> int:
+        """Count the documents, including unusable ones, up to a limit. Raises ConfigError if there are none."""
+        cursor = Cursor()
+        if any(cursor.first + block.documents >= limit for _, block in self._blocks(cursor)):
+            return limit
+        if not cursor.first:
+            raise self.options.error("hold at least one document", repr(self.path))
+        return cursor.first
+
+    def read(self, cursor: Cursor, shard: int = 0, num_shards: int = 1) -> Iterator[tuple[int, Document]]:
+        """Yield a shard's documents from the cursor to the end of its epoch, moving the cursor to each.
+
+        Each comes with a non-negative 56-bit key that is the same in all epochs.
+        """
+        for name, block in self._blocks(cursor):
+            for row in shard_rows(cursor, block.documents, shard, num_shards):
+                key = hashlib.blake2b(f"{name} {row}".encode(errors="replace"), digest_size=7)
+                yield int.from_bytes(key.digest()), block.read(row)
+
+    def is_at_end(self, cursor: Cursor) -> bool:
+        """Return whether ``read`` has finished the cursor's epoch."""
+        return cursor.file == len(self.files)
+
+    def _blocks(self, cursor: Cursor) -> Iterator[tuple[str, Block]]:
+        """Yield the remaining blocks of the cursor's epoch, each with a unique name, moving the cursor to each."""
+        epoch = cursor.epoch
+        for number in shuffled(len(self.files), epoch or None)[cursor.file :]:
+            file = self.open(self.files[number])
+            seed = f"{epoch} file {number}" if epoch else None
+            order = itertools.count() if file.blocks is None else shuffled(file.blocks, seed)
+            for index in itertools.islice(order, cursor.block, None):
+                if (block := file.block(index, None if epoch else cursor.line)) is None:
+                    break
+                yield f"{self.files[number].path} {index}", block
+                cursor.block += 1
+                cursor.first += block.documents
+                cursor.line += block.lines
+            cursor.file, cursor.block, cursor.line = cursor.file + 1, 0, 0

@@ -21,10 +21,9 @@ import torch
 from monarch_titan import titan, versions
 from monarch_titan.control.checkpoints import read_options, saved_step, write_options
 from monarch_titan.control.files import write_atomically
-from monarch_titan.data.text_dataset import require_documents
-from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, Reader, require_version, written_by
+from monarch_titan.titan.local_text import continue_data
 
 if TYPE_CHECKING:
     from monarch_titan.control.checkpoints import ResumePoint
@@ -41,9 +40,6 @@ RECORDED = (
     "debug.seed",
     "checkpoint.initial_load_path",
 )
-
-DOCUMENTS = "documents"
-"""The key, recorded with the options, of the number of documents in ``local_text``."""
 
 NOT_APPLIED = {
     "debug.seed": "the random state comes from the checkpoint",
@@ -135,7 +131,7 @@ def _keep_config_of_0_3(run: Path) -> None:
 
 
 def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError for an option with which the checkpoint cannot be loaded.
+    """Raise ConfigError for an option with which the checkpoint cannot be loaded, and adopt its order of the data.
 
     Args:
         previous: the options that the checkpoint was written with, from ``options_then``.
@@ -150,8 +146,8 @@ def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) ->
     if "dataloader" not in excluded:
         for name in ("dataloader.dataset", "dataloader.num_workers"):
             _require_same(name, previous.get(name), current[name], _from_beginning())
-        if DOCUMENTS in previous and current[DATA_PATH] != previous[DATA_PATH]:
-            require_documents(previous[DOCUMENTS], Corpus(current[DATA_PATH], config.dataloader.encoding))
+        if isinstance(config.dataloader, titan.LocalTextDataLoader.Config):
+            continue_data(previous, config.dataloader)
     if "optimizer" not in excluded:
         remedy = f"to reset the optimizer's state, set {_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
         saved_states = list(_optimizer_states(previous))

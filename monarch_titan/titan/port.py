@@ -37,6 +37,8 @@ class Dataset:
     path: str | None
     encoding: str
     infinite: bool
+    sources: list[Any]
+    """For ``local_text``, the parts of a mixture."""
 
 
 class Facts:

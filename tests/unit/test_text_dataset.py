@@ -261,7 +261,8 @@ def test_resuming_tokenizes_one_document_again(alphabet):
 def test_state_is_a_few_integers(write):
     data = dataset(write(["a" * 100_000]))
     list(islice(data, 1000))
-    assert data.state_dict() == {"epoch": 0, "document": 0, "token": 4000, "samples": 1000, "documents": 1}
+    assert data.state_dict()["sources"][0]["token"] == 4000
+    assert len(json.dumps(data.state_dict())) < 250
 
 
 def test_seq_len_may_change_at_a_checkpoint(alphabet):
@@ -283,10 +284,7 @@ def test_other_data_than_at_the_checkpoint_is_refused(alphabet, write):
     data = dataset(write(["abc"]))
     with pytest.raises(ValueError) as refused:
         data.load_state_dict(dataset(alphabet).state_dict())
-    assert str(refused.value) == (
-        "dataloader.dataset_path must hold the 12 documents of the checkpoint, got 1 "
-        "(to change data, set checkpoint.exclude_from_loading to ['dataloader'])."
-    )
+    refused.match(r"^dataloader\.dataset_path must hold the data of the checkpoint \(1 files, .*exclude_from_loading")
 
 
 # Worker processes

@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -11,12 +12,32 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from monarch_titan.data.documents import JsonLines
-from monarch_titan.data.text_files import Corpus, check_dataset_path, find_files
+from monarch_titan.data.documents import Unusable
+from monarch_titan.data.sources import check_files
+from monarch_titan.data.text_files import Corpus, Cursor
+
+
+def check_dataset_path(path, encoding="utf-8"):
+    check_files(path, encoding, [])
+
+
+def read(path, encoding="utf-8", *, epoch=0, start=0, **shard):
+    """Position -> document."""
+    cursor = Cursor(epoch=epoch, document=start)
+    documents = Corpus(str(path), encoding).read(cursor, **shard)
+    return {cursor.document: document for _, document in documents}  # noqa: B035 (the cursor moves)
 
 
 def texts(path, **where):
-    return [text for _, _, text in Corpus(str(path)).read(**where)]
+    return [text for text in read(path, **where).values() if isinstance(text, str)]
+
+
+def defects(path, **where):
+    return {row: str(each) for row, each in read(path, **where).items() if isinstance(each, Unusable)}
+
+
+def find_files(path):
+    return [Path(file.path) for file in Corpus(path).files]
 
 
 def write_jsonl(file, documents):
@@ -41,7 +62,7 @@ def mixed(tmp_path):
 
 
 def test_checking_a_path_loads_neither_torch_nor_monarch():
-    code = "import sys, monarch_titan.data.text_files; assert not {'torch', 'monarch', 'pyarrow'} & set(sys.modules)"
+    code = "import sys, monarch_titan.data.sources; assert not {'torch', 'monarch', 'pyarrow'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
@@ -81,7 +102,7 @@ def test_other_encodings_are_asked_for_and_never_guessed(tmp_path, name, content
         check_dataset_path(str(tmp_path))
     assert f"{where.format(tmp_path)}: name its encoding in dataloader.encoding." in str(refused.value)
     check_dataset_path(str(tmp_path), "cp1252")
-    ((_, _, text),) = Corpus(str(tmp_path), "cp1252").read()
+    (text,) = texts(tmp_path, encoding="cp1252")
     assert text.endswith("caf\u00e9")
 
 
@@ -100,7 +121,7 @@ def test_jsonl_line_is_a_document_and_blank_lines_are_not(tmp_path):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_carriage_returns_alone_end_lines_too(tmp_path, encoding):
-    documents = [f"caf\u00e9 {number}" for number in range(JsonLines.SIZE + 3)]
+    documents = [f"caf\u00e9 {number}" for number in range(1027)]
     rows = ["no JSON", "", *(json.dumps({"text": text}, ensure_ascii=False) for text in documents), ""]
     file, same = tmp_path / "a.jsonl", tmp_path / "b.jsonl"
     file.write_bytes("\r".join(rows).encode(encoding))
@@ -108,7 +129,7 @@ def test_carriage_returns_alone_end_lines_too(tmp_path, encoding):
     check_dataset_path(str(file))
     assert texts(file, epoch=1) == texts(same, epoch=1)
     assert texts(file) == documents
-    assert str(Corpus(str(file)).why_unusable(0)) == f"{str(file)!r} line 1 is not JSON: 'no JSON'"
+    assert defects(file)[0] == f"{str(file)!r} line 1 is not JSON: 'no JSON'"
 
 
 @pytest.mark.parametrize(
@@ -123,16 +144,8 @@ def test_carriage_returns_alone_end_lines_too(tmp_path, encoding):
 def test_positions_in_files_that_were_always_read_stay(tmp_path, content, documents, read):
     """Checkpoints hold them, so carriage returns end lines only where nothing could be read before."""
     (tmp_path / "a.jsonl").write_bytes(content)
-    assert len(Corpus(str(tmp_path))) == documents
+    assert Corpus(str(tmp_path)).count(10) == documents
     assert texts(tmp_path) == read
-
-
-def test_long_jsonl_is_read_in_blocks(tmp_path):
-    documents = [f"document {number}" for number in range(2 * JsonLines.SIZE + 3)]
-    file = write_jsonl(tmp_path / "a.jsonl", documents)
-    file.write_text(file.read_text().replace("\n", "\n\n"))
-    assert texts(file) == documents
-    assert [block.documents for block in JsonLines.blocks(file)] == [1024, 1024, 3]
 
 
 @pytest.mark.parametrize("type_", [pa.string(), pa.large_string(), pa.dictionary(pa.int32(), pa.string())])
@@ -143,16 +156,16 @@ def test_parquet_row_is_a_document(tmp_path, type_):
 
 def test_only_row_groups_of_the_shard_are_read(tmp_path, monkeypatch):
     file = write_parquet(tmp_path / "a.parquet", list("abcdef"), row_group_size=1)
-    corpus, read = Corpus(str(file)), []
+    groups = []
     read_row_group = pq.ParquetFile.read_row_group
 
     def spy(self, index, **options):
-        read.append(index)
+        groups.append(index)
         return read_row_group(self, index, **options)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", spy)
-    assert list(corpus.read(start=1, shard=1, num_shards=3)) == [(1, 1, "b"), (4, 4, "e")]
-    assert read == [1, 4]
+    assert read(file, start=1, shard=1, num_shards=3) == {1: "b", 4: "e"}
+    assert groups == [1, 4]
 
 
 # Finding files
@@ -164,7 +177,7 @@ def test_folder_is_searched_in_sorted_order(mixed):
 
 def test_hidden_empty_and_unknown_files_are_left_out(tmp_path):
     (tmp_path / ".git").mkdir()
-    for name in (".git/a.txt", ".b.txt", "c.txt", "d.bin"):
+    for name in (".git/a.txt", ".b.txt", "c.txt", "d.pdf"):
         (tmp_path / name).write_text(name)
     (tmp_path / "e.txt").touch()
     assert [file.name for file in find_files(str(tmp_path))] == ["c.txt"]
@@ -194,25 +207,23 @@ def test_later_epochs_have_the_same_documents_in_another_order(mixed):
 
 
 def test_order_of_an_epoch_is_the_same_in_every_process(mixed):
-    code = "from monarch_titan.data.text_files import Corpus; print(list(Corpus(sys.argv[1]).read(epoch=7)))"
+    code = "from monarch_titan.data.text_files import *; print(list(Corpus(sys.argv[1]).read(Cursor(epoch=7))))"
     command = [sys.executable, "-c", f"import sys; {code}", str(mixed)]
     outputs = [
         subprocess.run(command, check=True, capture_output=True, text=True, env={**os.environ, "PYTHONHASHSEED": seed})
         for seed in "12"
     ]
-    assert outputs[0].stdout == outputs[1].stdout == f"{list(Corpus(str(mixed)).read(epoch=7))}\n"
+    assert outputs[0].stdout == outputs[1].stdout == f"{list(Corpus(str(mixed)).read(Cursor(epoch=7)))}\n"
 
 
 @settings(deadline=None)  # a busy machine is no failure
 @given(epoch=st.integers(0, 3), start=st.integers(0, 9), num_shards=st.integers(1, 11))
 def test_shards_are_disjoint_and_complete(tmp_path_factory, epoch, start, num_shards):
     file = tmp_path_factory.mktemp("corpus") / "a.jsonl"
-    corpus = Corpus(str(write_jsonl(file, "abcdefghi")))
-    shards = [
-        list(corpus.read(epoch=epoch, start=start, shard=shard, num_shards=num_shards)) for shard in range(num_shards)
-    ]
-    assert all(place % num_shards == shard for shard in range(num_shards) for place, *_ in shards[shard])
-    assert sorted(document for shard in shards for document in shard) == list(corpus.read(epoch=epoch))[start:]
+    write_jsonl(file, "abcdefghi")
+    shards = [read(file, epoch=epoch, start=start, shard=shard, num_shards=num_shards) for shard in range(num_shards)]
+    assert all(place % num_shards == shard for shard in range(num_shards) for place in shards[shard])
+    assert sorted(item for shard in shards for item in shard.items()) == list(read(file, epoch=epoch).items())[start:]
 
 
 # Mistakes
@@ -223,7 +234,7 @@ def assert_refused(path, message):
         check_dataset_path(path)
     assert str(refused.value) == message
     with pytest.raises(ValueError) as refused:
-        list(Corpus(path).read())
+        Corpus(path).count(10)
     assert str(refused.value) == message
 
 
@@ -248,23 +259,14 @@ def test_missing_path_is_refused():
     )
 
 
-def test_unknown_kind_of_file_is_refused(tmp_path):
-    (tmp_path / "a.bin").write_text("a")
-    assert_refused(
-        f"{tmp_path}/a.bin",
-        "dataloader.dataset_path must name a folder or a file that ends in one of .jsonl, .md, .parquet, .py, .txt, "
-        f"got '{tmp_path}/a.bin'.",
-    )
-
-
-@pytest.mark.parametrize("path", ["", "/b.txt"], ids=["folder", "file"])
+@pytest.mark.parametrize("path", ["", "/b.txt", "/a.pdf"], ids=["folder", "empty", "unknown"])
 def test_nothing_to_read_is_refused(tmp_path, path):
-    (tmp_path / "a.bin").write_text("a")
+    (tmp_path / "a.pdf").write_text("a")
     (tmp_path / "b.txt").touch()
     assert_refused(
         f"{tmp_path}{path}",
-        "dataloader.dataset_path must hold a file that is not empty and ends in one of .jsonl, .md, .parquet, .py, "
-        f".txt, got '{tmp_path}{path}'.",
+        "dataloader.dataset_path must hold a file that is not empty and ends in one of .bin, .jsonl, .md, .npy, "
+        f".parquet, .py, .txt (text and .jsonl also with .bz2, .gz, .xz, .zst, .zstd), got '{tmp_path}{path}'.",
     )
 
 
@@ -298,18 +300,12 @@ def test_unusable_documents_are_left_out_and_told(tmp_path):
     file.write_text(file.read_text() + "\n7\n")
     write_parquet(tmp_path / "b.parquet", ["b", None, "", "c"], row_group_size=3)
     check_dataset_path(str(tmp_path))
-    corpus = Corpus(str(tmp_path))
-    for epoch in (0, 1):
-        left_out = {}
-        read = list(corpus.read(epoch=epoch, leave_out=left_out.__setitem__))
-        assert sorted(text for _, _, text in read) == ["a"] * 1500 + ["b", "c"]
-        assert {row: str(why) for row, why in left_out.items()} == {
-            1500: f"'{file}' line 1502 is not a JSON object with a field \"text\": '7'",
-            1502: f"'{tmp_path}/b.parquet' row 2 has no string in \"text\" but null",
-            1503: f"'{tmp_path}/b.parquet' row 3 is empty",
-        }
-    assert [str(corpus.why_unusable(row)) for row in left_out] == [str(why) for why in left_out.values()]
-    assert corpus.why_unusable(1501) is None
+    assert texts(tmp_path) == sorted(texts(tmp_path, epoch=1)) == ["a"] * 1500 + ["b", "c"]
+    assert defects(tmp_path) == {
+        1500: f"'{file}' line 1502 is not a JSON object with a field \"text\": '7'",
+        1502: f"'{tmp_path}/b.parquet' row 2 has no string in \"text\" but null",
+        1503: f"'{tmp_path}/b.parquet' row 3 is empty",
+    }
 
 
 def test_parquet_without_a_text_column_is_refused(tmp_path):

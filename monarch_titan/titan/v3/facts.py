@@ -20,6 +20,7 @@ def _dataset(section: str, loader: Any) -> Dataset:
         path=getattr(loader, "dataset_path", None),
         encoding=getattr(loader, "encoding", ""),
         infinite=getattr(loader, "infinite", True),
+        sources=getattr(loader, "sources", []),
     )
 
 

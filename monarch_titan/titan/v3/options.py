@@ -112,7 +112,8 @@ def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozense
         config, modes = base_config(base), checkpointing_modes()
     kinds = [mode for mode in modes.values() if dataclasses.is_dataclass(mode)]
     mode_paths = [f"activation_checkpoint.{path}" for mode in kinds for path in ["mode", *paths(mode())]]
-    return frozenset([*paths(config), *mode_paths, *paths({name: section() for name, section in SECTIONS.items()})])
+    own = {name: section() for name, section in SECTIONS.items()} | {"dataloader": CLASSES.local_text()}
+    return frozenset([*paths(config), *mode_paths, *paths(own)])
 
 
 def extra_keys(config: Any) -> dict[str, dict[str, str]]:
@@ -193,7 +194,10 @@ def select_components(config: Any, content: Mapping[str, Any], classes: Classes 
         local = isinstance(loader, classes.local_text)
         if dataset is None or local == (dataset == LOCAL_TEXT):
             return loader
-        return classes.derive(loader, classes.streamed_text if local else classes.local_text)
+        if local:
+            return classes.derive(loader, classes.streamed_text)
+        # TorchTitan's interleaved loaders have a field "sources" of another type.
+        return dataclasses.replace(classes.derive(loader, classes.local_text), sources=[])
 
     config.dataloader = loader_for(config.dataloader, _lookup(content, "dataloader.dataset"))
     if (dataset := _lookup(content, "validator.dataloader.dataset")) is not None:

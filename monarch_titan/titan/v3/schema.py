@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 
 SOURCES = "e61d181520829b8af64944a6474c1e84"
@@ -361,6 +362,8 @@ class FluxValidator(Validator):
 @dataclass(kw_only=True, slots=True)
 class LocalTextDataLoader(ParallelAwareDataloader):
     dataset: str = ""
+    sources: list[Source] = field(default_factory=list)
+    indexed: bool = False
     encoding: str = ""
     infinite: bool = False
 

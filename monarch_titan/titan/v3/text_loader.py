@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import BaseTokenizer
 
-from monarch_titan.data.documents import UTF_8
+from monarch_titan.data.content import UTF_8
+from monarch_titan.options.data import Source
 from monarch_titan.titan.local_text import open_texts
 
 
@@ -23,10 +24,14 @@ class LocalTextDataLoader(ParallelAwareDataloader):
     @dataclass(kw_only=True, slots=True)
     class Config(ParallelAwareDataloader.Config):
         dataset: str = "local_text"
-        """Always ``local_text``. ``dataset_path`` is a ``.txt``, ``.md`` or ``.py`` file (one document), a ``.jsonl``
-        file (one document per line, in the field "text"), a ``.parquet`` file (one document per row, in the column
-        "text") or a folder of such files. It defaults to the sources of Python's standard library.
-        """
+        """Always ``local_text``. ``dataset_path`` is a file, a folder or a pattern, with text, JSON Lines, Parquet
+        or token files. It defaults to the sources of Python's standard library."""
+
+        sources: list[Source] = field(default_factory=list)
+        """Several paths with weights, instead of ``dataset_path``. In a file: ``[[data.sources]]``."""
+
+        indexed: bool = False
+        """Use the document order of checkpoints without a fingerprint of the files. A continued run sets it."""
 
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""

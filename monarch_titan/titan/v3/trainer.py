@@ -21,8 +21,9 @@ from torchtitan.distributed.utils import set_pg_timeouts
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan.checkpoint_checks import DOCUMENTS, recorded
+from monarch_titan.titan.checkpoint_checks import recorded
 from monarch_titan.titan.hugging_face import find_experts
+from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
@@ -61,7 +62,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         """The options to store with checkpoints. ``config`` itself changes during training."""
         super().__init__(config)
         if isinstance(self.dataloader, LocalTextDataLoader):
-            self.recorded_options[DOCUMENTS] = self.dataloader.texts.documents
+            self.recorded_options |= data_record(self.dataloader.texts)
         self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
         if isinstance(self.checkpointer, Checkpointer):
             find_experts(getattr(self.checkpointer, "sd_adapter", None))

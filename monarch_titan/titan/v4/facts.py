@@ -21,7 +21,8 @@ def _optional(path: str, default: Any) -> Any:
 def _dataset(section: str, loader: Any) -> Dataset:
     name, path = datasets.name_and_path(loader)
     encoding, repeat = getattr(loader, "encoding", ""), getattr(loader, "repeat", True)
-    return Dataset(section=section, name=name, path=path, encoding=encoding, infinite=repeat)
+    sources = getattr(loader, "sources", [])
+    return Dataset(section=section, name=name, path=path, encoding=encoding, infinite=repeat, sources=sources)
 
 
 def _microbatch(config: Any) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -16,9 +16,10 @@ from torchtitan.components.data.loader import BaseDataLoader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch
 from torchtitan.models.deepseek_v3.mtp import get_mtp_token_counts
 
-from monarch_titan.data.documents import UTF_8
-from monarch_titan.data.text_dataset import Sample, Tokenizer
+from monarch_titan.data.content import UTF_8
+from monarch_titan.data.packing import Sample, Tokenizer
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.data import Source
 from monarch_titan.titan.local_text import open_texts
 
 
@@ -34,8 +35,12 @@ class LocalTextDataLoader(BaseDataLoader):
         dataset: str = "local_text"
         """Always ``local_text``."""
         dataset_path: str | None = None
-        """A ``.txt``, ``.md``, ``.py``, ``.jsonl`` or ``.parquet`` file, or a folder of such files. It defaults to the
+        """A file, a folder or a pattern, with text, JSON Lines, Parquet or token files. It defaults to the
         sources of Python's standard library."""
+        sources: list[Source] = field(default_factory=list)
+        """Several paths with weights, instead of ``dataset_path``. In a file: ``[[data.sources]]``."""
+        indexed: bool = False
+        """Use the document order of checkpoints without a fingerprint of the files. A continued run sets it."""
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
         repeat: bool = True

@@ -26,7 +26,8 @@ from torchtitan.distributed.utils import set_pg_timeouts
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan.checkpoint_checks import DOCUMENTS, recorded
+from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
@@ -108,7 +109,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
             config.validator.steps = self.validator.config.steps = -1
             self.validator.dl_config.repeat = False
         if isinstance(self.dataloader, LocalTextDataLoader):
-            self.recorded_options[DOCUMENTS] = self.dataloader.texts.documents
+            self.recorded_options |= data_record(self.dataloader.texts)
         self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
 
     def _build_engine(self, engine_cls: Any, config: Any, **runtime: Any) -> Any:

@@ -1,0 +1,97 @@
+"""The order of documents for runs whose checkpoints hold a document count instead of a fingerprint of the files.
+
+It differs from ``Corpus`` in three ways: it ignores compressed and token files, a plain text of any size is one
+document, and later epochs shuffle the blocks of all files together. That needs an index, which takes one pass over
+every ``.jsonl`` file at each start.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from monarch_titan.data.documents import DATASET_PATH, Block, Document, ReadOptions, parse_json_line
+from monarch_titan.data.listing import list_paths
+from monarch_titan.data.text_files import TO_CHANGE_DATA, Cursor, shard_rows, shuffled
+from monarch_titan.data.text_formats import JsonLines, Parquet, WholeText
+
+BLOCK_LINES = 1024
+
+
+class _Entry(NamedTuple):
+    """A block in the index: a whole text, a row group, or ``size`` bytes of JSON Lines from line ``line`` on."""
+
+    file: WholeText | Parquet | str
+    documents: int
+    start: int = 0
+    """Number of the row group, or byte offset of the lines."""
+    size: int = 0
+    line: int = 1
+
+
+class IndexedCorpus:
+    """All documents under a path, with the methods of ``Corpus``. A document's key is its position in epoch 0."""
+
+    def __init__(self, path: str | None, encoding: str) -> None:
+        self.path, self.options = path, ReadOptions(option=DATASET_PATH, encoding=encoding)
+        self._entries = [entry for file in list_paths(path, self.options) for entry in self._index(file)]
+        self._first = [0, *itertools.accumulate(entry.documents for entry in self._entries)]
+        self.fingerprint = self._first[-1]
+        """The number of documents, including unusable ones."""
+
+    def _index(self, path: str) -> Iterator[_Entry]:
+        suffix = os.path.splitext(path)[1].lower()
+        if suffix not in (".jsonl", ".md", ".parquet", ".py", ".txt") or not os.path.getsize(path):
+            return
+        if suffix == ".jsonl":
+            yield from self._index_lines(path)
+        elif suffix == ".parquet":
+            file = Parquet(path, self.options)
+            yield from (_Entry(file, rows, group) for group, rows in enumerate(file.rows))
+        else:
+            yield _Entry(WholeText(path, self.options), 1)
+
+    def _index_lines(self, path: str) -> Iterator[_Entry]:
+        file, indices = JsonLines(path, self.options), itertools.count()
+        start, first, count, end = 0, 1, 0, 0
+        ranges = iter(lambda: file.lines(next(indices)), None)
+        for line, content in enumerate(itertools.chain.from_iterable(ranges), start=1):
+            end += len(content)
+            count += not content.isspace()
+            if count == BLOCK_LINES:
+                yield _Entry(path, count, start, end - start, first)
+                start, first, count = end, line + 1, 0
+        if count:
+            yield _Entry(path, count, start, end - start, first)
+
+    def _block(self, entry: _Entry) -> Block:
+        if not isinstance(entry.file, str):
+            return entry.file.block(entry.start)
+        file = JsonLines(entry.file, self.options)
+        lines = enumerate(io.BytesIO(file.read(entry.start, entry.size)), start=entry.line)
+        rows = [(content, f"{file.where} line {line}") for line, content in lines if not content.isspace()]
+        return Block(len(rows), lambda row: parse_json_line(*rows[row]))
+
+    def require_same(self, saved: object) -> None:
+        if saved != self.fingerprint:
+            rule = f"hold the {saved} documents of the checkpoint"
+            raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")
+
+    def count(self, limit: int) -> int:
+        return min(limit, self.fingerprint)
+
+    def read(self, cursor: Cursor, shard: int = 0, num_shards: int = 1) -> Iterator[tuple[int, Document]]:
+        cursor.first = 0
+        for number in shuffled(len(self._entries), cursor.epoch or None):
+            entry, block = self._entries[number], None
+            for row in shard_rows(cursor, entry.documents, shard, num_shards):
+                block = block or self._block(entry)
+                yield self._first[number] + row, block.read(row)
+            cursor.first += entry.documents
+        cursor.document, cursor.token = self.fingerprint, 0
+
+    def is_at_end(self, cursor: Cursor) -> bool:
+        return cursor.document == self.fingerprint

@@ -1,0 +1,177 @@
+"""The documents of one source as samples of a fixed length.
+
+Documents are tokenized and concatenated, and the stream is cut every ``seq_len`` tokens. Each position predicts the
+next token *in its own document*, so a document of n tokens gives n - 1 positions::
+
+    documents    [B a b c E] [B d E]         B begins a document and E ends it
+    input         B a b c     B d            cut into samples of seq_len = 4:  B a b c | B d ...
+    labels        a b c E     d E
+    positions     0 1 2 3     0 1
+
+Positions count from the start of the document or of the sample, whichever is later, so they stay below ``seq_len``,
+the length of TorchTitan's RoPE cache, and attention masks find every document by its 0.
+
+Nothing is buffered between samples, so the whole state is a cursor. Its size does not depend on the data, and resuming
+tokenizes only one document again.
+
+An unusable document, such as a null value, is skipped and reported once. So is a document that has crashed its process
+twice during tokenization. If more than a tenth of the documents are broken, training fails.
+
+Each document is tokenized by one shard only. Fewer documents than shards would leave shards without data, so then every
+shard tokenizes all documents and takes sample ``k`` if ``k % num_shards`` is its number.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeAlias
+
+import numpy
+import torch
+
+from monarch_titan.data.documents import Document, Tokens, Unusable
+from monarch_titan.data.indexed_corpus import IndexedCorpus
+from monarch_titan.data.skipped_rows import CrashMarker
+from monarch_titan.data.text_files import Corpus, Cursor
+
+# Maximum share of broken documents among those read, and the minimum count that the share is applied to.
+MAX_BROKEN_SHARE, MIN_DOCUMENTS = 0.1, 1000
+
+MAX_EMPTY_EPOCHS = 100
+"""Consecutive epochs in which a shard may get only unusable documents. In a small source, that happens by chance."""
+
+Sample: TypeAlias = tuple[dict[str, torch.Tensor], torch.Tensor]
+
+logger = logging.getLogger(__name__)
+
+
+class Tokenizer(Protocol):
+    """The part of TorchTitan's tokenizers that the dataset uses."""
+
+    def encode(self, text: str, /, *, add_bos: bool, add_eos: bool) -> list[int]: ...
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Reader:
+    """The process that reads a source: a rank, or one of its workers."""
+
+    shard: int
+    num_shards: int
+    crash_marker: CrashMarker | None
+    on_skip: Callable[[int, str], None]
+    """Called with the position of an unusable document in epoch 0, and the reason."""
+
+
+def _pack(pieces: Tokens) -> Sample:
+    """Build one sample from pieces of documents. Each piece has one more token than positions."""
+    return {
+        "input": torch.from_numpy(numpy.concatenate([piece[:-1] for piece in pieces])),
+        "positions": torch.from_numpy(numpy.concatenate([numpy.arange(len(piece) - 1) for piece in pieces])),
+    }, torch.from_numpy(numpy.concatenate([piece[1:] for piece in pieces]))
+
+
+class PackedSource:
+    """One source and the position of its next sample. The arguments are those of ``LocalTextDataset``."""
+
+    def __init__(self, corpus: Corpus | IndexedCorpus, tokenizer: Tokenizer, seq_len: int, *, infinite: bool) -> None:
+        self.corpus, self.cursor = corpus, Cursor()
+        self._tokenizer, self._seq_len, self.infinite = tokenizer, seq_len, infinite
+        self._samples = 0
+        """Samples packed so far, including those of other shards if all shards read all documents."""
+        self._usable = self._broken = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position of the next sample."""
+        key = "documents" if isinstance(self.corpus, IndexedCorpus) else "files"
+        return dataclasses.asdict(self.cursor) | {"samples": self._samples, key: self.corpus.fingerprint}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue at a position. Raises ConfigError if the data has changed."""
+        if "documents" in state and not isinstance(self.corpus, IndexedCorpus):
+            self.corpus = IndexedCorpus(self.corpus.path, self.corpus.options.encoding)
+        self.corpus.require_same(state.get("documents", state.get("files")))
+        self.cursor = Cursor(**{field.name: state.get(field.name, 0) for field in dataclasses.fields(Cursor)})
+        self._samples = state["samples"]
+
+    def next_epoch(self) -> None:
+        """Move to the start of the next epoch."""
+        self.cursor = Cursor(epoch=self.cursor.epoch + 1)
+
+    def samples(self, reader: Reader) -> Iterator[Sample]:
+        """Yield a reader's samples, advancing the cursor past each sample first."""
+        if self.corpus.count(reader.num_shards) == reader.num_shards:
+            yield from self._pack_documents(reader, reader.shard, reader.num_shards)
+            return
+        for sample in self._pack_documents(reader, 0, 1):
+            if (self._samples - 1) % reader.num_shards == reader.shard:
+                yield sample
+
+    def _pack_documents(self, reader: Reader, shard: int, num_shards: int) -> Iterator[Sample]:
+        pieces: Tokens = []
+        missing = self._seq_len
+        for ids in self._unread_ids(reader, shard, num_shards):
+            start = 0
+            while take := min(len(ids) - 1 - start, missing):
+                pieces.append(ids[start : start + take + 1])
+                self.cursor.token += take
+                start, missing = start + take, missing - take
+                if not missing:
+                    self._samples += 1
+                    yield _pack(pieces)
+                    pieces, missing = [], self._seq_len
+
+    def _unread_ids(self, reader: Reader, shard: int, num_shards: int) -> Iterator[numpy.ndarray]:
+        """Yield the ids of each document from the cursor on, if there are at least two."""
+        option, empty_epochs = self.corpus.options.option, 0
+        while empty_epochs <= MAX_EMPTY_EPOCHS:
+            for key, document in self.corpus.read(self.cursor, shard, num_shards):
+                used = self.cursor.token
+                for ids in self._tokens(reader, key, document):
+                    positions = max(0, len(ids) - 1)
+                    if used < positions:
+                        empty_epochs = 0
+                        yield ids[used:]
+                    used = max(0, used - positions)
+            if not self.infinite:
+                return
+            empty_epochs += 1
+            self.next_epoch()
+            if self.cursor.epoch == 1 and reader.shard == 0:
+                logger.info(f"All of {option} has been read; it is read again in random order.")
+        raise self.corpus.options.error(
+            "hold documents of two tokens or more", f"none in shard {shard} of {num_shards}"
+        )
+
+    def _tokens(self, reader: Reader, key: int, document: Document) -> Tokens:
+        """Return the ids of a document, or skip it. Raises ConfigError if too many documents are broken."""
+        tokens = self._tokenize(reader.crash_marker, key, document) if isinstance(document, str) else document
+        if not isinstance(tokens, Unusable):
+            self._usable += 1
+            return tokens
+        if self.cursor.epoch == 0:
+            reader.on_skip(self.cursor.document, str(tokens))
+            logger.warning(f"Skipped: {tokens}")
+        self._broken += tokens.broken
+        read = self._usable + self._broken
+        if self._broken > MAX_BROKEN_SHARE * max(read, MIN_DOCUMENTS):
+            rule = "hold documents of which at most a tenth are broken"
+            raise self.corpus.options.error(rule, f"{self._broken} of {read} read: {tokens}")
+        return []
+
+    def _tokenize(self, marker: CrashMarker | None, key: int, text: str) -> Tokens | Unusable:
+        where = f"document {self.cursor.document} of {self.corpus.options.option}"
+        if marker is not None:
+            if key in marker.fatal_rows:
+                return Unusable(where, "has crashed its process twice")
+            marker.note(key)
+        tokens: Tokens | Unusable
+        try:
+            tokens = [numpy.array(self._tokenizer.encode(text, add_bos=True, add_eos=True), dtype=numpy.int64)]
+        except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
+            tokens = Unusable(where, f"cannot be tokenized: {error!r}")
+        if marker is not None:
+            marker.note(-1)
+        return tokens

@@ -1,0 +1,225 @@
+"""Plain text, JSON Lines and Parquet files as blocks of documents.
+
+The blocks of a text file are byte ranges of a fixed size, moved to the next line end, so they need no index. Positions
+in checkpoints depend on the sizes in this module.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import itertools
+import re
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.data.content import PART, UTF_8, Content
+from monarch_titan.data.documents import Block, ReadOptions, Unusable, decode, parse_json_line, valid_text
+
+WHOLE_TEXT = 2**22
+"""Bytes up to which a plain text is one document. Tokenizers need about a hundred times the size of their input."""
+
+TEXT_BLOCK = 2**18
+"""Approximate bytes of the documents into which a longer text is cut."""
+
+JSON_BLOCK = 2**20
+
+LONGEST_LINE = 2**28
+"""Bytes at which a line of JSON is cut off, which makes it unusable."""
+
+CHECKED_LINES = 8
+"""Lines checked before a run, at each of several offsets."""
+
+CUTS = (rb"\n\r?\n", rb"\n", rb" ", rb"(?=[^\x80-\xbf])")
+"""Places to cut a long text, best first: after a paragraph, a line, a word or a character."""
+
+
+class WholeText:
+    """An uncompressed file that is one document. Only the shard that owns the document opens it."""
+
+    def __init__(self, path: str, options: ReadOptions) -> None:
+        self._path, self._options = path, options
+        self.blocks: int | None = 1
+
+    def block(self, index: int, line: int | None = None) -> Block:
+        path, where = Path(self._path), repr(self._path)
+        return Block(1, lambda _: valid_text(decode(path.read_bytes(), self._options.encoding, where), where))
+
+    def check(self) -> None:
+        with open(self._path, "rb") as file:
+            start = file.read(PART)
+        text = decode(start, self._options.encoding, repr(self._path), whole=len(start) < PART)
+        if isinstance(text, Unusable):
+            raise self._options.error("hold text", text)
+
+
+class CutText:
+    """A long or compressed plain text, with one document per block."""
+
+    def __init__(self, path: str, options: ReadOptions) -> None:
+        self._where, self._options, self._content = repr(path), options, Content(path, options.encoding)
+        self.blocks = None if self._content.size is None else -(-self._content.size // TEXT_BLOCK)
+
+    def block(self, index: int, line: int | None = None) -> Block | None:
+        if self.blocks is not None:
+            return Block(1, lambda _: self._piece(index))
+        length = len(self._content.read(index * TEXT_BLOCK, TEXT_BLOCK + 1)) if self._whole is None else 0
+        if index and not length:
+            return None
+        damage = self._content.damage if length <= TEXT_BLOCK else ""
+        return Block(1, lambda _: Unusable(self._where, damage) if damage else self._piece(index))
+
+    @functools.cached_property
+    def _whole(self) -> bytes | None:
+        """The content of a stream that is short enough to be one document."""
+        if self.blocks is not None:
+            return None
+        start = self._content.read(0, WHOLE_TEXT + 1)
+        return start if len(start) <= WHOLE_TEXT else None
+
+    def _piece(self, index: int) -> str | Unusable:
+        content, where = self._whole, self._where
+        if content is None:
+            content = self._content.read(index * TEXT_BLOCK, 2 * TEXT_BLOCK)
+            start = _first_cut(content[:TEXT_BLOCK]) if index else 0
+            content = content[start : TEXT_BLOCK + _first_cut(content[TEXT_BLOCK:])]
+            where += f" from byte {index * TEXT_BLOCK + start}"
+        return valid_text(decode(content, UTF_8, where), where)
+
+    def check(self) -> None:
+        start = self._content.read(0, PART)
+        text = decode(start, UTF_8, self._where, whole=len(start) < PART)
+        if self._content.damage:
+            text = Unusable(self._where, self._content.damage)
+        if isinstance(text, Unusable):
+            raise self._options.error("hold text", text)
+
+
+def _first_cut(content: bytes) -> int:
+    """Return the offset of the best cut in a block. A cut at its end would leave the last piece empty."""
+    found = (re.search(cut, content) for cut in CUTS)
+    return next((match.end() for match in found if match and match.end() < len(content)), len(content))
+
+
+class JsonLines:
+    """A file with one document per line. A block has the lines that begin in its byte range, except blank ones."""
+
+    def __init__(self, path: str, options: ReadOptions) -> None:
+        self.where, self._options, self._content = repr(path), options, Content(path, options.encoding)
+        self.blocks = None if self._content.size is None else -(-self._content.size // JSON_BLOCK)
+        self._returns = self._ends_in_returns()
+
+    def _ends_in_returns(self) -> bool:
+        """Return whether lines end in a bare carriage return, and the file would otherwise be one unusable line."""
+        for size in (PART, WHOLE_TEXT):
+            start = self._content.read(0, size)
+            if start.partition(b"\n")[2].strip():
+                return False
+        if b"\r" not in start:
+            return False
+        first = next((line for line in start.splitlines() if line.strip()), b"")
+        return isinstance(parse_json_line(first, ""), str) or isinstance(parse_json_line(start, ""), Unusable)
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return a byte range, with line feeds as line ends."""
+        content = self._content.read(offset, size)
+        return content.replace(b"\r", b"\n") if self._returns else content
+
+    def lines(self, index: int) -> list[bytes] | None:
+        """Return the lines that begin in a block's range, or None if the range is beyond the end."""
+        before = min(index, 1)  # the byte before the range tells whether a line begins with it
+        offset, length, size = index * JSON_BLOCK - before, JSON_BLOCK + before, JSON_BLOCK + PART
+        content = self.read(offset, size)
+        if index and len(content) <= before:
+            return None
+        start = content.find(b"\n", 0, length - 1) + 1 if index else 0
+        if index and not start:
+            return []
+        while not (end := content.find(b"\n", length - 1) + 1) and len(content) == size < LONGEST_LINE:
+            size *= 2
+            content = self.read(offset, size)
+        return io.BytesIO(content[start : end or None]).readlines()
+
+    def block(self, index: int, line: int | None = None) -> Block | None:
+        if (lines := self.lines(index)) is None:
+            return None
+        rows = [number for number, content in enumerate(lines) if not content.isspace()]
+        origin = f" after byte {index * JSON_BLOCK}" if line is None and index else ""
+        damage = self._content.damage
+        if damage and len(self.read(index * JSON_BLOCK, JSON_BLOCK + 1)) > JSON_BLOCK:
+            damage = ""  # only the last block reports it
+
+        def read(row: int) -> str | Unusable:
+            if row == len(rows):
+                return Unusable(self.where, damage)
+            return parse_json_line(lines[rows[row]], f"{self.where} line {(line or 0) + rows[row] + 1}{origin}")
+
+        return Block(len(rows) + bool(damage), read, len(lines))
+
+    def check(self) -> None:
+        first, blocks = None, self.blocks or 3
+        for index in sorted({blocks * part // 3 for part in range(3)}):
+            if (block := self.block(index)) is None:
+                break
+            for start in (block.documents * part // 3 for part in range(3)):
+                for document in map(block.read, range(start, block.documents)[:CHECKED_LINES]):
+                    if not isinstance(document, Unusable):
+                        return
+                    first = first or document
+        if first is not None:
+            raise self._options.error('hold JSON objects with a string field "text", one per line', first)
+
+
+class Parquet:
+    """A file with one document per row, and one block per row group. Raises ConfigError for another schema."""
+
+    def __init__(self, path: str, options: ReadOptions) -> None:
+        # pyarrow takes a quarter of a second to import, and the other formats do not need it.
+        from pyarrow.types import is_dictionary, is_large_string, is_string, is_string_view
+
+        self._path, self._options = path, options
+        with self._open() as parquet:
+            schema, metadata = parquet.schema_arrow, parquet.metadata
+        if "text" not in schema.names:
+            columns = ", ".join(schema.names) or "none"
+            raise options.error('hold a column "text" in every .parquet file', f"{path!r} with columns: {columns}")
+        kind = schema.field("text").type
+        value = kind.value_type if is_dictionary(kind) else kind
+        if not (is_string(value) or is_large_string(value) or is_string_view(value)):
+            raise options.error('hold strings in the column "text" of every .parquet file', f"{path!r} with {kind}")
+        self.rows = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
+        """Number of rows in each group."""
+        self._first = list(itertools.accumulate(self.rows, initial=1))
+        self.blocks: int | None = len(self.rows)
+
+    @contextlib.contextmanager
+    def _open(self) -> Generator[Any]:
+        from pyarrow import ArrowException
+        from pyarrow.parquet import ParquetFile
+
+        try:
+            with ParquetFile(self._path) as parquet:
+                yield parquet
+        except (ArrowException, OSError) as error:
+            if getattr(error, "errno", None) is not None or isinstance(error, MemoryError):
+                raise
+            reason = str(error).splitlines()[0].rstrip(".")
+            raise self._options.error(
+                "hold Parquet data in every .parquet file", f"{self._path!r}: {reason}"
+            ) from error
+
+    def block(self, index: int, line: int | None = None) -> Block:
+        @functools.cache
+        def column() -> Any:
+            with self._open() as parquet:
+                return parquet.read_row_group(index, columns=["text"]).column("text")
+
+        def read(row: int) -> str | Unusable:
+            return valid_text(column()[row].as_py(), f"{self._path!r} row {self._first[index] + row}")
+
+        return Block(self.rows[index], read)
+
+    def check(self) -> None:
+        """Do nothing: opening the file has checked its schema."""

@@ -1,0 +1,174 @@
+"""Files of token ids as blocks of documents: Megatron's ``.bin`` with ``.idx``, and NumPy arrays.
+
+Ranges are read, not mapped, so resident memory does not grow and a failing file system raises OSError, not SIGBUS.
+Positions in checkpoints depend on the sizes in this module.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import struct
+
+import numpy
+
+from monarch_titan.data.documents import Block, DataFile, Document, ReadOptions, Unusable
+
+BLOCK_DOCUMENTS = 1024
+
+PIECE = 2**16
+"""Approximate tokens of the pieces into which a flat array is cut. Each piece goes to one shard."""
+
+WHOLE_ARRAY = 2**20
+"""Tokens up to which a flat array is one piece."""
+
+CHECKED_DOCUMENTS = 8
+
+MEGATRON_HEADER = struct.Struct("<9sQBQQ")
+MEGATRON_MAGIC = b"MMIDIDX\0\0"
+MEGATRON_TYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
+
+
+def _read(path: str, dtype: numpy.dtype | str, offset: int, count: int) -> numpy.ndarray:
+    """Return ``count`` integers from a byte offset as int64."""
+    with open(path, "rb") as file:
+        file.seek(offset)
+        return numpy.frombuffer(file.read(count * numpy.dtype(dtype).itemsize), dtype).astype(numpy.int64)
+
+
+def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> Unusable | None:
+    """Return the defect of ids that the embedding could not look up."""
+    wrong = ids[(ids < 0) | (ids >= options.vocab_size)] if options.vocab_size is not None else ()
+    if not len(wrong):
+        return None
+    return Unusable(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")
+
+
+def _check_start(file: DataFile, options: ReadOptions) -> None:
+    if file.blocks and (block := file.block(0)) is not None:
+        for document in map(block.read, range(min(block.documents, CHECKED_DOCUMENTS))):
+            if isinstance(document, Unusable):
+                raise options.error("hold ids of the tokenizer in hf_assets_path", document)
+
+
+class Megatron:
+    """A ``.bin`` file with its index, as ``megatron.core.datasets.indexed_dataset`` writes them.
+
+    After its header, the index has the length of each sequence (int32), the byte offset of each sequence (int64), and
+    the first sequence of each document followed by the number of sequences (int64).
+
+    Raises ConfigError if the files are incomplete or do not belong together.
+    """
+
+    def __init__(self, path: str, index: str, options: ReadOptions) -> None:
+        self._path, self._index, self._options = path, index, options
+        with open(index, "rb") as file:
+            header = file.read(MEGATRON_HEADER.size).ljust(MEGATRON_HEADER.size, b"\xff")
+        magic, version, code, self._sequences, bounds = MEGATRON_HEADER.unpack(header)
+        self._offsets_at = MEGATRON_HEADER.size + 4 * self._sequences
+        self._bounds_at = self._offsets_at + 8 * self._sequences
+        complete = os.path.getsize(index) >= self._bounds_at + 8 * bounds
+        if (magic, version) != (MEGATRON_MAGIC, 1) or code not in MEGATRON_TYPES or not complete:
+            raise options.error("hold a complete Megatron index of integers in every .idx file", repr(index))
+        self._dtype, self._size = numpy.dtype(MEGATRON_TYPES[code]), 0
+        if self._sequences:
+            (length,) = _read(index, "<i4", self._offsets_at - 4, 1).tolist()
+            self._size = self._offset(self._sequences - 1) + length * self._dtype.itemsize
+        if (size := os.path.getsize(path)) != self._size:
+            raise options.error(
+                "hold .bin files of the size in their index", f"{path!r} with {size} of {self._size} bytes"
+            )
+        # A writer that never ends a document leaves only sequences.
+        self._grouped = bounds > 1
+        self._documents = bounds - 1 if self._grouped else self._sequences
+        self.blocks: int | None = -(-self._documents // BLOCK_DOCUMENTS)
+
+    def _offset(self, sequence: int) -> int:
+        if sequence == self._sequences:
+            return self._size
+        return int(_read(self._index, "<i8", self._offsets_at + 8 * sequence, 1)[0])
+
+    def block(self, index: int, line: int | None = None) -> Block:
+        first = index * BLOCK_DOCUMENTS
+        return Block(min(BLOCK_DOCUMENTS, self._documents - first), lambda row: self._document(first + row))
+
+    def _document(self, number: int) -> Document:
+        where, first, last = f"{self._path!r} document {number}", number, number + 1
+        if self._grouped:
+            first, last = _read(self._index, "<i8", self._bounds_at + 8 * number, 2).tolist()
+        start, end = map(self._offset, (first, last)) if 0 <= first <= last <= self._sequences else (-1, -1)
+        if not 0 <= start <= end <= self._size:
+            return Unusable(where, "has a damaged entry in the index")
+        ids = _read(self._path, self._dtype, start, (end - start) // self._dtype.itemsize)
+        return _defect(ids, self._options, where) or [ids]
+
+    def check(self) -> None:
+        _check_start(self, self._options)
+
+
+class TokenArray:
+    """A ``.npy`` file, or little-endian ids without a header. A document ends at an EOS token or with a matrix row.
+
+    Raises ConfigError for other content.
+    """
+
+    def __init__(self, path: str, options: ReadOptions) -> None:
+        self._path, self._options = path, options
+        self._dtype, self._start, self._shape = self._layout()
+        length = self._shape[0]
+        if len(self._shape) == 2:
+            self._pieces = length
+        else:
+            self._pieces = -(-length // PIECE) if length > WHOLE_ARRAY else min(length, 1)
+        self.blocks: int | None = -(-self._pieces // BLOCK_DOCUMENTS)
+
+    def _layout(self) -> tuple[numpy.dtype, int, tuple[int, ...]]:
+        """Return the type of the ids, the byte offset of the first one, and the shape."""
+        path, options, magic = self._path, self._options, numpy.lib.format.MAGIC_PREFIX
+        with open(path, "rb") as file:
+            has_header = file.read(len(magic)) == magic
+        if not has_header:
+            if options.dtype is None:
+                remedy = 'for bare ids, set dtype = "uint16" or "uint32" in [[data.sources]]'
+                raise options.error("hold token files with a NumPy header or an .idx file", f"{path!r}: {remedy}")
+            dtype, size = numpy.dtype(options.dtype).newbyteorder("<"), os.path.getsize(path)
+            if size % dtype.itemsize:
+                raise options.error(f"hold whole {options.dtype} ids", f"{path!r} with {size} bytes")
+            return dtype, 0, (size // dtype.itemsize,)
+        try:
+            array = numpy.lib.format.open_memmap(path, mode="r")
+        except ValueError as error:
+            raise options.error("hold complete arrays of integers", f"{path!r}: {str(error).rstrip('.')}") from error
+        if array.dtype.kind not in "iu" or array.ndim not in (1, 2) or not array.flags.c_contiguous:
+            rule = "hold integer arrays of one or two dimensions in C order"
+            raise options.error(rule, f"{path!r} with {array.dtype} of shape {list(array.shape)}")
+        flat = array.ndim == 1 or 1 in array.shape
+        return array.dtype, array.offset, (array.size,) if flat else array.shape
+
+    def block(self, index: int, line: int | None = None) -> Block:
+        first = index * BLOCK_DOCUMENTS
+        return Block(min(BLOCK_DOCUMENTS, self._pieces - first), functools.partial(self._piece, first))
+
+    def _ids(self, first: int, count: int) -> numpy.ndarray:
+        return _read(self._path, self._dtype, self._start + first * self._dtype.itemsize, count)
+
+    def _piece(self, first: int, row: int) -> Document:
+        number = first + row
+        if len(self._shape) == 2 or self._pieces == 1:
+            offset = number * self._shape[-1]
+            ids = self._ids(offset, self._shape[-1])
+        else:
+            offset = number * PIECE
+            ids = self._ids(offset, min(2 * PIECE, self._shape[0] - offset))
+            # Neighbors share one token, so that a cut inside a long document loses no prediction.
+            start = self._first_end(ids[:PIECE]) if number else 0
+            ids = ids[start : PIECE + self._first_end(ids[PIECE:]) + 1]
+        documents = numpy.split(ids, numpy.flatnonzero(ids == self._options.eos_id) + 1)
+        return _defect(ids, self._options, f"{self._path!r} after token {offset}") or documents
+
+    def _first_end(self, ids: numpy.ndarray) -> int:
+        """Return the index of the first EOS token, or 0 without one."""
+        return int((ids == self._options.eos_id).argmax()) if len(ids) else 0
+
+    def check(self) -> None:
+        _check_start(self, self._options)

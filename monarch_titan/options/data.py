@@ -1,0 +1,50 @@
+"""The tables ``[[data.sources]]``, which are the option ``sources`` of the dataloader of ``local_text``."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+from typing import Literal
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import SourcedValue, merge, nested
+
+
+@dataclass(kw_only=True, slots=True)
+class Source:
+    """One part of a mixture of local data."""
+
+    path: str
+    """A file, a folder or a pattern such as ``tokens/train_*.bin``."""
+
+    weight: float = 1.0
+    """Share of the trained tokens, relative to the other weights. With 0, the source is not read."""
+
+    encoding: str | None = None
+    """Encoding of text without a byte order mark. Default: ``dataloader.encoding``."""
+
+    dtype: Literal["uint16", "uint32"] | None = None
+    """Type of the ids in token files that have neither a header nor an index."""
+
+
+def with_dataloader_sources(given: SourcedValue) -> SourcedValue:
+    """Move ``data.sources`` to ``dataloader.sources`` and select ``local_text``. Raises ConfigError if both are set."""
+    data = given.value.get("data")
+    if data is None or not isinstance(data.value, dict) or "sources" not in data.value:
+        return given
+    sources, loader = data.value["sources"], given.value.get("dataloader")
+    if loader is not None and isinstance(loader.value, dict):
+        if "sources" in loader.value and loader.value["sources"].value:
+            raise ConfigError(f"{sources.where}: data.sources is short for dataloader.sources; set only one of them.")
+        if (dataset := loader.value.get("dataset")) is not None and dataset.value != "local_text":
+            rule = 'dataloader.dataset must be "local_text" with data.sources'
+            raise ConfigError(f"{dataset.where}: {rule}, got {dataset.plain()!r}.")
+    tables = {name: item for name, item in given.value.items() if name != "data"}
+    if others := {name: item for name, item in data.value.items() if name != "sources"}:
+        tables["data"] = dataclasses.replace(data, value=others)  # a user's trainer may have such a section
+    for key, value in (("dataset", "local_text"), ("dataset_path", "null")):
+        default = nested(key, dataclasses.replace(sources, value=value, text=None))
+        tables["dataloader"] = merge(default, tables.get("dataloader", default))
+    if isinstance(options := tables["dataloader"].value, dict):
+        tables["dataloader"] = dataclasses.replace(tables["dataloader"], value=options | {"sources": sources})
+    return dataclasses.replace(given, value=tables)
