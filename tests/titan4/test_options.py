@@ -332,3 +332,12 @@ def test_refusals_take_one_line(file, arguments, message):
     with pytest.raises(ConfigError, match=message) as refusal:
         check(load(file(EXPERTS), *arguments.split()))
     assert "\n" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("base", [OLD, NEW])
+def test_data_sources_select_local_text_and_are_written_back(file, base):
+    tables = '[[data.sources]]\npath = "a"\nweight = 3\n[[data.sources]]\npath = "b"\ndtype = "uint16"\n'
+    config = load(file(base + tables), "data.sources.1.weight=2")
+    data = titan.facts(config).data
+    assert (data.name, data.path, [source.weight for source in data.sources]) == ("local_text", None, [3, 2])
+    assert load(file(to_toml(config))).dataloader == config.dataloader
