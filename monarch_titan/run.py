@@ -25,6 +25,7 @@ from monarch_titan.control import requests
 from monarch_titan.control.checkpoints import ResumePoint, ledger, step_folder
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.event_backlog import merge_backlogs
 from monarch_titan.control.event_log import EventLog
 from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
 from monarch_titan.control.faults import Injector
@@ -37,6 +38,8 @@ from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.estimate.job import check_memory
 from monarch_titan.launch import manifests, own_job
 from monarch_titan.launch.gpu_variables import set_gpu_environment
+from monarch_titan.launch.leases import Lease, end_previous_run, keeping_hosts
+from monarch_titan.launch.session import monarch_timeouts
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.monitor.report import print_report
@@ -100,13 +103,24 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     folder = Path(config.dump_folder).absolute()
     folder.mkdir(parents=True, exist_ok=True)
     with terminable(), _lock_folder(folder, config.monarch.kubernetes.grace_seconds):
-        checkpoint = resume_point(config, folder)
-        if checkpoint.step:
-            saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
-            titan.check_continued(config, step_folder(saved, checkpoint.step))
+        with keeping_hosts(folder):
+            _wait_for_previous_hosts(folder, quiet=not observers)
+            checkpoint = resume_point(config, folder)
+            if checkpoint.step:
+                saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
+                titan.check_continued(config, step_folder(saved, checkpoint.step))
         observers = [*build_observers(config, folder), *observers]
         _write_config(resolved, folder / "config.toml")
         return _run_with_event_log(config, folder, checkpoint, observers)
+
+
+def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
+    """Let trainers that outlived their controller save and stop, and collect their events."""
+    if Lease.all(folder) and not quiet:
+        with messages() as output:
+            print("waiting for the hosts of the previous controller to save and stop", file=output)
+    end_previous_run(folder)
+    merge_backlogs(folder)
 
 
 def planned(config: MonarchTrainer.Config) -> list[str]:
@@ -229,6 +243,8 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
     """Train to the end; raises RunFailed or Interrupted."""
     monarch, checkpoints = config.monarch, titan.facts(config).checkpoints
     forks = monarch.fork_server is not False and monarch.scheduler == "local"
+    if monarch.scheduler != "local":
+        os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
     upstream.set_monarch_environment(forks=monarch.fork_server is not False, here=monarch.scheduler == "local")
     from monarch_titan.launch.launcher import launcher, tls_environment
 
@@ -255,6 +271,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
             find_checkpoint=functools.partial(_newest_checkpoint, config, folder, began) if alone else None,
             without_state=set(range(monarch.shards)) - set(checkpoint.replicas) if checkpoint.step else (),
             spares=monarch.spares,
+            hosted_lighthouse=monarch.scheduler != "local",
             max_replicas=monarch.shards,
             ledger=_ledger(config, folder, checkpoint),
         )

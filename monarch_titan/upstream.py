@@ -65,8 +65,7 @@ LOCAL_START_TIMEOUTS = dict.fromkeys(
     ),
     "5m",
 )
-"""Startup timeouts when all processes are on this host. Monarch's 30 s is too short for many ranks on few cores. Remote
-hosts keep the default: a process that fails during startup is noticed immediately, but a failed host is not."""
+"""Startup timeouts when all processes are on this host. Monarch's 30 s is too short for many ranks on few cores."""
 
 TORCHFT_ENVIRONMENT = (
     "TORCHFT_MANAGER_PORT",
@@ -89,6 +88,24 @@ CONTEXT_PARALLEL_BLOCK = 128
 
 TLS = "HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA"
 """Variables that name the certificate files for Monarch 0.7's ``tls`` addresses."""
+
+
+def monarch_cluster_timeouts(*, cut: float, save: float) -> dict[str, str]:
+    """Return the variables with which Monarch 0.7 outlasts an absent controller. Host agents detect failures instead.
+
+    Monarch queues and resends messages, but ends their sender when one of these timeouts expires.
+
+    Args:
+        cut: seconds for which messages may be delayed.
+        save: further seconds for which actors must survive without the controller.
+    """
+    answers = ("GET_PROC_STATE", "GET_ACTOR_STATE", "PROC_SPAWN", "ACTOR_SPAWN")
+    lives = ("HYPERACTOR_MESSAGE_DELIVERY_TIMEOUT", "HYPERACTOR_CHANNEL_RECONNECT_TIMEOUT", ORPHAN_TIMEOUT)
+    return {
+        **{f"HYPERACTOR_MESH_{name}_MAX_IDLE": f"{cut:.0f}s" for name in answers},
+        **dict.fromkeys(lives, f"{cut + save:.0f}s"),
+        WATCHDOG_TIMEOUT: f"{2 * cut + save:.0f}s",  # a poll waits for two answers
+    }
 
 
 def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import logging
 import os
 from collections.abc import Callable
@@ -15,12 +16,14 @@ import monarch.actor
 
 from monarch_titan.actors.forkserver import ForkServer, ForkServerError
 from monarch_titan.actors.lighthouse import LighthouseProcess
+from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.addresses import host_port
-from monarch_titan.control.contracts import Allocation, Launch
+from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
 from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted
+from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 
 if TYPE_CHECKING:
@@ -66,6 +69,7 @@ class MonarchCluster:
         self._fork_server = ForkServer(["monarch_titan.actors.preload"], folder / "forkserver.log") if forks else None
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
+        self._hosted = None if config.monarch.scheduler == "local" else HostedLighthouse(launcher.address)
 
     async def __aenter__(self) -> MonarchCluster:
         if self._fork_server is not None:
@@ -99,26 +103,34 @@ class MonarchCluster:
     # Calls from the controller ---------------------------------------------------------------------------------------
 
     async def allocate(self, name: str) -> MeshAllocation:
-        return await self._launcher.allocate(name)
+        hosts = await self._launcher.allocate(name)
+        if self._hosted is not None:
+            self._hosted.offer(hosts)
+        return hosts
 
     async def launch(self, launch: Launch, hosts: Allocation) -> ReplicaProcesses:
         return await self._start(hosts, launch, spare=None)
 
     async def launch_spare(self, number: int, hosts: Allocation) -> ReplicaProcesses:
-        return await self._start(hosts, None, spare=number)
+        if isinstance(started := await first_result(self._start(hosts, None, spare=number), hosts.lost()), str):
+            raise HostsLost(started)
+        return started
 
     async def _start(self, allocation: Allocation, launch: Launch | None, spare: int | None) -> ReplicaProcesses:
         hosts = cast("MeshAllocation", allocation)  # it came from allocate()
         setup = Setup(
             config=self._pickled,
-            lighthouse=self._lighthouse_address,
+            lighthouse="" if self._hosted else _url(self._launcher.address, self._lighthouse_port),
+            controller_timeout_seconds=self._config.monarch.controller_timeout_seconds,
             stall_timeout_seconds=self._config.monarch.recovery.stall_timeout_seconds,
             spare=spare,
             dump_folder=self._folder,
             log_bytes=self._config.monarch.log_megabytes * 10**6,
             probes=tuple(hosts.probes),
         )
-        processes = ReplicaProcesses(hosts, self._config.monarch.procs_per_host, self._exits, self._stop_later)
+        processes = ReplicaProcesses(
+            hosts, self._config.monarch.procs_per_host, self._exits, self._stop_later, self._hosted
+        )
         async with self._starting:
             await processes.start(await self._starter.command(hosts), setup, launch, self._port)
         return processes
@@ -128,23 +140,26 @@ class MonarchCluster:
         self._stopping.add(stopping)
         stopping.add_done_callback(self._stopping.discard)
 
-    @property
-    def _lighthouse_address(self) -> str:
-        return f"http://{host_port(self._launcher.address, self._lighthouse_port)}"
+    async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
+        launch = functools.partial(self._launch_lighthouse, attempt, replicas_needed)
+        if self._hosted is None:
+            return await launch(None)
+        await self._hosted.start(attempt, launch)
+        return self._hosted
 
-    async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseProcess:
+    async def _launch_lighthouse(self, attempt: int, needed: int, hosts: MeshAllocation | None) -> LighthouseProcess:
         options = self._config.monarch.lighthouse
         options = dataclasses.replace(options, max_join_wait_ms=self._config.monarch.join_timeout_ms)
-        lighthouse = await LighthouseProcess.launch(
-            await self._starter.command(),
-            self._launcher.address,
-            self._lighthouse_port,
-            replicas_needed,
-            options,
-            self._exits,
-        )
-        self._log(LighthouseStarted(address=self._lighthouse_address, attempt=attempt, pid=lighthouse.pid))
+        address, port = (self._launcher.address, self._lighthouse_port) if hosts is None else (hosts.address, 0)
+        lighthouse = LighthouseProcess(await self._starter.command(hosts), self._exits, hosts)
+        await lighthouse.start(address, port, needed, options)
+        url = _url(address, lighthouse.port)
+        self._log(LighthouseStarted(address=url, attempt=attempt, pid=lighthouse.pid, host=lighthouse.host))
         return lighthouse
+
+
+def _url(address: str, port: int) -> str:
+    return f"http://{host_port(address, port)}"
 
 
 class ProcessStarter:

@@ -1,7 +1,8 @@
 """The host agent, which a scheduler runs on each host of a replica to start processes for the controller.
 
-The agent connects to the controller, so a job's hosts need not be known in advance. Both ends send heartbeats. If the
-controller is lost, the agent kills the replica's processes, keeps its fork server and waits for a new controller.
+The agent connects to the controller, so a job's hosts need not be known in advance. Training continues while the
+controller is unreachable. If it has died or stays away, the trainers save a checkpoint. The agent then kills them,
+keeps its fork server and waits for a new controller.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import secrets
 import signal
 import socket
 import subprocess
@@ -16,22 +18,26 @@ import sys
 import time
 from collections.abc import Generator
 from pathlib import Path
+from typing import Any
 
 import psutil
 
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.actors.orphans import LocalRanks
 from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.actors.process_exit import watched
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.files import lossy
-from monarch_titan.control.timeouts import CONNECT_SECONDS, CONTROLLER_WAIT_SECONDS
+from monarch_titan.control.timeouts import CONTROLLER_WAIT_SECONDS
 from monarch_titan.float8 import compiled
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.contracts import ADDRESS, job_owner, reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.interfaces import NoInterface
+from monarch_titan.launch.leases import Lease, starting_stamp
+from monarch_titan.launch.session import AgentSession, Session, monarch_timeouts
 
 
 async def serve(folder: Path, job: str | None) -> int:
@@ -42,6 +48,7 @@ async def serve(folder: Path, job: str | None) -> int:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
+    starting = starting_stamp(folder)
     try:
         while not stop.is_set():
             if (connected := await _connect(folder)) is not None:
@@ -51,6 +58,8 @@ async def serve(folder: Path, job: str | None) -> int:
                     print(time.strftime("%X"), reason, flush=True)
                 last_reason = reason
                 last_connected = time.monotonic()
+            elif (stamp := starting_stamp(folder)) != starting:
+                starting, last_connected = stamp, time.monotonic()
             elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
                 print(f"no controller answered for {CONTROLLER_WAIT_SECONDS:g} s, see {folder}/hosts.json", flush=True)
                 return 1
@@ -65,8 +74,7 @@ async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] |
     if (endpoint := ControllerEndpoint.read(folder)) is None:
         return None
     try:
-        connecting = asyncio.open_connection(endpoint.address, endpoint.port)
-        return AgentConnection(*await asyncio.wait_for(connecting, CONNECT_SECONDS)), endpoint
+        return await endpoint.connect(), endpoint
     except OSError:
         return None
 
@@ -83,11 +91,13 @@ class HostAgent:
         log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
         self._fork_server: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
         self._gpus = GpuCheck()
+        self._session = ""
+        """Name of the latest session with a controller."""
 
     async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
         try:
-            connection.send(word=endpoint.token, **identity(self._job))
+            connection.send(word=endpoint.token, previous=self._session, **identity(self._job))
             request = await connection.receive()
             if "release" in request:
                 return None
@@ -99,13 +109,9 @@ class HostAgent:
             if fault is not None:
                 connection.send(ill=fault)
                 return fault
-            address = connection.local_address
-            with (
-                ProbeServer(address, request.get("network")) as server,
-                _worker(address, environment | server.environment) as (port, worker),
-            ):
-                connection.send(address=address, port=port, start=start, devices=devices, probe=server.probe)
-                return await self._follow_orders(connection, worker)
+            with ProbeServer(connection.local_address, request.get("network")) as server:
+                ready = {"start": start, "devices": devices, "probe": server.probe}
+                return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
         except NoInterface as error:
             connection.send(ill=error.fault)
             return str(error)
@@ -113,6 +119,33 @@ class HostAgent:
             return f"the controller: {lost}"
         finally:
             connection.close()
+
+    async def _run_session(
+        self,
+        connection: AgentConnection,
+        endpoint: ControllerEndpoint,
+        request: dict[str, Any],
+        environment: dict[str, str],
+        ready: dict[str, Any],
+    ) -> str | None:
+        """Start Monarch's worker, report this host as ``ready`` and follow orders. Raises ConnectionLost."""
+        # A controller of an older release sends neither key.
+        self._session, timeout = request.get("session") or secrets.token_hex(8), request.get("timeout", 0)
+        address, lease = connection.local_address, Lease(self._folder, self._session)
+        ranks = LocalRanks(self._folder, lease)
+
+        async def save(reason: str) -> None:
+            print(time.strftime("%X"), f"the controller: {reason}; the trainers save and stop", flush=True)
+            await ranks.save()
+
+        async with ranks.listening() as variables:
+            with lease.held(), _worker(address, environment | variables | monarch_timeouts(timeout)) as (port, worker):
+                connection.send(address=address, port=port, **ready)
+                session = AgentSession(
+                    connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save
+                )
+                with contextlib.closing(session):
+                    return await self._follow_orders(session, worker)
 
     async def _prepare(
         self, address: str, forks: bool | None, alone: bool, tls: dict[str, str]
@@ -137,7 +170,7 @@ class HostAgent:
             self.close()
             return environment, [sys.executable]
 
-    async def _follow_orders(self, connection: AgentConnection, worker: subprocess.Popen[bytes]) -> str | None:
+    async def _follow_orders(self, connection: Session, worker: subprocess.Popen[bytes]) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
         with contextlib.ExitStack() as stack:
             ends = {
@@ -172,7 +205,7 @@ class HostAgent:
                 for task in (*waits, *reporters):
                     task.cancel()
 
-    async def _report_exit(self, connection: AgentConnection, pid: int) -> None:
+    async def _report_exit(self, connection: Session, pid: int) -> None:
         """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()

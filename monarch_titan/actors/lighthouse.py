@@ -1,9 +1,10 @@
-"""The process that runs the lighthouse, TorchFT's quorum server, on the controller's host."""
+"""The process that runs the lighthouse, TorchFT's quorum server."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+from datetime import timedelta
 from typing import Any
 
 from monarch.actor import Actor, concurrent_endpoint, this_host
@@ -13,55 +14,80 @@ from monarch_titan import upstream
 from monarch_titan.actors.process_exit import (
     ActorDied,
     ProcessExits,
+    awaited,
     pid_namespace,
     stop_mesh,
 )
+from monarch_titan.actors.relay import Relay
+from monarch_titan.control.tasks import first_result
+from monarch_titan.control.timeouts import TELL_SECONDS
+from monarch_titan.launch.contracts import MeshAllocation, reserved_port
 from monarch_titan.options.sections import Lighthouse
 
 
 class LighthouseProcess:
     """The controller's handle on a LighthouseActor."""
 
-    def __init__(self, proc: Any, actor: Any, exits: ProcessExits, pid: int) -> None:
-        self._proc, self._actor, self._exits, self.pid = proc, actor, exits, pid
+    host: str
+    """Name of the cluster host that runs it; empty on the controller's host."""
+    pid: int
+    port: int
 
-    @classmethod
-    async def launch(
-        cls, command: Any, hostname: str, port: int, min_replicas: int, options: Lighthouse, exits: ProcessExits
-    ) -> LighthouseProcess:
-        """Start a lighthouse at ``hostname:port`` with a bootstrap command."""
-        proc = this_host().spawn_procs(name="lighthouse", bootstrap_command=command)
-        actor = proc.spawn("lighthouse", LighthouseActor)
+    def __init__(self, command: Any, exits: ProcessExits, hosts: MeshAllocation | None = None) -> None:
+        """Spawn the process with a bootstrap command, on the first of ``hosts`` or beside the controller."""
+        self._exits, self._hosts = exits, hosts
+        host = this_host() if hosts is None else hosts.hosts.slice(**dict.fromkeys(hosts.hosts.extent.labels, 0))
+        self._proc = host.spawn_procs(name="lighthouse", bootstrap_command=command)
+        self._actor: Any = self._proc.spawn("lighthouse", LighthouseActor)
+
+    async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> None:
+        """Start the server at ``hostname:port``; port 0 selects a free one. Stops the process if that fails."""
         try:
-            await actor.start.call_one(hostname, port, min_replicas, options)
-            _, pid = await actor.process.call_one()
-            exits.watch([pid])
+            self.port = await self._actor.start.call_one(hostname, port, min_replicas, options)
+            namespace, self.pid = await self._actor.process.call_one()
+            self.host = "" if self._hosts is None else namespace.partition(" ")[0]
+            self._exits.watch([self.pid])
         except BaseException:
-            await stop_mesh(proc)
+            await self.stop()
             raise
-        return cls(proc, actor, exits, pid)
+
+    async def admit(self) -> int:
+        """Return a port through which one replica reaches the server."""
+        return await self._actor.admit.call_one()
+
+    def shut_out(self, port: int) -> None:
+        """Close a port from ``admit``, in the background."""
+        closing = asyncio.ensure_future(awaited(self._actor.shut_out.call_one(port)))
+        closing.add_done_callback(lambda closed: closed.cancelled() or closed.exception())  # run() reports a death
 
     async def run(self) -> str:
         """Wait until the process dies, and return the cause."""
         try:
-            await self._exits.run_actor(self._actor)
+            await self._exits.run_actor(self._actor, self._hosts)
         except ActorDied as death:
             return str(death)
         return "it returned"
 
     async def stop(self) -> None:
-        await stop_mesh(self._proc)
+        if self._hosts is None:
+            await stop_mesh(self._proc)
+        else:
+            await first_result(self._hosts.lost(), stop_mesh(self._proc))
 
 
 class LighthouseActor(Actor):
     """Holds a ``LighthouseServer`` for as long as its process lives."""
 
     @concurrent_endpoint
-    async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> None:
-        """Listen on ``port``: on loopback only for a local run, else on all interfaces."""
+    async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> int:
+        """Listen on loopback only for a local run, else on all interfaces. Return the port."""
         from torchft.coordination import LighthouseServer
 
         setproctitle("monarch-titan: lighthouse")
+        if not port:
+            port, self.reserved = reserved_port()
+        self.hostname, self.port = hostname, port
+        self.relays: dict[int, Relay] = {}
         self.server = LighthouseServer(
             bind=f"{hostname if hostname == upstream.LOOPBACK else '[::]'}:{port}",
             min_replicas=min_replicas,
@@ -69,6 +95,32 @@ class LighthouseActor(Actor):
             quorum_tick_ms=options.quorum_tick_ms,
             heartbeat_timeout_ms=options.heartbeat_timeout_ms,
         )
+        return port
+
+    @concurrent_endpoint
+    async def admit(self) -> int:
+        """Open a relay to the server, and return its port."""
+        if not self.relays:
+            self._delay_quorum()
+        relay = Relay()
+        relay.route((upstream.LOOPBACK, self.port))
+        port = await relay.listen(self.hostname)
+        self.relays[port] = relay
+        return port
+
+    def _delay_quorum(self) -> None:
+        """Send one heartbeat of a member that never joins, so that no quorum forms until it expires.
+
+        Otherwise the first replicas to find a moved lighthouse would leave the others behind.
+        """
+        from torchft.coordination import LighthouseClient
+
+        LighthouseClient(f"http://{upstream.LOOPBACK}:{self.port}", timedelta(seconds=TELL_SECONDS)).heartbeat("start")
+
+    @concurrent_endpoint
+    async def shut_out(self, port: int) -> None:
+        """Close a relay and its connections."""
+        self.relays.pop(port).close()
 
     @concurrent_endpoint
     async def process(self) -> tuple[str, int]:

@@ -22,6 +22,7 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import collect_flight_records, collect_stacks, hung_rank, silent_ranks
+from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import (
     ActorDied,
     DeadProcess,
@@ -33,12 +34,13 @@ from monarch_titan.actors.process_exit import (
     stop_mesh,
     watched,
 )
+from monarch_titan.actors.relay import Relay
 from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
 from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
-from monarch_titan.control.tasks import cancel
+from monarch_titan.control.tasks import cancel, first_result
 from monarch_titan.control.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
 from monarch_titan.launch.contracts import ADDRESS, MeshAllocation, reserved_port
 
@@ -63,11 +65,19 @@ class ReplicaProcesses:
 
     Args:
         stop_later: stops a mesh in the background.
+        lighthouse: None in a local run, whose lighthouse has a fixed address.
     """
 
     def __init__(
-        self, hosts: MeshAllocation, procs_per_host: int, exits: ProcessExits, stop_later: Callable[[Any], None]
+        self,
+        hosts: MeshAllocation,
+        procs_per_host: int,
+        exits: ProcessExits,
+        stop_later: Callable[[Any], None],
+        lighthouse: HostedLighthouse | None,
     ) -> None:
+        self._lighthouse = lighthouse
+        self._is_spare = False
         self._hosts, self._procs_per_host, self._exits, self._stop_later = hosts, procs_per_host, exits, stop_later
         self._trainers: Any = None
         self._proc: Any = None
@@ -78,6 +88,7 @@ class ReplicaProcesses:
         """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
         mesh, per_host = self._hosts.hosts, {"gpus": self._procs_per_host}
         name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"
+        self._is_spare = launch is None
         self._trainers = mesh.spawn_procs(per_host, name=f"trainers_{name}", bootstrap_command=command)
         try:
             first_host = mesh.slice(**dict.fromkeys(mesh.extent.labels, 0))
@@ -90,13 +101,23 @@ class ReplicaProcesses:
 
     async def run(self) -> Failure | None:
         """Train. Return None once all ranks are released, or why the replica failed."""
-        forwarding = asyncio.create_task(self._forward_remote_exits())
+        return await first_result(self._run(), self._lost_as_spare())
+
+    async def _lost_as_spare(self) -> Failure:
+        """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
+        cause = await self._hosts.lost()
+        return Failure(cause=cause) if self._is_spare else await asyncio.Future()
+
+    async def _run(self) -> Failure | None:
+        background = [asyncio.create_task(self._forward_remote_exits())]
+        if self._lighthouse is not None:
+            background.append(asyncio.create_task(self._lighthouse.serve(self._actor.route.call_one)))
         try:
             root: RootCause | None = await self._exits.run_actor(self._actor, self._hosts)
         except ActorDied as death:
             return Failure(cause=f"its replica actor died: {death}")
         finally:
-            await cancel(forwarding)
+            await cancel(*background)
         if root is None:
             return None
         cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
@@ -118,6 +139,7 @@ class ReplicaProcesses:
 
     async def assign(self, launch: Launch) -> None:
         await awaited(self._actor.assign.call_one(launch))
+        self._is_spare = False
 
     async def tell(self, order: Order) -> None:
         """Send an order, and wait until it is answered or the replica is stopped."""
@@ -167,6 +189,7 @@ class ReplicaActor(Actor):
         self.reports: list[str] = []
         """Monarch's reports of dead processes."""
         self.memory_kills = MemoryKills()
+        self.lighthouse, self.lighthouse_attempt = Relay(), 0
         self.trained = asyncio.Event()
 
     def __supervise__(self, failure: MeshFailure) -> bool:
@@ -186,6 +209,9 @@ class ReplicaActor(Actor):
     @concurrent_endpoint
     async def run(self) -> RootCause | None:
         """Train on all ranks. Return None once all are released, or the root cause of a failure."""
+        if not self.setup.lighthouse:
+            port = await self.lighthouse.listen(upstream.LOOPBACK)
+            self.setup = dataclasses.replace(self.setup, lighthouse=f"http://{upstream.LOOPBACK}:{port}")
         await set_up_rendezvous(self.mesh)
         ranks = self.mesh.flatten("gpus")
         self.trainers = ranks.spawn("trainer", TrainerActor, self.setup, self.launch, self.port)
@@ -335,8 +361,24 @@ class ReplicaActor(Actor):
         )
 
     @concurrent_endpoint
+    async def route(self, attempt: int, address: tuple[str, int]) -> None:
+        """Relay to this lighthouse once all ranks know its attempt, which is part of their quorum ids."""
+        if attempt:
+            await self._tell(LighthouseRestarts(attempt))
+        if attempt == self.lighthouse_attempt:
+            self.lighthouse.route(address)
+
+    @concurrent_endpoint
     async def tell(self, order: Order) -> None:
         """Forward an order to the trainers, and update the launch for trainers that have not started yet."""
+        await self._tell(order)
+
+    async def _tell(self, order: Order) -> None:
+        if isinstance(order, LighthouseRestarts):
+            if order.attempt > self.lighthouse_attempt:
+                self.lighthouse_attempt = order.attempt
+                self.lighthouse.route(None)  # the previous lighthouse may still run on a host that was given up
+            order = LighthouseRestarts(self.lighthouse_attempt)
         match order:
             case RankDied(rank):
                 self._record_exit(rank)

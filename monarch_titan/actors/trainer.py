@@ -22,6 +22,7 @@ from setproctitle import setproctitle
 
 from monarch_titan import titan, upstream
 from monarch_titan.actors.hangs import save_flight_record
+from monarch_titan.actors.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.actors.process_exit import pid_namespace
 from monarch_titan.actors.stacks import enable_dumps
 from monarch_titan.control.contracts import (
@@ -37,8 +38,11 @@ from monarch_titan.control.contracts import (
 )
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.data_positions import KnownPositions, of_rank
+from monarch_titan.control.event_backlog import EventBacklog
+from monarch_titan.control.events import Event, QuorumFormed, Report, TrainerFinished
 from monarch_titan.control.files import Log, lossy
 from monarch_titan.control.tasks import run_in_thread
+from monarch_titan.control.timeouts import RETRANSMIT_SECONDS
 from monarch_titan.errors import one_line
 from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.probe import Probe
@@ -51,6 +55,8 @@ class Setup:
     config: bytes
     """Pickled MonarchTrainer.Config: unpickling imports TorchTitan, which must come after the CPU device."""
     lighthouse: str
+    """URL of the lighthouse. On a cluster it is empty until the ReplicaActor fills in its relay."""
+    controller_timeout_seconds: float
     stall_timeout_seconds: float
     """Heartbeat timeout until the rank's first heartbeat sets another."""
     spare: int | None
@@ -95,6 +101,11 @@ class TrainerActor(Actor):
         self.positions = KnownPositions({} if launch is None else of_rank(launch.positions, self.rank))
         self.context_lock = threading.Lock()
         self.log: Log | None = None
+        self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
+        self.will_save = True
+        """False once this rank has finished or failed, and if checkpoints are off."""
+        self.in_quorum = False
+        """Whether this rank has left a quorum with a state."""
         # build() and train() must share one thread: torch keeps modes of autograd and of device meshes per thread.
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="trainer")
 
@@ -106,7 +117,34 @@ class TrainerActor(Actor):
     @concurrent_endpoint
     async def train(self) -> Cause | None:
         """Train until released. Return the cause of a failure, or None on success."""
-        return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
+        if AGENT_SOCKET in os.environ:
+            self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
+        finally:
+            self.will_save = False
+
+    async def _end_as_orphan(self) -> bool:
+        """Request a final checkpoint in place of the controller. Return whether it is still worth waiting for."""
+        busy = False
+        if self.context is not None and self.will_save:
+            await self._execute(EndEarly())
+            progress = self.context.progress
+            stalled = progress.heartbeat().seconds > self.setup.stall_timeout_seconds  # as without a quorum
+            busy = (self.in_quorum or progress.trained > 0) and not stalled
+        await asyncio.to_thread(self.backlog.write)
+        return busy
+
+    def _report(self, message: Event | Report) -> None:
+        """Send a message to the controller. Never blocks: Monarch queues it while the controller is away."""
+        self.port.send(message)
+        match message:
+            case Event():
+                self.backlog.add(message)
+            case QuorumFormed(has_state=True):
+                self.in_quorum = True
+            case TrainerFinished():
+                self.will_save = False
 
     @concurrent_endpoint
     async def ready(self) -> None:
@@ -128,6 +166,9 @@ class TrainerActor(Actor):
     @concurrent_endpoint
     async def tell(self, order: Order) -> None:
         """Execute an order of the controller. Orders that need a context are ignored until there is one."""
+        await self._execute(order)
+
+    async def _execute(self, order: Order) -> None:
         match order:
             case LighthouseRestarts(attempt):
                 self.lighthouse_attempt = attempt
@@ -167,6 +208,7 @@ class TrainerActor(Actor):
     @concurrent_endpoint
     async def leave_quorum(self) -> None:
         """Stop the heartbeats to the lighthouse, so that a failed replica does not look alive while it shuts down."""
+        self.will_save = False
         if self.context is not None and self.context.leave_quorum is not None:
             await asyncio.to_thread(self.context.leave_quorum)
 
@@ -213,6 +255,7 @@ class TrainerActor(Actor):
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
         config = pickle.loads(self.setup.config)
         config.dump_folder = str(folder)
+        self.will_save = self.will_save and titan.facts(config).checkpoints
         titan.start_logging(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:
@@ -240,7 +283,7 @@ class TrainerActor(Actor):
                 lighthouse_attempt=self.lighthouse_attempt,
                 hostname=os.environ[ADDRESS],
                 dump_folder=str(folder),
-                report=self.port.send,
+                report=self._report,
                 load_step=launch.load_step,
                 heals=launch.heals,
                 peers={peer: addresses[self.rank] for peer, addresses in launch.peers.items()},

@@ -142,6 +142,7 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
         rule = "name an existing file if any option of monarch.tls is set"
         require(not any(tls_files.values()) or Path(file).is_file(), f"monarch.tls.{name}", rule, file)
     positive(monarch, "monarch", "log_megabytes", "max_quorum_wait_seconds")
+    positive(monarch, "monarch", "controller_timeout_seconds")
     positive(monarch.lighthouse, "monarch.lighthouse", "heartbeat_timeout_ms", "quorum_tick_ms")
     if monarch.lighthouse.max_join_wait_ms is not None:
         positive(monarch.lighthouse, "monarch.lighthouse", "max_join_wait_ms")

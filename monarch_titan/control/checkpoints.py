@@ -25,6 +25,7 @@ import os
 import pickle
 import re
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -244,9 +245,9 @@ def _verified(folder: Path, *, read: bool = True) -> list[RankManifest]:
     """Return all ranks' manifests after checking file sizes and, with ``read``, hashes. Raises CheckpointCorrupt."""
     first = read_manifest(folder, 0)
     manifests = [first, *(read_manifest(folder, rank) for rank in range(1, first.ranks))]
-    for manifest in manifests:
-        for name in manifest.files:
-            _verify(folder, manifest, name, read=read)
+    files = [(manifest, name) for manifest in manifests for name in manifest.files]
+    with ThreadPoolExecutor() as pool:  # hashing releases the GIL
+        list(pool.map(lambda file: _verify(folder, *file, read=read), files))
     return manifests
 
 

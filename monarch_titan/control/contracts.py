@@ -169,8 +169,8 @@ class Replica(Protocol):
 class LighthouseServer(Protocol):
     """A started lighthouse."""
 
-    async def run(self) -> str:
-        """Wait until the server dies, and return the cause."""
+    async def run(self) -> str | None:
+        """Wait until the server dies and return the cause, or return None if it has to move to another host."""
 
     async def stop(self) -> None:
         """End the server's process."""
@@ -186,4 +186,4 @@ class Cluster(Launcher, Protocol):
         """Start a hot spare's processes."""
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
-        """Start the quorum server, always at the same address. A quorum requires ``replicas_needed`` replicas."""
+        """Start the quorum server where replicas find it. A quorum requires ``replicas_needed`` replicas."""

@@ -69,6 +69,7 @@ class Controller:
             checkpoints, or there are peers to heal from.
         without_state: replicas that have no part in the checkpoint at ``load_step``.
         spares: number of hot spares.
+        hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them.
         ledger: data positions of the run being continued.
     """
 
@@ -86,9 +87,11 @@ class Controller:
         find_checkpoint: Callable[[], Awaitable[int | None]] | None = None,
         without_state: Collection[int] = (),
         spares: int = 0,
+        hosted_lighthouse: bool = False,
         max_replicas: int | None = None,
         ledger: DataLedger | None = None,
     ) -> None:
+        self._hosted_lighthouse = hosted_lighthouse
         self._replicas_needed = replicas_needed
         self._policy, self._log = policy, log
         self._records = [
@@ -124,7 +127,7 @@ class Controller:
 
     async def run(self) -> None:
         """Return once all replicas have finished and agree. Raises RunFailed if that becomes impossible."""
-        server = await _or_run_fails(self._lighthouse.start())
+        server = None if self._hosted_lighthouse else await _or_run_fails(self._lighthouse.start())
         pending = {asyncio.create_task(task) for task in (self._finish(), *map(self._supervise, self._records))}
         background = {
             asyncio.create_task(task)

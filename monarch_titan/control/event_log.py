@@ -15,7 +15,8 @@ KEEPS_UP_SECONDS = 5.0
 """Maximum wait for an observer to catch up at the end of a run."""
 
 
-def _ends_within_a_line(path: Path) -> bool:
+def ends_within_a_line(path: Path) -> bool:
+    """Return whether a file's last line is incomplete."""
     with path.open("rb") as file:
         file.seek(max(0, path.stat().st_size - 1))
         return file.read() not in (b"", b"\n")
@@ -39,7 +40,7 @@ class EventLog:
         self._reacting: list[Callable[[Event], None]] = []
         self._watching: list[_Watcher] = []
         # A run that ended on a full disk may have left half a line.
-        self._unwritten = bytearray(b"\n" if _ends_within_a_line(path) else b"")
+        self._unwritten = bytearray(b"\n" if ends_within_a_line(path) else b"")
         self._write_failed = False
 
     def __call__(self, event: Event) -> None:

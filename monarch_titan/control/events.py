@@ -70,12 +70,14 @@ class LighthouseStarted(Event):
     address: str
     attempt: int
     pid: int
+    host: str = ""
+    """Name of the cluster host that runs it; empty in a local run."""
 
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LighthouseFailed(Event):
-    """The quorum server failed and restarts at the same address."""
+    """The quorum server failed and restarts."""
 
     cause: str
 
@@ -247,6 +249,25 @@ class HostsLent(Event):
     hosts: list[str]
     devices: list[str] = field(default_factory=list)
     """GPUs of each host, such as ``8 x MI325X``; empty if they were not checked."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ControllerCutOff(Event):
+    """The controller hears fewer than half of its hosts. Replicas keep training, and their events arrive later."""
+
+    silent: int
+    hosts: int
+    timeout_seconds: float
+    """``monarch.controller_timeout_seconds``."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ControllerReconnected(Event):
+    """The controller hears at least half of its hosts again, after a cut of ``seconds``."""
+
+    seconds: float
 
 
 @_kind

@@ -97,6 +97,7 @@ class Injector:
         self._actors: dict[int, int] = {}
         self._hosts: dict[int, list[str]] = {}
         self._lighthouse: int | None = None
+        self._lighthouse_host = ""
         self._steps: dict[int, int] = {}
         self._first_step = asyncio.Event()
         """Set once a replica has reported a step."""
@@ -110,7 +111,7 @@ class Injector:
             case ReplicaFailed() | ReplicaLeft():  # its process ids may soon be reused
                 self._pids.pop(event.replica, None)
             case LighthouseStarted():
-                self._lighthouse = event.pid
+                self._lighthouse, self._lighthouse_host = event.pid, event.host
             case OuterStep(committed=True):
                 self._steps[event.replica] = event.step  # after healing, this is its peers' step
             case Step():
@@ -154,7 +155,9 @@ class Injector:
 
     def _kill(self, pid: int, number: Signals, replica: int | None = None, rank: int | None = None) -> bool:
         try:
-            if replica is None or not (hosts := self._hosts[replica]):
+            if replica is None and self._lighthouse_host:
+                self._send(self._lighthouse_host, pid, number)
+            elif replica is None or not (hosts := self._hosts[replica]):
                 send_here("", pid, number)
             else:
                 self._send(hosts[rank or 0], pid, number)

@@ -42,8 +42,9 @@ class Lighthouse:
         self._min_quorum = self._needed()
         return await self._start(self.attempt, self._min_quorum)
 
-    async def keep(self, server: LighthouseServer) -> None:
-        """Restart the server whenever needed. Never returns; raises after ``max_failures`` failed starts in a row."""
+    async def keep(self, server: LighthouseServer | None) -> None:
+        """Start the server if None, restart it when needed. Raises after ``max_failures`` failed starts in a row."""
+        server = server or await self._start_with_retries()
         while True:
             try:
                 cause = await self._wait_for_end(server)
@@ -51,13 +52,16 @@ class Lighthouse:
                     self._log(LighthouseFailed(cause=cause))
             finally:
                 await finish_uncancelled(server.stop())
-            server = await self._restart()
+            await self._next_attempt()
+            server = await self._start_with_retries()
 
-    async def _restart(self) -> LighthouseServer:
+    async def _next_attempt(self) -> None:
+        self.attempt += 1
+        await self._announce()
+
+    async def _start_with_retries(self) -> LighthouseServer:
         failures = 0
         while True:
-            self.attempt += 1
-            await self._announce()
             try:
                 return await self.start()
             except Exception as error:
@@ -66,6 +70,7 @@ class Lighthouse:
                     raise
                 self._log(LighthouseFailed(cause=f"it cannot be started: {one_line(error)}"))
             await asyncio.sleep(self._policy.delay(failures))
+            await self._next_attempt()
 
     async def _wait_for_end(self, server: LighthouseServer) -> str | None:
         """Wait until the server fails and return the cause, or return None once it must be replaced."""

@@ -110,6 +110,16 @@ async def alongside(run: Awaitable[T], background: Awaitable[None]) -> T:
         await cancel(task, other)
 
 
+async def first_result(*calls: Awaitable[T]) -> T:
+    """Return the result of the call that ends first, the earlier argument in a tie, and cancel the others."""
+    tasks = [asyncio.ensure_future(call) for call in calls]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        await cancel(*tasks)
+
+
 async def broadcast(calls: Iterable[Awaitable[None]]) -> None:
     """Await calls to replicas, ignoring errors: an unreachable replica is failing, and its supervisor reports it."""
     with contextlib.suppress(TimeoutError):

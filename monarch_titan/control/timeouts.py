@@ -19,10 +19,29 @@ PROBE_SECONDS = 0.7
 """Timeout of a TCP probe, which a host's kernel answers however busy its processes are."""
 
 SILENCE_SECONDS = 5.0
-"""Silence after which the connection between a host and the controller is lost. A suspension does not count."""
+"""Silence after which a host reconnects. If the other hosts are still heard, the controller gives it up."""
 
 CONNECT_SECONDS = 3.0
 """Timeout of one attempt to connect to the controller."""
+
+REJOIN_SECONDS = 10.0
+"""Time that a host gets to reconnect after a cut, once half of all hosts have. Hosts also wait this long before they
+save and stop because the controller has died or timed out."""
+
+RETRANSMIT_SECONDS = 180.0
+"""Time that Monarch's connections get to recover after a cut. TCP's retransmissions back off to two minutes."""
+
+LEASE_RENEWAL_SECONDS = 1.0
+"""Interval at which a host without a controller rewrites its lease file in the run's folder."""
+
+LEASE_SECONDS = 30.0
+"""Time without a change of its lease file after which a host without a controller counts as dead."""
+
+ORPHAN_SAVE_SECONDS = 3600.0
+"""Time that trainers without a controller get to save a checkpoint before they are killed."""
+
+POD_REPLACEMENT_SECONDS = 660.0
+"""Longest time that Kubernetes takes by default to replace a controller: eviction from a dead node, then back-off."""
 
 SSH_RECONNECT_SECONDS = 20.0
 """Time that ssh hosts get to connect to a restarted controller before they are started again."""
@@ -30,8 +49,8 @@ SSH_RECONNECT_SECONDS = 20.0
 RECONNECT_SECONDS = 30.0
 """Time that lost hosts get to reconnect before their job is cancelled. New hosts can take hours."""
 
-CONTROLLER_WAIT_SECONDS = 120.0
-"""Time without a controller after which a host is released."""
+CONTROLLER_WAIT_SECONDS = 900.0
+"""Time that an idle host waits for a controller before it is released. Verifying checkpoints does not count."""
 
 GPU_CHECK_SECONDS = 120.0
 """Timeout of a host's GPU check, after which a GPU counts as hung."""
@@ -172,6 +191,11 @@ ORDERS = (
     Order("CONNECT_SECONDS", "SSH_RECONNECT_SECONDS", "a host is started twice"),
     Order("RECONNECT_SECONDS", "CONTROLLER_WAIT_SECONDS", "hosts exit while the controller waits for them"),
     Order("LINK_SECONDS", "LINK_ANSWER_SECONDS", "a broken link is taken for a silent host"),
+    Order("SILENCE_SECONDS", "REJOIN_SECONDS", "hosts are given up after a cut before they try to reconnect"),
+    Order("SILENCE_SECONDS", "monarch.controller_timeout_seconds", "hosts cannot reconnect after a cut"),
+    Order("LEASE_RENEWAL_SECONDS", "LEASE_SECONDS", "hosts are stopped while they save"),
+    Order("SILENCE_SECONDS", "LEASE_SECONDS", "a new controller does not wait for the previous hosts"),
+    Order("POD_REPLACEMENT_SECONDS", "CONTROLLER_WAIT_SECONDS", "a replaced controller finds no hosts"),
     Order("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
     Order(
         "monarch.recovery.stall_timeout_seconds",

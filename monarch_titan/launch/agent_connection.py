@@ -7,6 +7,9 @@ empty object is a heartbeat. The keys are released, because a job can outlive it
 2. Controller: ``start``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
 4. Controller, at any time: ``watch``, ``signal`` or ``release``. Agent: ``pid`` with ``code``, or ``leaves``.
+
+Message 2 also has ``session`` and ``timeout``, and message 1 the ``previous`` session, if any. To continue a session,
+the agent opens with ``word``, ``resume`` and ``received``, and the controller answers ``received``: None if it is over.
 """
 
 from __future__ import annotations
@@ -15,16 +18,23 @@ import asyncio
 import contextlib
 import json
 import math
-import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from monarch_titan.control.files import write_atomically
-from monarch_titan.control.timeouts import EXIT_CODE_SECONDS, HEARTBEAT_SECONDS, PROBE_AFTER_SECONDS, SILENCE_SECONDS
+from monarch_titan.control.timeouts import (
+    CONNECT_SECONDS,
+    EXIT_CODE_SECONDS,
+    HEARTBEAT_SECONDS,
+    PROBE_AFTER_SECONDS,
+    SILENCE_SECONDS,
+)
 from monarch_titan.launch.probe import Probe
+
+if TYPE_CHECKING:
+    from monarch_titan.launch.session import Session
 
 HOSTS_FILE = "hosts.json"
 
@@ -33,14 +43,20 @@ class ConnectionLost(Exception):
     """The connection was closed, broke or timed out; the message says which."""
 
 
+class ConnectionClosed(ConnectionLost):
+    """The other end has closed the connection, or its process has died."""
+
+
 class AgentConnection:
     """One end of the connection. Sends heartbeats until it is closed."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
         self._heartbeats = asyncio.create_task(self._send_heartbeats())
-        self.last_received = time.monotonic()
-        """Monotonic time of the last message or heartbeat."""
+        self.last_received = asyncio.get_running_loop().time()
+        """The event loop's time at the last message or heartbeat."""
+        self.steady_since = self.last_received
+        """Time since which no heartbeat was overdue."""
 
     @property
     def local_address(self) -> str:
@@ -49,35 +65,30 @@ class AgentConnection:
 
     def send(self, **message: Any) -> None:
         """Send a message. Errors are ignored here, because ``receive`` reports a lost connection."""
-        with contextlib.suppress(OSError):
+        if not self._writer.is_closing():
             self._writer.write(json.dumps(message).encode() + b"\n")
 
-    async def receive(self, unreachable: Callable[[], Awaitable[bool]] | None = None) -> dict[str, Any]:
-        """Return the next message. Raises ConnectionLost, or ValueError for a malformed message.
-
-        Args:
-            unreachable: probes the other end when its heartbeat is overdue.
-        """
-        while not (message := json.loads(await self._read_line(unreachable))):
+    async def receive(self) -> dict[str, Any]:
+        """Return the next message. Raises ConnectionLost, or ValueError for a malformed message."""
+        while not (message := json.loads(await self._read_line())):
             pass
         return dict(message)
 
-    async def _read_line(self, unreachable: Callable[[], Awaitable[bool]] | None) -> bytes:
+    async def _read_line(self) -> bytes:
         reading = asyncio.ensure_future(self._reader.readline())
         try:
-            for beat in range(1, 1 + math.ceil(SILENCE_SECONDS / HEARTBEAT_SECONDS)):
+            for _ in range(math.ceil(SILENCE_SECONDS / HEARTBEAT_SECONDS)):  # a suspension counts as one round
                 await asyncio.wait([reading], timeout=HEARTBEAT_SECONDS)
-                overdue = beat * HEARTBEAT_SECONDS >= PROBE_AFTER_SECONDS and not reading.done()
-                if overdue and unreachable is not None and await unreachable() and not reading.done():
-                    raise ConnectionLost("it cannot be reached")
                 if reading.done():
-                    if data := reading.result():
-                        self.last_received = time.monotonic()
-                        return data
-                    raise ConnectionLost("connection lost")
+                    if not (data := reading.result()).endswith(b"\n"):
+                        raise ConnectionClosed("connection lost")
+                    before, self.last_received = self.last_received, asyncio.get_running_loop().time()
+                    if self.last_received - before >= PROBE_AFTER_SECONDS:
+                        self.steady_since = self.last_received
+                    return data
             raise ConnectionLost(f"no heartbeat for {SILENCE_SECONDS:g} s")
         except OSError as error:
-            raise ConnectionLost(f"connection lost: {error.strerror}") from error
+            raise ConnectionClosed(f"connection lost: {error.strerror}") from error
         finally:
             reading.cancel()
 
@@ -115,6 +126,11 @@ class ControllerEndpoint:
         except (OSError, ValueError, TypeError, KeyError):
             return None
 
+    async def connect(self) -> AgentConnection:
+        """Connect to the controller. Raises OSError."""
+        async with asyncio.timeout(CONNECT_SECONDS):
+            return AgentConnection(*await asyncio.open_connection(self.address, self.port))
+
     def write(self, folder: Path) -> None:
         """Replace the file atomically."""
         saved = {"address": self.address, "port": self.port, "word": self.token, "jobs": self.jobs}
@@ -134,7 +150,7 @@ class Host:
     name: str
     """The scheduler's name for the host."""
     hostname: str = ""
-    connection: AgentConnection
+    connection: Session
     devices: list[str]
     """Names of its GPUs; empty if they were not checked."""
     address: str

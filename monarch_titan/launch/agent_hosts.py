@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import hmac
 import os
 import secrets
@@ -15,7 +14,6 @@ from monarch_titan import upstream
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.events import Event
 from monarch_titan.control.tasks import ConditionSignal
-from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, PROBE_SECONDS
 from monarch_titan.launch.agent_connection import (
     AgentConnection,
     ConnectionLost,
@@ -25,7 +23,9 @@ from monarch_titan.launch.agent_connection import (
 )
 from monarch_titan.launch.contracts import Scheduler
 from monarch_titan.launch.host_network import HostNetwork
+from monarch_titan.launch.host_watch import HostSession, HostWatch
 from monarch_titan.launch.job_queue import JobQueue
+from monarch_titan.launch.leases import Lease
 from monarch_titan.launch.probe import Probe
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ class AgentLauncher:
         folder: the run's folder, which has the same path on all hosts.
         address: address at which hosts reach the controller.
         hosts: hosts per replica.
+        timeout: seconds for which the controller may be cut off from its hosts.
         start: settings with which agents start processes.
         needs: ``files`` and package ``versions`` that each host must have.
         gpus: GPUs that each host must have; 0 skips the GPU check.
@@ -54,6 +55,7 @@ class AgentLauncher:
         address: str,
         *,
         hosts: int,
+        timeout: float,
         start: dict[str, Any],
         needs: dict[str, Any],
         gpus: int,
@@ -66,6 +68,7 @@ class AgentLauncher:
         self._start, self._needs, self._gpus, self._log = start, needs, gpus, log
         self._require_gpus = require_gpus
         self._changes = ConditionSignal()
+        self._watch = HostWatch(timeout, log)
         self._jobs: dict[str, Job] = {}
         self.queue = JobQueue(
             scheduler, folder, self._jobs, self._changes, hosts=hosts, save=self._write_endpoint, log=log
@@ -89,11 +92,11 @@ class AgentLauncher:
         except OSError:  # the port is taken; agents read the new one from hosts.json
             self._server = await asyncio.start_server(self._on_connect, self.address, 0)
         self._write_endpoint()
-        self._watch = asyncio.create_task(self.network.watch())
+        self._network_watch = asyncio.create_task(self.network.watch())
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._watch.cancel()
+        self._network_watch.cancel()
         for job in list(self._jobs.values()):
             await self.queue.cancel(job)
         self._server.close()
@@ -141,20 +144,26 @@ class AgentLauncher:
         task = asyncio.current_task()
         assert task is not None
         self._connections.add(task)
-        connection = AgentConnection(reader, writer)
+        connection, resumed = AgentConnection(reader, writer), False
         try:
-            await self._serve_agent(connection)
+            hello = await connection.receive()
+            if not hmac.compare_digest(str(hello["word"]), self._token):
+                return
+            if "resume" in hello:
+                resumed = self._watch.resume(connection, hello["resume"], hello["received"])
+            elif (previous := self._watch.sessions.get(hello.get("previous", ""))) is not None:
+                previous.close()  # it ended during a cut; the agent tries again once its replica has failed
+            else:
+                await self._serve_agent(connection, hello)
         except (ConnectionLost, ValueError, KeyError, TypeError):
             pass
         finally:
-            connection.close()
+            if not resumed:
+                connection.close()
             self._connections.discard(task)
 
-    async def _serve_agent(self, connection: AgentConnection) -> None:
-        """Authenticate an agent, register its host and handle its messages until the host is lost."""
-        hello = await connection.receive()
-        if not hmac.compare_digest(str(hello["word"]), self._token):
-            return
+    async def _serve_agent(self, connection: AgentConnection, hello: dict[str, Any]) -> None:
+        """Register an agent's host and handle its messages until the host is lost."""
         if (job := self._find_job(hello["job"])) is None:
             if hello["job"] is not None:
                 connection.send(release=True)
@@ -162,11 +171,13 @@ class AgentLauncher:
         index = hello["place"]
         if index is None:
             index = next(each for each in range(self._hosts_per_job) if each not in job.hosts)
-        host, cause = None, "the run has ended"
+        host, cause, name = None, "the run has ended", secrets.token_hex(8)
         job.hosts[index] = None
         try:
             required = self.queue.expects_gpus if self._require_gpus is None else self._require_gpus
             connection.send(
+                session=name,
+                timeout=self._watch.timeout,
                 start=self._start,
                 needs=self._needs,
                 accelerators=self._gpus,
@@ -183,11 +194,13 @@ class AgentLauncher:
                 self._changes.notify()
                 return
             ready["probe"] = Probe(*ready["probe"]) if "probe" in ready else None
+            lease, worker = Lease(self._folder, name), (ready["address"], ready["port"])
+            session = HostSession(connection, self._watch, name=name, lease=lease, worker=worker)
             host = job.hosts[index] = Host(
-                name=hello["host"], hostname=hello.get("hostname", ""), connection=connection, **ready
+                name=hello["host"], hostname=hello.get("hostname", ""), connection=session, **ready
             )
             self._changes.notify()
-            while "leaves" not in (message := await connection.receive(functools.partial(self._unreachable, host))):
+            while "leaves" not in (message := await session.receive()):
                 if "pid" in message:
                     host.record_exit(**message)
             cause = message["leaves"]
@@ -197,25 +210,8 @@ class AgentLauncher:
             if index in job.hosts and job.hosts[index] is host:
                 del job.hosts[index]
             if host is not None:
+                host.connection.close()
                 host.lost.set_result(f"host {host.name}: {cause}")
-
-    async def _unreachable(self, silent: Host) -> bool:
-        """Probe a silent host, but only while other hosts send heartbeats: otherwise our own link may be down."""
-        hosts = filter(None, (host for job in self._jobs.values() for host in job.hosts.values()))
-        if (
-            max(host.connection.last_received for host in [silent, *hosts])
-            < silent.connection.last_received + HEARTBEAT_SECONDS
-        ):
-            return False
-        try:
-            async with asyncio.timeout(PROBE_SECONDS):
-                _, writer = await asyncio.open_connection(silent.address, silent.port)
-            writer.close()
-        except ConnectionRefusedError:
-            return False
-        except OSError:  # includes TimeoutError
-            return True
-        return False
 
     def _find_job(self, name: str | None) -> Job | None:
         """Return the job with this name or, for a host that was joined manually, any job that lacks hosts."""

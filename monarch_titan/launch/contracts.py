@@ -156,7 +156,7 @@ class MeshLauncher(Launcher, Protocol):
 
     @property
     def address(self) -> str:
-        """Address at which hosts reach the controller and the lighthouse."""
+        """Address at which hosts reach the controller."""
 
     async def allocate(self, name: str) -> MeshAllocation: ...
 

@@ -287,6 +287,7 @@ class JobQueue:
         self._save()
         for host in filter(None, job.hosts.values()):
             host.connection.send(release=True)
+            host.connection.close()
         with contextlib.suppress(Exception):  # agents without a controller exit by themselves
             try:
                 await self._scheduler.cancel(job.number)

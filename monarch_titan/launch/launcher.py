@@ -74,6 +74,7 @@ async def launcher(
         folder,
         monarch.controller_address or await default_address(backend),
         hosts=monarch.hosts_per_replica,
+        timeout=monarch.controller_timeout_seconds,
         start=start,
         needs={**needs, "files": [*needs["files"], *tls.values()]},
         gpus=0 if monarch.host_check == "none" else monarch.procs_per_host,

@@ -331,6 +331,11 @@ class RunSummary:
             case events.HostsAwaited():
                 job = f" (job {event.number})" if event.number else ""
                 self._note(event, "info", f"{event.job} waits for hosts{job}: {event.reason}")
+            case events.ControllerCutOff():
+                action = f"replicas keep training without the controller for up to {event.timeout_seconds:g} s"
+                self._note(event, "warning", f"{event.silent} of {plural(event.hosts, 'host')} unreachable: {action}")
+            case events.ControllerReconnected():
+                self._note(event, "good", f"hosts are reachable again after {event.seconds:.0f} s")
             case events.HostsLeftOut():
                 hosts = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
                 self._note(event, "bad", f"{hosts} excluded from now on: {event.reason}")

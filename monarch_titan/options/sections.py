@@ -204,6 +204,10 @@ class Monarch(metaclass=OldNames):
     """Network for states and exchanges between the hosts of a cluster: an interface such as ``ib0``, or a subnet such
     as ``10.1.0.0/16``. Default: the fastest network that connects all hosts."""
 
+    controller_timeout_seconds: int = 600
+    """Time for which replicas on a cluster keep training while they cannot reach the controller. After that, they save
+    a checkpoint and stop."""
+
     target_gpu: str | None = None
     """GPU model for the estimates of ``validate`` and ``plan``, such as ``MI325X``. It does not affect training."""
 

@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted
+from tests.integration.away import SSH
 from tests.integration.harness import TrainingRun, kill
 from tests.integration.network import PREFIX, SWITCH, address, network
 from tests.integration.warm import ROOT, warmed
@@ -23,8 +25,6 @@ pytestmark = [
 ]
 
 TWO = ("monarch.scheduler=ssh", "monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=20")
-# In the place of ssh: sh calls the host's name $0 and the command there $1.
-SSH = """['sh','-c','exec nsenter --net=/run/netns/$0 unshare -u sh -c "hostname $0 && $1"']"""
 
 
 def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> None:
@@ -42,19 +42,19 @@ def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> 
     assert run.events(HostsLent)[-1].hosts == lent
 
 
-def test_agent_kills_its_trainers_when_the_controller_dies(tmp_path: Path) -> None:
-    """Otherwise they would still hold their GPUs when a new controller starts trainers on the same host."""
+def test_trainers_save_and_stop_when_the_controller_dies(tmp_path: Path) -> None:
     hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names=['{PREFIX}0']", f"monarch.ssh.ssh={SSH}")
-    options = (*hosts, "monarch.num_replicas=1", "training.steps=100000")
+    options = (*hosts, "monarch.num_replicas=1", "training.steps=100000", "dataloader.batch_seconds=0.3")
     with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
         run.wait_for_step(0, 2)
         started = run.started(0)
         kill(run.process.pid)
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + 120
         while left := {started.actor_pid, *started.pids.values()} & set(run.processes()):
             assert time.monotonic() < deadline, left
             time.sleep(0.1)
         assert any(_is_host_program(pid, "replica0") for pid in run.processes()), "it waits for a new controller"
+        assert saved_step(run.folder) > 2
 
 
 def certificates(folder: Path) -> dict[str, Path]:

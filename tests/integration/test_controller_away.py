@@ -1,0 +1,72 @@
+"""Replicas on a cluster while their controller is cut off or dead."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from monarch_titan.control.events import (
+    ControllerCutOff,
+    ControllerReconnected,
+    HostsLent,
+    LighthouseStarted,
+    OuterStep,
+    ReplicaFailed,
+)
+from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
+from tests.integration.network import address, ip
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces"),
+]
+
+OPTIONS = (
+    "fault_tolerance.sync_steps=5",
+    "dataloader.batch_seconds=0.2",
+    "monarch.lighthouse.heartbeat_timeout_ms=4000",
+)
+
+
+def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -> None:
+    with endless_run(tmp_path, *OPTIONS) as run:
+        with unplugged(CONTROLLER):
+            run.wait_for(ControllerCutOff)
+            batches = len(run.samples(0)[-1])
+            run.wait_until(lambda: len(run.samples(0)[-1]) > batches + 10)  # two more windows
+        run.wait_for(ControllerReconnected)
+        wait_for_all(run)
+        agents = (run.folder / "hosts.json").read_text()
+        with restarted(run) as (killed, resumed):
+            wait_for_all(run)
+            assert (run.folder / "hosts.json").read_text() == agents
+            run.process.send_signal(signal.SIGTERM)
+            assert run.finish() == 128 + signal.SIGTERM
+            assert run.left_over() == []
+    assert not run.events(ReplicaFailed)
+    orphaned = [step.outer_step for step in run.events(OuterStep) if killed < step.time < resumed.time]
+    assert (resumed.outer_step, len(resumed.replicas)) == (max(orphaned), HOSTS)
+    for steps in run.committed().values():
+        assert steps == list(range(steps[0], steps[-1] + 1))
+    assert run.verdict().sound
+
+
+def test_lighthouse_leaves_a_host_that_only_the_controller_cannot_reach(tmp_path: Path) -> None:
+    with endless_run(tmp_path, *OPTIONS) as run:
+        (first,) = run.events(LighthouseStarted)
+        replica = next(int(lent.job[-1]) for lent in run.events(HostsLent) if lent.hosts == [first.host])
+        trainer = run.started(replica).pids[0]
+        ip("-n", first.host, "route", "add", "blackhole", address(CONTROLLER))
+        assert run.wait_for(LighthouseStarted, lambda event: event.attempt > 0).host != first.host
+        run.wait_until(lambda: trainer not in run.processes())
+        since = time.time()
+        run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 2)
+        ip("-n", first.host, "route", "del", "blackhole", address(CONTROLLER))
+        wait_for_all(run)
+    assert {failed.replica for failed in run.events(ReplicaFailed)} == {replica}
+    assert run.verdict().sound
