@@ -58,6 +58,8 @@ async def serve(folder: Path, job: str | None) -> int:
                     print(time.strftime("%X"), reason, flush=True)
                 last_reason = reason
                 last_connected = time.monotonic()
+            elif last_reason and ControllerEndpoint.is_removed(folder):
+                return 0  # the run has ended, and this host missed its release
             elif (stamp := starting_stamp(folder)) != starting:
                 starting, last_connected = stamp, time.monotonic()
             elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:

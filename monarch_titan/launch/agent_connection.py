@@ -137,6 +137,14 @@ class ControllerEndpoint:
         write_atomically(folder / HOSTS_FILE, json.dumps(saved), mode=0o600)
 
     @staticmethod
+    def is_removed(folder: Path) -> bool:
+        """Return whether the file is missing, rather than unreachable."""
+        try:
+            return not (folder / HOSTS_FILE).exists()
+        except OSError:
+            return False
+
+    @staticmethod
     def remove(folder: Path) -> None:
         """Remove the file, so that agents stop connecting."""
         with contextlib.suppress(OSError):

@@ -155,8 +155,8 @@ class AgentLauncher:
                 previous.close()  # it ended during a cut; the agent tries again once its replica has failed
             else:
                 await self._serve_agent(connection, hello)
-        except (ConnectionLost, ValueError, KeyError, TypeError):
-            pass
+        except (ConnectionLost, ValueError, KeyError, TypeError, asyncio.CancelledError):
+            pass  # Python 3.11 would print a traceback for a cancelled handler
         finally:
             if not resumed:
                 connection.close()
