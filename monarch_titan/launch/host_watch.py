@@ -99,7 +99,7 @@ class HostSession(Session):
     def resume(self, connection: AgentConnection, delivered: int) -> None:
         """Answer the host's request to continue on a new connection."""
         connection.send(received=self.received)
-        self._continue_on(connection, delivered)
+        self.continue_on(connection, delivered)
 
     def close(self) -> None:
         """End the session, and revoke the lease in case the host is alive but cannot hear us."""
@@ -109,8 +109,8 @@ class HostSession(Session):
 
     async def _watch(self) -> str:
         while True:
-            await asyncio.wait([self._reading], timeout=max(0.0, PROBE_AFTER_SECONDS - self.silence))
-            if self._reading.done() or not self.heard:
+            await asyncio.wait([self.reading], timeout=max(0.0, PROBE_AFTER_SECONDS - self.silence))
+            if self.reading.done() or not self.heard:
                 since = self.connection.last_received
                 if (cause := await first_result(self._judge(since), self._lease_expired(since))) is not None:
                     return cause
@@ -123,7 +123,7 @@ class HostSession(Session):
             if self.connection.last_received != since:
                 break
             refused = isinstance(error, ConnectionRefusedError)
-            if refused and self._reading.done() and self._reading.result():
+            if refused and self.reading.done() and self.reading.result():
                 return "connection lost"
             unreachable, witnesses = error is not None and not refused, hosts.witnesses(since)
             # If the witnesses were interrupted too, our own link was down, and the hosts return one by one.
@@ -133,7 +133,7 @@ class HostSession(Session):
             if hosts.is_half(len(witnesses)):
                 witnessed += HEARTBEAT_SECONDS
             elif self.silence > hosts.timeout:
-                self._disconnect()
+                self.disconnect()
                 await wait_until_over([self._lease])  # cancelling its job now would interrupt its checkpoint
                 return f"unreachable for monarch.controller_timeout_seconds ({hosts.timeout:g})"
             elif self.silence > SILENCE_SECONDS:

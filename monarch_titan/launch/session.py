@@ -39,7 +39,7 @@ class Session(abc.ABC):
         self.received = 0
         self._sent: list[dict[str, Any]] = []  # a few per start of a replica
         self._inbox: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
-        self._reading = asyncio.create_task(self._read(connection))
+        self.reading = asyncio.create_task(self._read(connection))
         self._watching = asyncio.create_task(self._watch())
         self._watching.add_done_callback(lambda _: self._inbox.put_nowait(None))
 
@@ -57,16 +57,16 @@ class Session(abc.ABC):
     def close(self) -> None:
         """End the session."""
         self._watching.cancel()
-        self._disconnect()
+        self.disconnect()
 
-    def _disconnect(self) -> None:
-        self._reading.cancel()
+    def disconnect(self) -> None:
+        self.reading.cancel()
         self.connection.close()
 
-    def _continue_on(self, connection: AgentConnection, delivered: int) -> None:
+    def continue_on(self, connection: AgentConnection, delivered: int) -> None:
         """Switch to a new connection, whose other end has received our first ``delivered`` messages."""
-        self._disconnect()
-        self.connection, self._reading = connection, asyncio.create_task(self._read(connection))
+        self.disconnect()
+        self.connection, self.reading = connection, asyncio.create_task(self._read(connection))
         for message in self._sent[delivered:]:
             connection.send(**message)
 
@@ -109,7 +109,7 @@ class AgentSession(Session):
 
     async def _watch(self) -> str:
         while True:
-            closed = await self._reading
+            closed = await self.reading
             if (reason := await first_result(self._reconnect(closed=closed), self._renew_lease())) is not None:
                 break
         if reason != DISMISSED:
@@ -139,7 +139,7 @@ class AgentSession(Session):
             connection.send(word=self._endpoint.token, resume=self._name, received=self.received)
             if (delivered := (await connection.receive())["received"]) is None:
                 return DISMISSED
-            self._continue_on(connection, delivered)
+            self.continue_on(connection, delivered)
             return None
         finally:
             if connection is not self.connection:
