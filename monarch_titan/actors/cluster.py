@@ -18,7 +18,7 @@ from monarch_titan.actors.forkserver import ForkServer, ForkServerError
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
-from monarch_titan.actors.replica import ReplicaProcesses
+from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer

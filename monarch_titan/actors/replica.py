@@ -1,4 +1,4 @@
-"""A replica's processes, and the diagnosis of their failures.
+"""The actor that drives a replica's trainers and diagnoses their failures.
 
 The controller holds ``ReplicaProcesses``. Its counterpart on the replica's first host, ``ReplicaActor``, drives the
 trainers and picks the root cause of a failure, from which ``ReplicaProcesses.run`` builds the ``Failure``.
@@ -12,7 +12,6 @@ import dataclasses
 import os
 import signal
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,27 +21,22 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import collect_flight_records, collect_stacks, hung_rank, silent_ranks
-from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import (
-    ActorDied,
     DeadProcess,
     MemoryKills,
-    ProcessExits,
     awaited,
     last_lines,
     pid_namespace,
-    stop_mesh,
     watched,
 )
 from monarch_titan.actors.relay import Relay
 from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
-from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, Order, RankDied
+from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
-from monarch_titan.control.tasks import cancel, first_result
 from monarch_titan.control.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
-from monarch_titan.launch.contracts import ADDRESS, MeshAllocation, reserved_port
+from monarch_titan.launch.contracts import ADDRESS, reserved_port
 
 HUNG = "it hung: it does not answer"
 
@@ -58,111 +52,6 @@ class RootCause:
     last_lines: list[str]
     trained: bool
     """Whether the replica had finished its first steps, by which time all its groups are formed."""
-
-
-class ReplicaProcesses:
-    """The controller's handle on a replica or spare; implements ``control.contracts.Replica``.
-
-    Args:
-        stop_later: stops a mesh in the background.
-        lighthouse: None in a local run, whose lighthouse has a fixed address.
-    """
-
-    def __init__(
-        self,
-        hosts: MeshAllocation,
-        procs_per_host: int,
-        exits: ProcessExits,
-        stop_later: Callable[[Any], None],
-        lighthouse: HostedLighthouse | None,
-    ) -> None:
-        self._lighthouse = lighthouse
-        self._is_spare = False
-        self._hosts, self._procs_per_host, self._exits, self._stop_later = hosts, procs_per_host, exits, stop_later
-        self._trainers: Any = None
-        self._proc: Any = None
-        self._actor: Any = None
-        self._stopped = asyncio.Event()
-
-    async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Channel) -> None:
-        """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
-        mesh, per_host = self._hosts.hosts, {"gpus": self._procs_per_host}
-        name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"
-        self._is_spare = launch is None
-        self._trainers = mesh.spawn_procs(per_host, name=f"trainers_{name}", bootstrap_command=command)
-        try:
-            first_host = mesh.slice(**dict.fromkeys(mesh.extent.labels, 0))
-            self._proc = first_host.spawn_procs(name=name, bootstrap_command=command)
-            self._actor = self._proc.spawn("replica", ReplicaActor, self._trainers, setup, launch, port)
-            await asyncio.gather(self._trainers.initialized, self._proc.initialized)
-        except BaseException:
-            await self.stop()
-            raise
-
-    async def run(self) -> Failure | None:
-        """Train. Return None once all ranks are released, or why the replica failed."""
-        return await first_result(self._run(), self._lost_as_spare())
-
-    async def _lost_as_spare(self) -> Failure:
-        """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
-        cause = await self._hosts.lost()
-        return Failure(cause=cause) if self._is_spare else await asyncio.Future()
-
-    async def _run(self) -> Failure | None:
-        background = [asyncio.create_task(self._forward_remote_exits())]
-        if self._lighthouse is not None:
-            background.append(asyncio.create_task(self._lighthouse.serve(self._actor.route.call_one)))
-        try:
-            root: RootCause | None = await self._exits.run_actor(self._actor, self._hosts)
-        except ActorDied as death:
-            return Failure(cause=f"its replica actor died: {death}")
-        finally:
-            await cancel(*background)
-        if root is None:
-            return None
-        cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
-        if not root.trained:
-            cause = await self._hosts.diagnose_links(cause)
-        return Failure(cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines)
-
-    async def _forward_remote_exits(self) -> None:
-        """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""
-        if self._hosts.start is None:
-            return
-
-        async def forward(rank: int, pid: int) -> None:
-            await self._hosts.wait_for_exit(rank // self._procs_per_host, pid)
-            await self.tell(RankDied(rank))
-
-        pids = await awaited(self._actor.remote_pids.call_one())
-        await asyncio.gather(*(forward(rank, pid) for rank, pid in pids.items()))
-
-    async def assign(self, launch: Launch) -> None:
-        await awaited(self._actor.assign.call_one(launch))
-        self._is_spare = False
-
-    async def tell(self, order: Order) -> None:
-        """Send an order, and wait until it is answered or the replica is stopped."""
-        tasks = [
-            asyncio.ensure_future(awaited(self._actor.tell.call_one(order))),
-            asyncio.create_task(self._stopped.wait()),
-        ]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            await cancel(*tasks)
-
-    async def stop(self) -> None:
-        """Stop all processes. Returns when the trainers have exited, so that new ones can start.
-
-        The ReplicaActor stops in the background, because Monarch lets it wait a second for its dead trainers.
-        """
-        self._stopped.set()
-        lost, stopping = asyncio.create_task(self._hosts.lost()), asyncio.create_task(stop_mesh(self._trainers))
-        await asyncio.wait([lost, stopping], return_when=asyncio.FIRST_COMPLETED)
-        if self._proc is not None and not lost.done():  # Monarch would wait in vain for a lost host
-            self._stop_later(self._proc)
-        await cancel(lost, stopping)
 
 
 class ReplicaActor(Actor):

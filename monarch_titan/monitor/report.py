@@ -27,7 +27,7 @@ FILES = {
     "replica_<i>/model": "the final weights",
     "tb": "for TensorBoard",
     "wandb": "for W&B",
-    "controller.log": "output of the controller and the lighthouse",
+    "controller.log": "output of the controller",
 }
 CAUSE_WIDTH = 50
 VERDICT_STYLES = {"succeeded": "bold green", "failed": "bold red"}

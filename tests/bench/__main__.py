@@ -21,6 +21,7 @@ BENCHES = [
     "compare",
     "recovery",
     "faults",
+    "controller_away",
     "stop",
     "observing",
     "case_study",

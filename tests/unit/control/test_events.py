@@ -42,6 +42,8 @@ NAMES = [
     "rows_left_out",
     "hosts_awaited",
     "hosts_lent",
+    "controller_cut_off",
+    "controller_reconnected",
     "hosts_left_out",
     "quorum",
     "outer_step",

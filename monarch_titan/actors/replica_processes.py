@@ -1,0 +1,122 @@
+"""The controller's handle on the processes of a replica or spare."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from monarch.actor import Channel
+
+from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
+from monarch_titan.actors.process_exit import (
+    ActorDied,
+    ProcessExits,
+    awaited,
+    stop_mesh,
+)
+from monarch_titan.actors.replica import ReplicaActor, RootCause
+from monarch_titan.actors.trainer import Setup
+from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
+from monarch_titan.control.tasks import cancel, first_result
+from monarch_titan.launch.contracts import MeshAllocation
+
+
+class ReplicaProcesses:
+    """The controller's handle on a replica or spare; implements ``control.contracts.Replica``.
+
+    Args:
+        stop_later: stops a mesh in the background.
+        lighthouse: None in a local run, whose lighthouse has a fixed address.
+    """
+
+    def __init__(
+        self,
+        hosts: MeshAllocation,
+        procs_per_host: int,
+        exits: ProcessExits,
+        stop_later: Callable[[Any], None],
+        lighthouse: HostedLighthouse | None,
+    ) -> None:
+        self._lighthouse = lighthouse
+        self._is_spare = False
+        self._hosts, self._procs_per_host, self._exits, self._stop_later = hosts, procs_per_host, exits, stop_later
+        self._trainers: Any = None
+        self._proc: Any = None
+        self._actor: Any = None
+        self._stopped = asyncio.Event()
+
+    async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Channel) -> None:
+        """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
+        mesh, per_host = self._hosts.hosts, {"gpus": self._procs_per_host}
+        name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"
+        self._is_spare = launch is None
+        self._trainers = mesh.spawn_procs(per_host, name=f"trainers_{name}", bootstrap_command=command)
+        try:
+            first_host = mesh.slice(**dict.fromkeys(mesh.extent.labels, 0))
+            self._proc = first_host.spawn_procs(name=name, bootstrap_command=command)
+            self._actor = self._proc.spawn("replica", ReplicaActor, self._trainers, setup, launch, port)
+            await asyncio.gather(self._trainers.initialized, self._proc.initialized)
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def run(self) -> Failure | None:
+        """Train. Return None once all ranks are released, or why the replica failed."""
+        return await first_result(self._run(), self._lost_as_spare())
+
+    async def _lost_as_spare(self) -> Failure:
+        """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
+        cause = await self._hosts.lost()
+        return Failure(cause=cause) if self._is_spare else await asyncio.Future()
+
+    async def _run(self) -> Failure | None:
+        background = [asyncio.create_task(self._forward_remote_exits())]
+        if self._lighthouse is not None:
+            background.append(asyncio.create_task(self._lighthouse.serve(self._actor.route.call_one)))
+        try:
+            root: RootCause | None = await self._exits.run_actor(self._actor, self._hosts)
+        except ActorDied as death:
+            return Failure(cause=f"its replica actor died: {death}")
+        finally:
+            await cancel(*background)
+        if root is None:
+            return None
+        cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
+        if not root.trained:
+            cause = await self._hosts.diagnose_links(cause)
+        return Failure(cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines)
+
+    async def _forward_remote_exits(self) -> None:
+        """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""
+        if self._hosts.start is None:
+            return
+
+        async def forward(rank: int, pid: int) -> None:
+            await self._hosts.wait_for_exit(rank // self._procs_per_host, pid)
+            await self.tell(RankDied(rank))
+
+        pids = await awaited(self._actor.remote_pids.call_one())
+        await asyncio.gather(*(forward(rank, pid) for rank, pid in pids.items()))
+
+    async def assign(self, launch: Launch) -> None:
+        await awaited(self._actor.assign.call_one(launch))
+        self._is_spare = False
+
+    async def tell(self, order: Order) -> None:
+        """Send an order, and wait until it is answered or the replica is stopped."""
+        with contextlib.suppress(Exception):  # run() reports the failure
+            await first_result(awaited(self._actor.tell.call_one(order)), self._stopped.wait())
+
+    async def stop(self) -> None:
+        """Stop all processes. Returns when the trainers have exited, so that new ones can start.
+
+        The ReplicaActor stops in the background, because Monarch lets it wait a second for its dead trainers.
+        """
+        self._stopped.set()
+        lost, stopping = asyncio.create_task(self._hosts.lost()), asyncio.create_task(stop_mesh(self._trainers))
+        await asyncio.wait([lost, stopping], return_when=asyncio.FIRST_COMPLETED)
+        if self._proc is not None and not lost.done():  # Monarch would wait in vain for a lost host
+            self._stop_later(self._proc)
+        await cancel(lost, stopping)
