@@ -77,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not hasattr(options, "overrides") or any(text.startswith("-") for text in rest):
             parser.error(f"unrecognized arguments: {' '.join(rest)}")
         options.overrides += rest
-    if hasattr(options, "config") and (untried := versions.untried()):
+    if getattr(options, "config", None) and (untried := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)
     set_gpu_environment()
     sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
@@ -163,10 +163,19 @@ def plan(options: argparse.Namespace) -> int:
 
 
 def check(options: argparse.Namespace) -> int:
-    """Test this host's GPUs and their links.
+    """Test this host's GPUs, or the links between a cluster's hosts.
 
-    The test includes a few minutes of training.
+    The test of this host includes a few minutes of training. With CONFIG, the hosts of that run are allocated, tested
+    in pairs and released.
     """
+    if options.config is not None:
+        if options.accelerators is not None:
+            rule = "be omitted with CONFIG, where monarch.procs_per_host applies"
+            raise ConfigError(f"--accelerators must {rule}, got {options.accelerators}.")
+        with _described(options, notes=False) as config:
+            from monarch_titan.run import check_hosts
+
+            return check_hosts(config, options.output)
     from monarch_titan.gpu_check.check import check
 
     return check(options.accelerators, options.output)
@@ -366,6 +375,8 @@ def _parser() -> argparse.ArgumentParser:
         if function is plan:
             plan_options(command)
     command = add(commands, check)
+    completed(command.add_argument("config", nargs="?", metavar="CONFIG", help=CONFIG), configs)
+    overrides(command, OVERRIDES)
     command.add_argument("--accelerators", type=int, metavar="N", help="expected number of GPUs (default: as detected)")
     command.add_argument(
         "-o", "--output", type=Path, metavar="FILE.json", help="result file (default: monarch-titan-check-DATE.json)"

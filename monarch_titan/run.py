@@ -132,6 +132,17 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
     return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
 
 
+def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
+    """Allocate the hosts of a run, test their links and return the exit code. Raises ConfigError."""
+    from monarch_titan.gpu_check.cluster import check_cluster
+
+    rule = "name a cluster to test (check without CONFIG tests this host)"
+    require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
+    check(config)
+    check_here(config)
+    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), _host_requirements(config), report)
+
+
 def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
     """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
     options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus

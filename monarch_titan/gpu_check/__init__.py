@@ -1,1 +1,1 @@
-"""Tests of this host's GPUs: whether they compute correctly, communicate and train."""
+"""Tests of this host's GPUs, and of the links between a cluster's hosts."""

@@ -9,9 +9,8 @@ import platform
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +23,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import GIB, measure
 from monarch_titan.gpu_check import devices, float8_kernels, nccl
 from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
+from monarch_titan.gpu_check.report import Finding, new_report, verdict
 from monarch_titan.launch.gpu_variables import needed_variables
 from monarch_titan.launch.local import Devices, local_devices
 from monarch_titan.monitor.summary import RunSummary
@@ -49,20 +49,6 @@ LOG_LINES = 60
 """Number of final lines of each log that the report includes if a test fails."""
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Finding:
-    """The result of one test."""
-
-    subject: str
-    message: str
-    wrong: bool = False
-    figures: dict[str, Any] = field(default_factory=dict)
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the finding's entry in the report."""
-        return {"subject": self.subject, "said": self.message, "wrong": self.wrong, "figures": self.figures}
-
-
 def check(expected: int | None, report: Path | None) -> int:
     """Print the installed packages and the findings, write the report, and return the exit code (1 on failure).
 
@@ -77,22 +63,16 @@ def check(expected: int | None, report: Path | None) -> int:
     print(flush=True)
     if (gpus := local_devices()) is None:
         raise ConfigError(f"this host must have a GPU that torch {torch.__version__} can use, and has none.")
-    path = report or Path(time.strftime("monarch-titan-check-%Y%m%d-%H%M%S.json"))
-    try:
-        file = path.open("x", encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"--output must be a new file, got {str(path)!r}: {error.strerror}.") from error
     findings: list[Finding] = []
-    with file, tempfile.TemporaryDirectory(prefix="monarch-titan-check-") as name:
+    with new_report(report) as file, tempfile.TemporaryDirectory(prefix="monarch-titan-check-") as name:
         for finding in _findings(gpus, Path(name), expected or len(gpus.names)):
             findings.append(finding)
-            print(f"{finding.subject:<12}{'WRONG' if finding.wrong else 'ok':<7}{finding.message}", flush=True)
+            print(finding.line(), flush=True)
         wrong = [finding for finding in findings if finding.wrong]
         logs = {str(log.relative_to(name)): _tail(log) for log in sorted(Path(name).rglob("*.log"))} if wrong else {}
         contents = {**_host_info(gpus), "findings": [finding.to_json() for finding in findings], "logs": logs}
         json.dump(contents, file, indent=1)
-    verdict = f"{len(wrong)} of {len(findings)} checks failed" if wrong else "all checks passed"
-    print(f"\n{verdict}; {path} has all figures{' and the last lines of the logs' if wrong else ''}")
+    print(f"\n{verdict(findings)}; {file.name} has all figures{' and the last lines of the logs' if wrong else ''}")
     return 1 if wrong else 0
 
 

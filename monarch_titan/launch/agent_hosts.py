@@ -92,11 +92,11 @@ class AgentLauncher:
         except OSError:  # the port is taken; agents read the new one from hosts.json
             self._server = await asyncio.start_server(self._on_connect, self.address, 0)
         self._write_endpoint()
-        self._network_watch = asyncio.create_task(self.network.watch())
+        self.network.start_watching()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._network_watch.cancel()
+        self.network.stop_watching()
         for job in list(self._jobs.values()):
             await self.queue.cancel(job)
         self._server.close()

@@ -45,6 +45,8 @@ class DataNetwork:
         """Throughput from each address of a reference host. It is measured once, because training disturbs it."""
         self.obstacle = ""
         """The reason why a faster network is not used, if there is one."""
+        self.summary = ""
+        """The chosen interfaces, and the reason."""
 
     async def choose(self, current: Callable[[], Mapping[Probe, str]], *, again: bool = False) -> None:
         """Select the interface of each host that answers.
@@ -66,6 +68,7 @@ class DataNetwork:
             choice, reason = await self._decide(interfaces, hosts)
             await asyncio.gather(*(host.ask("use", interface=each, reason=reason) for host, each in choice.items()))
             self._settled = set(hosts)
+            self.summary = ", ".join([*sorted({each.name for each in choice.values()}), reason])
 
     async def _decide(
         self, interfaces: dict[Probe, list[Interface]], names: Mapping[Probe, str]
@@ -73,7 +76,7 @@ class DataNetwork:
         self.obstacle = ""
         control = {host: initial_interface(own, None, host.address) for host, own in interfaces.items()}
         if all(len(own) == 1 for own in interfaces.values()):
-            return control, "its only interface that is up"
+            return control, "the only interface that is up"
         if len(interfaces) == 1:
             return control, "the route to the controller, until another host joins"
         networks = await self._networks(interfaces)

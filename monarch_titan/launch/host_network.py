@@ -48,8 +48,14 @@ class HostNetwork:
         if self.option is None:
             await self.choice.choose(lambda: probes(self.hosts))
 
-    async def watch(self) -> None:
-        """Handle a host that drops off the data network, which would fail every exchange. Never returns."""
+    def start_watching(self) -> None:
+        """Watch for a host that drops off the data network, which would fail every exchange."""
+        self._watching = asyncio.create_task(self._watch())
+
+    def stop_watching(self) -> None:
+        self._watching.cancel()
+
+    async def _watch(self) -> None:
         for interval in itertools.count(1):
             await asyncio.sleep(LINK_WATCH_SECONDS)
             broken = await ring_is_broken(list(probes(self.hosts)))

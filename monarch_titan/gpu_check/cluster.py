@@ -1,0 +1,130 @@
+"""The ``monarch-titan check CONFIG`` command: allocate the hosts of a run, and test the links between them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TextIO, cast
+
+from monarch_titan import upstream
+from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, HostsLent
+from monarch_titan.control.files import output_to
+from monarch_titan.control.requests import interruptible
+from monarch_titan.control.tasks import cancel
+from monarch_titan.gpu_check.report import Finding, new_report, verdict
+from monarch_titan.launch.agent_hosts import AgentLauncher
+from monarch_titan.launch.contracts import CommandFailed, JobEnded
+from monarch_titan.launch.host_network import HostNetwork, probes
+from monarch_titan.launch.launcher import launcher, tls_environment
+from monarch_titan.launch.links import LinkReport, LinkTest
+from monarch_titan.launch.probe import gigabits
+from monarch_titan.monitor.terminal import terminal
+from monarch_titan.options.sections import Monarch
+
+SHOWN_LINKS = 10
+"""Bad links that get a line each. The report file has all."""
+
+
+def check_cluster(monarch: Monarch, dump_folder: Path, needs: dict[str, Any], report: Path | None) -> int:
+    """Print the findings, write the report, and return the exit code (1 on failure).
+
+    Args:
+        needs: files and package versions that each host must have.
+        report: path of the JSON report; by default a new file in the working directory.
+    """
+    with new_report(report) as file, terminal() as output:
+        folder = Path(tempfile.mkdtemp(prefix="check-", dir=dump_folder))  # a run may be using dump_folder itself
+        check = _ClusterCheck(monarch, output)
+        try:
+            with output_to(folder / "controller.log"):
+                asyncio.run(check.run(folder, needs))
+        finally:
+            json.dump({"findings": [finding.to_json() for finding in check.findings]}, file, indent=1)
+    width = max(len(finding.subject) for finding in check.findings) + 1
+    print("", *(finding.line(width) for finding in check.findings), sep="\n")
+    print(f"\n{verdict(check.findings)}; {file.name} has all figures, and {folder} the logs")
+    return 1 if any(finding.wrong for finding in check.findings) else 0
+
+
+class _ClusterCheck:
+    """Collects the findings, and shows its progress on ``output``."""
+
+    def __init__(self, monarch: Monarch, output: TextIO) -> None:
+        self._monarch, self._output = monarch, output
+        self.findings: list[Finding] = []
+
+    async def run(self, folder: Path, needs: dict[str, Any]) -> None:
+        upstream.set_monarch_environment()
+        os.environ.update(tls_environment(self._monarch))
+        async with launcher(self._monarch, folder, needs, self._on_event) as hosts:
+            await interruptible(self._test(cast("AgentLauncher", hosts)), lambda _: False)
+
+    def _on_event(self, event: Event) -> None:
+        match event:
+            case HostsAwaited():
+                print(f"{event.job} waits for hosts: {event.reason}", file=self._output)
+            case HostsLent():
+                print(f"{event.job} has {', '.join(event.hosts)}", file=self._output)
+            case HostsLeftOut():
+                print(f"{', '.join(event.hosts)}: {event.reason}", file=self._output)
+                self.findings += [Finding(subject=host, wrong=True, message=event.reason) for host in event.hosts]
+
+    async def _test(self, hosts: AgentLauncher) -> None:
+        hosts.network.stop_watching()  # it would disturb the measurements
+        counts = {"replica": self._monarch.num_replicas, "spare": self._monarch.spares}
+        names = [f"{kind}{number}" for kind, count in counts.items() for number in range(count)]
+        jobs = [asyncio.create_task(self._allocate(hosts, name)) for name in names]
+        try:
+            losses = [loss for loss in await asyncio.gather(*jobs) if loss is not None]
+        finally:
+            await cancel(*jobs)
+        await self._test_links(hosts.network)
+        self.findings += [Finding(subject="hosts", wrong=True, message=loss.result()) for loss in losses if loss.done()]
+        await cancel(*losses)
+
+    async def _allocate(self, hosts: AgentLauncher, name: str) -> asyncio.Task[str] | None:
+        """Allocate a job's hosts. Return a task that ends when one is lost, or None if the job got no hosts."""
+        try:
+            return asyncio.create_task((await hosts.allocate(name)).lost())
+        except (LaunchError, JobEnded, CommandFailed) as error:
+            self.findings.append(Finding(subject=name, wrong=True, message=str(error)))
+            return None
+
+    async def _test_links(self, network: HostNetwork) -> None:
+        if not (hosts := probes(network.hosts)):
+            return
+        message = network.option or network.choice.summary
+        self.findings.append(Finding(subject="network", wrong=bool(network.choice.obstacle), message=message))
+        if len(hosts) > 1:
+            print(f"testing the links between {len(hosts)} hosts", file=self._output)
+            began = time.monotonic()
+            report = await LinkTest(hosts).run()
+            self.findings += link_findings(report, time.monotonic() - began)
+
+
+def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:
+    """Yield the summary of a link test that took ``seconds``, then its faults."""
+    figures = {
+        report.name(pair): {"error": link.error}
+        if link.error
+        else {"gigabits": link.rate / 1e9, "round_trip_ms": link.latency * 1e3}
+        for pair, link in sorted(report.links.items())
+    }
+    median, result = report.median(), "none works"
+    if median is not None:
+        result = f"median {gigabits(median.rate)}, round trip {median.latency * 1e3:.2f} ms"
+    message = f"{len(report.links)} tested in {seconds:.0f} s; {result}"
+    yield Finding(subject="links", wrong=median is None, message=message, figures=figures)
+    hosts, links = report.faults()
+    for host, text in (hosts | dict.fromkeys(sorted(report.silent), "its agent does not answer")).items():
+        yield Finding(subject=report.names[host], wrong=True, message=text)
+    for pair in sorted(links)[:SHOWN_LINKS]:
+        yield Finding(subject=report.name(pair), wrong=True, message=links[pair])
+    if len(links) > SHOWN_LINKS:
+        yield Finding(subject="links", wrong=True, message=f"{len(links) - SHOWN_LINKS} more are bad")
