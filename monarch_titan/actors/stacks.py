@@ -101,9 +101,10 @@ def innermost(stack: str) -> list[str]:
 
 
 def _frames(stack: str) -> list[Frame]:
-    """Return the frames outside the standard library, innermost first."""
+    """Return the frames outside the standard library and torch's dispatcher, innermost first."""
     library = f"{sysconfig.get_path('stdlib')}/"
-    return [frame for frame in FRAME.findall(stack) if not frame[0].startswith(library) or "-packages/" in frame[0]]
+    frames = [frame for frame in FRAME.findall(stack) if not frame[0].endswith("/torch/_ops.py")]
+    return [frame for frame in frames if not frame[0].startswith(library) or "-packages/" in frame[0]]
 
 
 def _in_collective(stack: str) -> bool:
@@ -113,10 +114,11 @@ def _in_collective(stack: str) -> bool:
 
 
 def _place(stack: str, other: str) -> str:
-    """Name the innermost frame and, if the other stack has the same one, the first caller that differs."""
+    """Name the innermost frame, and the first frame outside torch that differs from the other stack."""
     if not (frames := _frames(stack)):
         return STOPPED if stack == STOPPED else MISSING
     first = next((index for index, (a, b) in enumerate(zip(frames, _frames(other), strict=False)) if a != b), 0)
+    first = next((index for index in range(first, len(frames)) if "/torch/" not in frames[index][0]), first)
     shown = [frames[0], frames[first]] if first else frames[:1]
     return "in " + " under ".join(f"{function} ({Path(file).name}:{line})" for file, line, function in shown)
 

@@ -239,8 +239,9 @@ class JobHosts:
     async def lost(self) -> str:
         """Wait until a host is lost or fails a link test; return its name and the cause."""
         ends = [end for host in self._members for end in (host.lost, host.rejected)]
-        done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        return next(iter(done)).result()
+        if not any(end.done() for end in ends):  # lost_already() does not wait
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        return next(end for end in ends if end.done()).result()
 
     async def diagnose_links(self, cause: str) -> str:
         return await self._launcher.network.diagnose(self._members, cause)

@@ -7,11 +7,14 @@ interfaces is on that network, so neither names nor subnets have to match. The c
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from monarch_titan.launch.interfaces import Interface, initial_interface
 from monarch_titan.launch.probe import Probe, gigabits
+
+logger = logging.getLogger(__name__)
 
 SIMILAR = 0.5
 """Networks that reach this fraction of the best throughput count as equal: a short measurement is noisy, and on fast
@@ -45,6 +48,8 @@ class DataNetwork:
         """Throughput from each address of a reference host. It is measured once, because training disturbs it."""
         self.obstacle = ""
         """The reason why a faster network is not used, if there is one."""
+        self.unreached: set[Probe] = set()
+        """The hosts that this faster network does not reach."""
         self.summary = ""
         """The chosen interfaces, and the reason."""
 
@@ -65,15 +70,18 @@ class DataNetwork:
                 for host, answer in zip(hosts, answers, strict=True)
                 if answer
             }
+            unreached = self.unreached
             choice, reason = await self._decide(interfaces, hosts)
             await asyncio.gather(*(host.ask("use", interface=each, reason=reason) for host, each in choice.items()))
             self._settled = set(hosts)
             self.summary = ", ".join([*sorted({each.name for each in choice.values()}), reason])
+            if self.unreached - unreached:
+                logger.warning("data network: %s", self.summary)
 
     async def _decide(
         self, interfaces: dict[Probe, list[Interface]], names: Mapping[Probe, str]
     ) -> tuple[dict[Probe, Interface], str]:
-        self.obstacle = ""
+        self.obstacle, self.unreached = "", set()
         control = {host: initial_interface(own, None, host.address) for host, own in interfaces.items()}
         if all(len(own) == 1 for own in interfaces.values()):
             return control, "the only interface that is up"
@@ -84,9 +92,10 @@ class DataNetwork:
         connected = {host for network in networks for host in network.members}
         if not (complete := [network for network in networks if network.members.keys() == connected]):
             return control, "the route to the controller: no other network connects all hosts"
-        chosen = fastest(complete)
-        if (better := fastest([chosen, *networks])) is not chosen:
-            missing = ", ".join(sorted(names[host] for host in connected - better.members.keys()))
+        chosen, partial = fastest(complete), [network for network in networks if network not in complete]
+        if (better := fastest([chosen, *partial])) is not chosen:
+            self.unreached = connected - better.members.keys()
+            missing = ", ".join(sorted(names[host] for host in self.unreached))
             self.obstacle = f"{better.name} ({gigabits(better.rate)}) is not used, because it does not reach {missing}"
         rates = ", ".join(f"{network.name} {gigabits(network.rate)}" for network in complete)
         reason = f"the fastest that reaches all hosts ({rates})"
@@ -94,8 +103,18 @@ class DataNetwork:
 
     async def _networks(self, interfaces: dict[Probe, list[Interface]]) -> list[Network]:
         """Return the networks of the host with the most interfaces, starting with that of the controller."""
-        reference = max(interfaces, key=lambda host: len(interfaces[host]))
-        candidates = sorted(interfaces[reference], key=lambda each: each.address != reference.address)
+        first, second, *_ = sorted(interfaces, key=lambda host: -len(interfaces[host]))
+        candidates = sorted(interfaces[first], key=lambda each: each.address != first.address)
+        networks = await self._networks_of(first, candidates, interfaces)
+        # The reference itself may be the host that a network does not reach.
+        known = [network.members.get(second) for network in networks]
+        if len(interfaces) > 2 and (candidates := [each for each in interfaces[second] if each not in known]):
+            networks += await self._networks_of(second, candidates, interfaces)
+        return networks
+
+    async def _networks_of(
+        self, reference: Probe, candidates: list[Interface], interfaces: dict[Probe, list[Interface]]
+    ) -> list[Network]:
         others = [host for host in interfaces if host != reference]
         routes = await asyncio.gather(*(_routes(host, interfaces[host], reference, candidates) for host in others))
         networks = []

@@ -73,6 +73,10 @@ class HostNetwork:
         if len(probes(members)) < 2 or not COMMUNICATION_FAILURE.search(cause):
             return cause
         faulty, result = await hosts_to_exclude(probes(members), probes(self.hosts))
+        # The default choice avoids a network that misses a host, but NCCL still uses it.
+        unreached = [host for host in probes(members) if host in self.choice.unreached]
+        if not faulty and 0 < 2 * len(unreached) <= len(members):
+            faulty, result = unreached, self.choice.obstacle
         self._reject(faulty, f"link test: {result}")
         return f"{cause}; link test: {result}"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -61,12 +62,12 @@ class LinkReport:
     def suspects(self) -> dict[Pair, str]:
         """Describe each link that is broken or far worse than the median."""
         median, found = self.median() or Link(), {}
-        for pair, link in self.links.items():
+        for pair, link in sorted(self.links.items()):
             if link.error:
                 found[pair] = f"no connection ({link.error})"
             elif link.rate < SLOW * median.rate:
                 found[pair] = f"{gigabits(link.rate)}, while the median is {gigabits(median.rate)}"
-            elif link.latency > max(LATE_FACTOR * median.latency, LATE_SECONDS):
+            elif link.rate and link.latency > max(LATE_FACTOR * median.latency, LATE_SECONDS):
                 found[pair] = (
                     f"a round trip of {link.latency * 1e3:.3g} ms, while the median is {median.latency * 1e3:.3g} ms"
                 )
@@ -114,6 +115,11 @@ class LinkTest:
             broken = report.suspects()
             for pairs in schedule:
                 await self._measure((pair for pair in pairs if pair not in broken), timed=True)
+            suspects = report.suspects().keys() - broken.keys()
+            for pairs in schedule:  # round trips without other traffic
+                await self._measure(
+                    (pair for pair in pairs if pair in suspects and not report.links[pair].error), timed=False
+                )
             await self._repeat([pair for pair in report.suspects() if pair not in broken])
         report.links = {pair: link for pair, link in report.links.items() if report.silent.isdisjoint(pair)}
         return report
@@ -146,7 +152,10 @@ class LinkTest:
         for pair, reverse in zip(forward, backward, strict=True):
             if pair in results and reverse in results:
                 one, other = results[pair], results[reverse]
-                latency, rate = min(one.latency, other.latency), min(one.rate, other.rate)
+                earlier = self._report.links.get(pair, Link())
+                # Other traffic only makes a link look worse, so the best measurement counts.
+                latency = min(one.latency, other.latency, earlier.latency or math.inf)
+                rate = max(min(one.rate, other.rate), earlier.rate)
                 self._report.links[pair] = Link(error=one.error or other.error, latency=latency, rate=rate)
 
     async def _ask(self, host: int, peers: list[int], *, timed: bool) -> dict[tuple[int, int], Link]:

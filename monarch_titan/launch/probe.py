@@ -19,9 +19,9 @@ from monarch_titan.control.timeouts import LINK_ANSWER_SECONDS, LINK_SECONDS
 STREAMS = 4
 """Parallel TCP connections of a throughput measurement."""
 
-WARMUP_SECONDS, TRANSFER_SECONDS = 0.1, 0.25
-PINGS = 10
-BLOCK_BYTES = 2**20
+WARMUP_SECONDS, TRANSFER_SECONDS = 0.1, 0.2
+PINGS, PING_SECONDS = 10, 0.05
+BLOCK_BYTES = 2**18
 
 GREETING_BYTES = 2**16
 """Data that a link must carry to count as working. A link with mismatched MTUs carries only small packets."""
@@ -36,7 +36,7 @@ class Link(NamedTuple):
     latency: float = 0.0
     """Shortest round trip, in seconds."""
     rate: float = 0.0
-    """Throughput, in bits per second."""
+    """Throughput, in bits per second; 0 if it was not measured."""
 
 
 class Probe(NamedTuple):
@@ -58,7 +58,7 @@ class Probe(NamedTuple):
             connection.sendall(json.dumps([self.key, request, arguments]).encode() + b"\n")
             with connection.makefile("rb") as reader:
                 try:
-                    answer = json.loads(reader.readline(16 * BLOCK_BYTES))
+                    answer = json.loads(reader.readline(64 * BLOCK_BYTES))
                 except ValueError:
                     raise ConnectionError("the request was rejected") from None
             yield connection, answer
@@ -80,15 +80,14 @@ class Probe(NamedTuple):
 
 
 def measure(peer: Probe, *, timed: bool) -> Link:
-    """Test the link from a peer to this host. With ``timed``, also measure latency and throughput."""
+    """Test the link from a peer to this host. With ``timed``, also measure its throughput."""
     try:
         with peer.connect("echo", LINK_SECONDS) as (connection, _):
-            address = connection.getsockname()[0]
-            if not timed:
-                return Link(local_address=address)
-            latency = min(_round_trip(connection) for _ in range(PINGS))
-        streams = [start(lambda: _download(peer)) for _ in range(STREAMS)]
-        return Link(local_address=address, latency=latency, rate=sum(stream.result() for stream in streams))
+            address, trips = connection.getsockname()[0], list[float]()
+            while len(trips) < PINGS and sum(trips) < PING_SECONDS:
+                trips.append(_round_trip(connection))
+        streams = [start(lambda: _download(peer)) for _ in range(STREAMS if timed else 0)]
+        return Link(local_address=address, latency=min(trips), rate=sum(stream.result() for stream in streams))
     except OSError as error:
         return Link(error=error.strerror or str(error))
 

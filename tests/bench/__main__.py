@@ -16,6 +16,7 @@ BENCHES = [
     "planning",
     "lines",
     "regions",
+    "network",
     "healing",
     "control_plane",
     "compare",

@@ -68,6 +68,16 @@ def test_choice_follows_the_hosts_that_join(names: list[str]) -> None:
         assert re.fullmatch(rf"{FAST} \(.+\) is not used, because it does not reach node3", choice.obstacle)
 
 
+def test_choice_names_a_reference_host_that_is_cut_off(names: list[str]) -> None:
+    break_link(names, 0, 1)
+    break_link(names, 0, 2)
+    choice = DataNetwork()
+    with probe_hosts(names[:3]) as hosts:
+        as_controller(choice.choose(lambda: hosts))
+    assert choice.summary.startswith(INTERFACE)
+    assert [hosts[host] for host in choice.unreached] == ["node0"]
+
+
 def test_exchanges_use_the_fast_network(names: list[str], tmp_path: Path) -> None:
     options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=100000")
     with TrainingRun(
@@ -75,7 +85,8 @@ def test_exchanges_use_the_fast_network(names: list[str], tmp_path: Path) -> Non
     ) as run:
         first = run.wait_for(OuterStep, lambda event: event.committed and event.participants == 2)
         slow, fast = (sent_bytes(names[0], interface) for interface in (INTERFACE, FAST))
-        run.wait_for(OuterStep, lambda event, now=run.events(OuterStep)[-1]: event.outer_step > now.outer_step + 6)
+        last = run.events(OuterStep)[-1].outer_step + 6
+        run.wait_for(OuterStep, lambda event: event.outer_step > last)
         assert sent_bytes(names[0], FAST) - fast > max(3 * first.bytes, sent_bytes(names[0], INTERFACE) - slow)
     logs = "".join(log.read_text() for log in (run.folder / "hosts").glob("*.log"))
     for number in range(2):
