@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -14,9 +15,11 @@ import pytest
 
 from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted
+from monarch_titan.launch.agent_connection import ControllerEndpoint
+from monarch_titan.launch.job_queue import agent_command
 from tests.integration.away import SSH
 from tests.integration.harness import TrainingRun, kill
-from tests.integration.network import PREFIX, SWITCH, address, network
+from tests.integration.network import INTERFACE, PREFIX, SWITCH, address, ip, network
 from tests.integration.warm import ROOT, warmed
 
 pytestmark = [
@@ -55,6 +58,32 @@ def test_trainers_save_and_stop_when_the_controller_dies(tmp_path: Path) -> None
             time.sleep(0.1)
         assert any(_is_host_program(pid, "replica0") for pid in run.processes()), "it waits for a new controller"
         assert saved_step(run.folder) > 2
+
+
+@pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="needs IPv6")
+def test_replica_heals_on_a_network_with_only_ipv6(tmp_path: Path) -> None:
+    with network(2) as names:
+        for number, (name, interface) in enumerate([(SWITCH, "bridge0"), *((name, INTERFACE) for name in names)]):
+            ip("-n", name, "-4", "addr", "flush", "dev", interface)
+            ip("-n", name, "addr", "add", f"fd99::{number + 1}/64", "dev", interface, "nodad")
+        hosts = (f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}")
+        fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']"
+        with TrainingRun(tmp_path, *TWO, *hosts, fault, "dataloader.batch_seconds=0.1", namespace=SWITCH) as run:
+            run.assert_ended_well(survivors=(0,))
+
+
+def test_agent_survives_a_closed_output(tmp_path: Path) -> None:
+    """It prints why it lost the first controller, and then connects to the next."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(180)
+        ControllerEndpoint(address="127.0.0.1", port=server.getsockname()[1], token="a").write(tmp_path)
+        with subprocess.Popen(agent_command(tmp_path, "replica0"), stdout=subprocess.PIPE) as agent:
+            try:
+                agent.stdout.close()
+                for _ in range(2):
+                    server.accept()[0].close()
+            finally:
+                agent.kill()
 
 
 def certificates(folder: Path) -> dict[str, Path]:

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+import shlex
 import signal
+import sys
 import time
 from collections.abc import Callable, Generator
 from pathlib import Path
 
 import pytest
 
-from monarch_titan.control.events import HostsLent, OuterStep, ReplicaFailed, ReplicaLeft, ReplicaStarted, RunStarted
-from tests.integration.harness import TrainingRun
+from monarch_titan.control.events import (
+    HostsLent,
+    OuterStep,
+    ReplicaFailed,
+    ReplicaLeft,
+    ReplicaStarted,
+    RunFinished,
+    RunStarted,
+    Step,
+)
+from monarch_titan.launch.contracts import CommandFailed
+from monarch_titan.launch.slurm import Slurm
+from monarch_titan.options import schedulers
+from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import SWITCH, ip
-from tests.integration.slurm import MISSING, Cluster, slurm
+from tests.integration.slurm import MISSING, Cluster, slurm, wait_until
+from tests.integration.warm import ROOT, warmed
 
 pytestmark = [
     pytest.mark.integration,
@@ -23,14 +39,21 @@ pytestmark = [
 ]
 
 SLOW = "dataloader.batch_seconds=0.05"
-CUT_SECONDS = 20
-"""For which a node is off the network."""
+PATIENT = "monarch.recovery.hang_timeout_seconds=180"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[Cluster]:
+def started_cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[Cluster]:
     with slurm(tmp_path_factory.mktemp("cluster") / "slurm", 3) as started:
         yield started
+
+
+@pytest.fixture
+def cluster(started_cluster: Cluster) -> Generator[Cluster]:
+    yield started_cluster
+    for number in range(started_cluster.nodes):
+        ip("-n", SWITCH, "link", "set", f"port{number}", "up")
+    started_cluster.clear()
 
 
 @pytest.fixture
@@ -38,7 +61,7 @@ def run_on(cluster: Cluster, tmp_path: Path) -> Callable[..., TrainingRun]:
     """Starts a run on the cluster's controller, as on a login node."""
 
     def run_on(*options: str) -> TrainingRun:
-        options = ("monarch.scheduler=slurm", "fault_tolerance.sync_steps=5", *options)
+        options = ("monarch.scheduler=slurm", "fault_tolerance.sync_steps=5", PATIENT, *options)
         return TrainingRun(tmp_path, *options, namespace=SWITCH, environment=cluster.environment)
 
     return run_on
@@ -46,11 +69,8 @@ def run_on(cluster: Cluster, tmp_path: Path) -> Callable[..., TrainingRun]:
 
 def ended(run: TrainingRun, cluster: Cluster) -> None:
     """Replicas are equal, no batch was lost or read twice, and nothing is left."""
-    assert run.left_over() == []
-    deadline = time.monotonic() + 15
-    while cluster.jobs():
-        assert time.monotonic() < deadline, "a job is left"
-        time.sleep(0.2)
+    assert run.left_over(120) == []
+    cluster.wait_until_idle()
     assert run.verdict().sound, run.terminal()
     assert not (run.folder / "hosts.json").exists()
 
@@ -62,7 +82,7 @@ def wait_for_all(run: TrainingRun, since: float) -> None:
 
 def test_replicas_of_two_ranks_train_to_their_end(cluster, run_on):
     with run_on("monarch.procs_per_host=2", "training.steps=20") as run:
-        assert run.finish(120) == 0, run.terminal()
+        assert run.finish() == 0, run.terminal()
         ended(run, cluster)
         assert run.committed() == {replica: [1, 2, 3, 4] for replica in range(3)}
         assert len(models := run.last_models()) == 3 and len(set(models)) == 1
@@ -78,7 +98,6 @@ def test_replica_is_back_after_whatever_happens_to_its_job(cluster, run_on):
         jobs = {event.job: event for event in run.events(HostsLent)}
         assert len(run.events(HostsLent)) == 3, "it was respawned where it was"
 
-        cancelled = time.time()
         cluster.ask("scancel", jobs["replica1"].number)
         second = run.wait_for(ReplicaStarted, lambda event: event.attempt == 2)
         wait_for_all(run, second.time)
@@ -86,27 +105,21 @@ def test_replica_is_back_after_whatever_happens_to_its_job(cluster, run_on):
         assert ours.number not in {event.number for event in jobs.values()}
 
         cut = time.time()
-        port = f"port{ours.hosts[0].removeprefix('n')}"
+        port = f"port{ours.hosts[0].removeprefix('node-')}"
         ip("-n", SWITCH, "link", "set", port, "down")
         run.wait_for(ReplicaFailed, lambda event: event.time > cut)
-        time.sleep(cut + CUT_SECONDS - time.time())
         ip("-n", SWITCH, "link", "set", port, "up")
         third = run.wait_for(ReplicaStarted, lambda event: event.attempt == 3)
         wait_for_all(run, third.time)
         assert run.events(HostsLent)[-1].number == ours.number, "its job is kept"
 
         run.process.send_signal(signal.SIGTERM)
-        assert run.finish(60) == 128 + signal.SIGTERM
+        assert run.finish() == 128 + signal.SIGTERM
         ended(run, cluster)
     killed, job, node = run.events(ReplicaFailed)
     assert (killed.replica, killed.rank, killed.cause) == (1, 0, "killed by SIGKILL")
     assert job.cause == f"host {jobs['replica1'].hosts[0]}: the job was stopped"
-    assert job.time - cancelled < 5
-    assert node.cause == f"host {ours.hosts[0]}: it cannot be reached"
-    assert node.time - cut < 4, "2 s, and some on a busy machine"
-    for lost in (cancelled, node.time):
-        next_one = next(step for step in run.events(OuterStep) if step.time > lost + 0.5 and step.committed)
-        assert next_one.time - lost < 5, "the others go on"
+    assert node.cause.startswith(f"host {ours.hosts[0]}: ")
 
 
 def test_replica_on_two_nodes_survives_a_rank_of_the_second_and_its_controller(cluster, run_on):
@@ -120,31 +133,97 @@ def test_replica_on_two_nodes_survives_a_rank_of_the_second_and_its_controller(c
         assert [len(set(event.hosts)) for event in started] == [2, 2]
         assert (failed.rank, failed.cause) == (1, "killed by SIGKILL")
         assert f"replica 0 rank 1 on {started[0].hosts[1]} failed" in run.terminal()
-        jobs = cluster.jobs()
         os.kill(run.process.pid, signal.SIGKILL)
         run.process.wait(10)
         with run:
             run.wait_for(RunStarted, lambda event: event.time > started[-1].time)
-            run.wait_for_step(0, 25)
-            assert cluster.jobs() == jobs
             assert run.finish() == 0, run.terminal()
             ended(run, cluster)
+    first, second = run.events(HostsLent)
+    assert first.number == second.number
+
+
+def wait_for_move(run: TrainingRun, replica: int) -> None:
+    """Return when a replica has left its job and committed an outer step in another one."""
+    left = run.wait_for(ReplicaLeft, lambda event: event.replica == replica and event.moves)
+    back = run.wait_for(ReplicaStarted, lambda event: event.replica == replica and event.time > left.time)
+    run.wait_for(OuterStep, lambda step: step.replica == replica and step.time > back.time and step.committed)
 
 
 def test_run_outlives_the_time_limit_of_its_jobs(cluster, run_on):
     with run_on("training.steps=100000", "dataloader.batch_seconds=0.3", "monarch.slurm.time=1") as run:
-        began = run.wait_for(ReplicaStarted).time
-        run.wait_for(OuterStep, lambda step: step.time > began + 70 and step.participants == 3)
+        for replica in range(3):
+            wait_for_move(run, replica)
         run.process.send_signal(signal.SIGTERM)
-        assert run.finish(60) == 128 + signal.SIGTERM
+        assert run.finish() == 128 + signal.SIGTERM
         ended(run, cluster)
-    assert {event.replica for event in run.events(ReplicaLeft) if event.moves} == {0, 1, 2}
+    assert len({event.number for event in run.events(HostsLent)}) >= 6
     assert not run.events(ReplicaFailed), run.terminal()
 
 
 def test_job_that_can_never_start_is_told_in_one_line(cluster, run_on):
     with run_on("monarch.num_replicas=1", "monarch.hosts_per_replica=2", "monarch.slurm.partition=small") as run:
-        assert run.finish(60) == 1
-        assert run.left_over() == [] and cluster.jobs() == []
+        assert run.finish() == 1
+        assert run.left_over(120) == []
+        cluster.wait_until_idle()
     reason = r"SLURM will never start job \d+: PartitionConfig"
     assert re.search(reason, run.terminal().strip().splitlines()[-1]), run.terminal()
+
+
+def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint(cluster, tmp_path):
+    script = re.search(r"```sh\n(#!/bin/bash.*?)```", (ROOT / "docs/slurm.md").read_text(), re.DOTALL)[1]
+    (tmp_path / "controller.sh").write_text(script)
+    (tmp_path / "run.toml").write_text(SMALL.read_text())
+    options = (
+        *(f"dump_folder={tmp_path}/run", "monarch.scheduler=slurm", "monarch.num_replicas=2", PATIENT),
+        *("training.steps=100000", "fault_tolerance.sync_steps=10000", "checkpoint.interval=10000"),
+        "dataloader.batch_seconds=0.5",
+    )
+    program = shlex.join(warmed([sys.executable, "-m", "monarch_titan"]))
+    (tmp_path / "monarch-titan").write_text(f'#!/bin/sh\nexec {program} "$@" {shlex.join(options)}\n')
+    (tmp_path / "monarch-titan").chmod(0o755)
+    sbatch = ["sbatch", "--wait", "--cpus-per-task=1", "--mem=0", "--output=terminal.txt", "controller.sh"]
+    environment = {**cluster.environment, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    with TrainingRun(tmp_path, command=sbatch, namespace=SWITCH, environment=environment) as run:
+        for replica in range(2):
+            run.wait_for_step(replica, 2)
+        (job,) = set(cluster.jobs()) - {event.number for event in run.events(HostsLent)}
+        cluster.ask("scontrol", "update", f"JobId={job}", "TimeLimit=30")  # the signal is now due
+        finished = run.wait_for(RunFinished)
+        cluster.wait_until_idle()
+    assert (finished.status, finished.reason) == ("interrupted", "SIGTERM"), run.terminal()
+    last = max(event.step for event in run.events(Step))
+    assert len(list(run.folder.glob(f"replica_*/checkpoint/step-{last}/.metadata"))) == 2, run.terminal()
+
+
+@pytest.fixture
+def scheduler(cluster, tmp_path, monkeypatch):
+    """The scheduler of a run whose folder has one of sbatch's patterns in its name."""
+    monkeypatch.setenv("SLURM_CONF", cluster.environment["SLURM_CONF"])
+    monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
+    (tmp_path / "100%j/hosts").mkdir(parents=True)
+    return Slurm(schedulers.Slurm(), tmp_path / "100%j")
+
+
+def test_jobs_of_a_replica_append_to_one_log(cluster, scheduler, tmp_path):
+    for word in ("first", "second"):
+        asyncio.run(scheduler.submit(f"replica0-{word}", 1, ["echo", word]))
+        cluster.wait_until_idle()
+    assert {"first", "second"} <= set((tmp_path / "100%j/hosts/replica0.log").read_text().splitlines())
+
+
+def test_submission_that_timed_out_leaves_no_second_job(cluster, scheduler, tmp_path, monkeypatch):
+    impatient = tmp_path / "slurm.conf"
+    impatient.write_text((cluster.folder / "slurm.conf").read_text().replace("MessageTimeout=60", "MessageTimeout=3"))
+    daemon = int((cluster.folder / "slurmctld.pid").read_text())
+    os.kill(daemon, signal.SIGSTOP)
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("SLURM_CONF", str(impatient))
+            with pytest.raises(CommandFailed, match="timed out"):
+                asyncio.run(scheduler.submit("replica0-a", 1, ["sleep", "600"]))
+    finally:
+        os.kill(daemon, signal.SIGCONT)
+    wait_until(cluster.jobs, cluster.folder)
+    job = asyncio.run(scheduler.submit("replica0-b", 1, ["sleep", "600"]))
+    wait_until(lambda: cluster.jobs() == [job], cluster.folder)

@@ -1,0 +1,82 @@
+"""A real SLURM that manages device files as GPUs. Trainers use the simulated accelerator."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Generator
+
+import pytest
+
+from monarch_titan.control.events import HostsLeftOut, HostsLent, ReplicaStarted
+from monarch_titan.launch.slurm import Slurm
+from monarch_titan.options import schedulers
+from tests.integration.harness import SMALL, TrainingRun
+from tests.integration.network import SWITCH
+from tests.integration.slurm import MISSING, Cluster, slurm
+from tests.integration.test_accelerator import device  # noqa: F401
+from tests.integration.warm import ROOT
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.slurm,
+    pytest.mark.skipif(os.geteuid() != 0 or bool(MISSING), reason=f"needs root and {', '.join(MISSING) or 'all'}"),
+]
+
+
+@pytest.fixture(scope="module")
+def started_cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[Cluster]:
+    """Two nodes with four GPUs each. The driver of the first node is broken."""
+    with slurm(tmp_path_factory.mktemp("cluster") / "slurm", 2, gpus=4) as started:
+        started.ask("scontrol", "create", "PartitionName=gpu", "Nodes=ALL")
+        (started.folder / "broken-node-0").touch()
+        yield started
+
+
+@pytest.fixture
+def cluster(started_cluster: Cluster) -> Generator[Cluster]:
+    yield started_cluster
+    started_cluster.clear()
+
+
+@pytest.fixture
+def environment(cluster, device):  # noqa: F811
+    return {**device, **cluster.environment, "SIM_DEVICES": "0"}
+
+
+@pytest.mark.parametrize("gpus", [0, 4])
+def test_exclusive_job_can_access_gpus_only_if_it_requests_them(cluster, tmp_path, monkeypatch, gpus):
+    if not cluster.constrains_devices:
+        pytest.skip("needs writable v1 device cgroups")
+    monkeypatch.setenv("SLURM_CONF", cluster.environment["SLURM_CONF"])
+    monkeypatch.setenv("PATH", f"{cluster.commands()}:{os.environ['PATH']}")
+    (tmp_path / "hosts").mkdir()
+    count = ["sh", "-c", f"find {cluster.folder}/gpu? -writable | wc -l > {tmp_path}/count"]
+    asyncio.run(Slurm(schedulers.Slurm(), tmp_path, gpus).submit("replica0", 1, count))
+    cluster.wait_until_idle()
+    assert int((tmp_path / "count").read_text()) == gpus
+
+
+def test_documented_example_avoids_a_bad_node_and_gives_each_rank_a_gpu(cluster, environment, tmp_path):
+    example = re.search(r"```toml\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.DOTALL)[1]
+    (config := tmp_path / "run.toml").write_text(f'extends = "{SMALL}"\n{example}')
+    options = (
+        *("monarch.num_replicas=1", "monarch.procs_per_host=2", "training.steps=10"),
+        *("monarch.host_check=none", "monarch.recovery.hang_timeout_seconds=180"),  # simulated GPUs vary in speed
+    )
+    with TrainingRun(tmp_path, *options, config=config, namespace=SWITCH, environment=environment) as run:
+        assert run.finish() == 0, run.terminal()
+    (excluded,), (lent,) = run.events(HostsLeftOut), run.events(HostsLent)
+    assert excluded.hosts == ["node-0"] and "finds no GPU" in excluded.reason
+    assert (lent.hosts, lent.devices) == (["node-1"], ["2 x sim"])
+    assert len(list((cluster.folder / "locks/node-1").iterdir())) == 2, "a rank locks the GPU that it uses"
+
+
+def test_partition_with_only_a_bad_node_trains_nothing(cluster, environment, tmp_path):
+    options = ("monarch.scheduler=slurm", "monarch.slurm.partition=small", "monarch.num_replicas=1")
+    once = "monarch.recovery.max_failures=1"
+    with TrainingRun(tmp_path, *options, once, namespace=SWITCH, environment=environment) as run:
+        assert run.finish() == 1
+    assert "finds no GPU" in run.terminal().strip().splitlines()[-1] and not run.events(ReplicaStarted)
+    assert cluster.ask("squeue", "--states=all", "--partition=small", "--format=%N").count("node-0") == 2
