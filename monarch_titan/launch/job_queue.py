@@ -15,6 +15,7 @@ from monarch_titan.control.events import Event, HostsAwaited, HostsLent
 from monarch_titan.control.tasks import ConditionSignal, cancel
 from monarch_titan.control.timeouts import (
     COMMAND_SECONDS,
+    GPU_CHECK_SECONDS,
     MAX_RETRY_SECONDS,
     RECONNECT_SECONDS,
     REPLACEMENT_SECONDS,
@@ -219,7 +220,7 @@ class JobQueue:
                 if job.unfit is not None:
                     raise HostsUnfit(job.unfit)
                 if job.faulty is not None:
-                    raise self._faulty_host_error(*job.faulty)
+                    raise await self._faulty_host_error(*job.faulty)
                 try:
                     reason = await self._scheduler.pending_reason(job.number) or "its hosts are starting"
                 except CommandFailed as failure:
@@ -239,17 +240,29 @@ class JobQueue:
             raise
         return job, hosts
 
-    def _faulty_host_error(self, host: str, cause: str) -> Exception:
+    async def _faulty_host_error(self, host: str, cause: str) -> Exception:
         """Exclude a faulty host and return the error for its allocation.
 
         If two hosts fail in the same way and none has passed, the run asks for too much, and the error is permanent.
         """
         same_fault = [name for name, reason in self._bad.reasons.items() if reason == cause and name != host]
-        if same_fault and not self._has_allocated:
+        if same_fault and not await self._any_host_passes():
             return HostsUnfit(f"hosts {same_fault[0]} and {host}: {cause}")
         known = host in self._bad.reasons
         self._bad.add([host], cause, faulty=True)
         return (JobEnded if known else HostFaulty)(f"host {host}: {cause}")
+
+    async def _any_host_passes(self) -> bool:
+        """Return whether a host has passed its check. Waits for running checks, because failing is faster."""
+
+        def hosts() -> list[Host | None]:
+            return [host for job in self._jobs.values() for host in job.hosts.values()]
+
+        def passed() -> bool:
+            return self._has_allocated or any(hosts())
+
+        await self._changes.until(lambda: passed() or None not in hosts(), within=GPU_CHECK_SECONDS)
+        return passed()
 
     def exclude(self, hosts: list[str], reason: str) -> None:
         """Exclude hosts from future jobs."""

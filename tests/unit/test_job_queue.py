@@ -11,6 +11,7 @@ from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import HostsAwaited, HostsLeftOut
 from monarch_titan.control.tasks import ConditionSignal
 from monarch_titan.control.timeouts import MAX_RETRY_SECONDS, REPLACEMENT_SECONDS
+from monarch_titan.launch.agent_connection import Job
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity
 from monarch_titan.launch.job_queue import JobQueue
 from tests.simulation.clock import VirtualTime, now
@@ -47,7 +48,7 @@ class Cluster:
         if (node := next((node for node in self.active[job] if node not in self.busy), None)) is None:
             return "Resources"
         if node in self.faulty:
-            self.jobs[job].faulty = node, f"a GPU of {node} is broken"
+            self.jobs[job].faulty = node, "no GPU"
         else:
             connection = SimpleNamespace(send=lambda **_: None)
             self.jobs[job].hosts[0] = SimpleNamespace(name=node, devices=["H100"], connection=connection)
@@ -94,7 +95,7 @@ def test_lack_of_capacity_is_not_a_failure(runner):
 def test_only_node_is_faulty_and_gets_few_jobs(runner):
     cluster, failures = Cluster("a", faulty="a"), 8
     for _ in range(failures):
-        with pytest.raises(JobEnded, match="a GPU of a is broken"):
+        with pytest.raises(JobEnded, match="host a: no GPU"):
             runner.run(cluster.node())
     assert sum(time < 60 for time in cluster.submitted) == 3 and gaps(cluster.submitted)[-1] >= MAX_RETRY_SECONDS
     assert sum(isinstance(event, HostsLeftOut) for event in cluster.events) == 1
@@ -113,6 +114,15 @@ def test_repaired_node_is_used_again_if_no_other_is_free(runner):
     assert runner.run(cluster.node()) == "a" and len(cluster.active) == 1
     cluster.busy.clear()
     assert runner.run(cluster.node()) == "a"
+
+
+def test_two_nodes_with_one_fault_end_the_run_only_if_no_other_passes(runner):
+    with pytest.raises(LaunchError, match="hosts a and b: no GPU"):
+        runner.run(Cluster("a", "b", "c", faulty="ab").node())
+    cluster = Cluster("a", "b", "c", faulty="ab")
+    checking = cluster.jobs["other"] = Job("other", "1", hosts={0: None}, allocated=True)
+    runner.get_loop().call_later(30, checking.hosts.update, {0: SimpleNamespace(name="d")})
+    assert runner.run(cluster.node()) == "c"
 
 
 def test_suspected_node_is_preferred_to_a_faulty_one(runner):
