@@ -56,6 +56,8 @@ async def serve(folder: Path, job: str | None) -> int:
                     return 0
                 if reason != last_reason:
                     print(time.strftime("%X"), reason, flush=True)
+                if agent.faulty and job is None:
+                    return 1  # it would join every new job and fail it
                 last_reason = reason
                 last_connected = time.monotonic()
             elif last_reason and ControllerEndpoint.is_removed(folder):
@@ -93,6 +95,8 @@ class HostAgent:
         log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
         self._fork_server: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
         self._gpus = GpuCheck()
+        self.faulty = False
+        """Whether this host has failed its check."""
         self._session = ""
         """Name of the latest session with a controller."""
 
@@ -109,12 +113,14 @@ class HostAgent:
             environment, start = await self._prepare(connection.local_address, **request["start"])
             devices, fault = await self._gpus.check(request, environment, start)
             if fault is not None:
+                self.faulty = True
                 connection.send(ill=fault)
                 return fault
             with ProbeServer(connection.local_address, request.get("network")) as server:
                 ready = {"start": start, "devices": devices, "probe": server.probe}
                 return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
         except NoInterface as error:
+            self.faulty = True
             connection.send(ill=error.fault)
             return str(error)
         except ConnectionLost as lost:

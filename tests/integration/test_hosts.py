@@ -86,6 +86,15 @@ def test_agent_survives_a_closed_output(tmp_path: Path) -> None:
                 agent.kill()
 
 
+def test_joining_host_without_required_gpus_is_refused(tmp_path: Path) -> None:
+    with TrainingRun(tmp_path, *TWO, "monarch.require_gpus=true", "monarch.controller_address=127.0.0.1") as run:
+        run.wait_for(HostsAwaited)
+        command = warmed([sys.executable, "-m", "monarch_titan", "join", str(run.folder)])
+        environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "-1", "OMP_NUM_THREADS": "1"}
+        join = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, timeout=180, check=False)
+    assert join.returncode == 1 and b"finds no GPU" in join.stdout, join
+
+
 def certificates(folder: Path) -> dict[str, Path]:
     """An authority, and a certificate from it for all addresses of the test's network."""
     ca, cert = (["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}"] for name in "ab")

@@ -126,7 +126,7 @@ def test_replica_on_two_nodes_survives_a_rank_of_the_second_and_its_controller(c
     """The same command finds the same job."""
     wide = ("monarch.num_replicas=1", "monarch.hosts_per_replica=2", "monarch.procs_per_host=1")
     fault = "monarch.faults.schedule=['SIGKILL replica 0 rank 1 at step 12']"
-    with run_on(*wide, "training.steps=40", "checkpoint.interval=5", SLOW, fault) as run:
+    with run_on(*wide, "training.steps=100000", "checkpoint.interval=5", SLOW, fault) as run:
         run.wait_for_step(0, 20)
         (failed,) = run.events(ReplicaFailed)
         started = run.events(ReplicaStarted)
@@ -136,8 +136,10 @@ def test_replica_on_two_nodes_survives_a_rank_of_the_second_and_its_controller(c
         os.kill(run.process.pid, signal.SIGKILL)
         run.process.wait(10)
         with run:
-            run.wait_for(RunStarted, lambda event: event.time > started[-1].time)
-            assert run.finish() == 0, run.terminal()
+            restart = run.wait_for(RunStarted, lambda event: event.time > started[-1].time)
+            run.wait_for(OuterStep, lambda step: step.time > restart.time and step.committed)
+            run.process.send_signal(signal.SIGTERM)
+            assert run.finish() == 128 + signal.SIGTERM, run.terminal()
             ended(run, cluster)
     first, second = run.events(HostsLent)
     assert first.number == second.number

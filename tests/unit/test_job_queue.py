@@ -50,7 +50,7 @@ class Cluster:
         if node in self.faulty:
             self.jobs[job].faulty = node, "no GPU"
         else:
-            connection = SimpleNamespace(send=lambda **_: None)
+            connection = SimpleNamespace(send=lambda **_: None, close=lambda: None)
             self.jobs[job].hosts[0] = SimpleNamespace(name=node, devices=["H100"], connection=connection)
         return ""
 
