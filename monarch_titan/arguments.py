@@ -5,8 +5,10 @@ from __future__ import annotations
 import argparse
 import codecs
 import importlib.metadata
+import itertools
 import locale
 import os
+import re
 import signal
 import sys
 import textwrap
@@ -121,6 +123,39 @@ def overrides(command: argparse.ArgumentParser, help_: str) -> None:
     completed(argument, lambda **_: [*choices(), *option_names()])
 
 
+def model_options(command: argparse.ArgumentParser) -> None:
+    """Add ``--model`` and ``--data``."""
+    command.add_argument("--model", metavar="NAME", help="published model: its name on Hugging Face, or its folder")
+    command.add_argument("--data", metavar="PATH", help="file or folder with the training text")
+
+
+def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
+    """Turn ``--model`` and ``--data`` into overrides. With a model, the file or recipe is optional."""
+    from monarch_titan.config.recipes import quoted
+
+    source, copies = "config" if hasattr(options, "config") else "name", hasattr(options, "file")
+    # argparse cannot tell which of the positional arguments is omitted.
+    words = [getattr(options, source), getattr(options, "file", None), *options.overrides]
+    words = [word for word in words if word is not None]
+    paths = list(itertools.takewhile(lambda word: not _is_override(word), words[: 1 + copies]))
+    options.overrides = words[len(paths) :]
+    if copies:
+        options.file = Path(paths.pop()) if paths else parser.error("the following arguments are required: FILE")
+    setattr(options, source, paths[0] if paths else None)
+    if "" in (options.model, options.data):
+        parser.error(f"{'--model' if options.model == '' else '--data'} must not be empty")
+    if options.data:
+        options.overrides[:0] = ["dataloader.dataset=local_text", f"dataloader.dataset_path={quoted(options.data)}"]
+    if options.model:
+        options.overrides.insert(0, f"torchtitan.model={quoted(options.model)}")
+    if not paths and not any(word.startswith("torchtitan.model=") for word in options.overrides):
+        parser.error(f"the following arguments are required: {source.upper()} or --model{', FILE' if copies else ''}")
+
+
+def _is_override(word: str) -> bool:
+    return bool(re.match(r"[\w-]+(\.[\w-]+)*=", word)) and not (word.endswith(".toml") or os.path.exists(word))
+
+
 def plan_options(command: argparse.ArgumentParser) -> None:
     """Add the flags of ``plan``."""
     command.add_argument("--gpu", metavar="NAME", help="GPU model, such as MI325X (default: monarch.target_gpu)")
@@ -129,8 +164,8 @@ def plan_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--network", type=positive, metavar="GBIT/S", help=network)
     days = "mean time between failures of one host (default: 150)"
     command.add_argument("--host-mtbf-days", dest="days", type=positive, default=150.0, metavar="DAYS", help=days)
-    # The flag's old name, and the abbreviations of --hosts that its new name would make ambiguous.
-    command.add_argument("--days", type=positive, help=argparse.SUPPRESS)
+    # The flag's old name, and the abbreviations that newer flags would make ambiguous.
+    command.add_argument("--days", "--da", "--d", type=positive, help=argparse.SUPPRESS)
     command.add_argument("--host", "--hos", "--ho", dest="hosts", type=int, help=argparse.SUPPRESS)
     speed = "measured tokens/s per GPU of a single replica (default: an estimate)"
     command.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)

@@ -28,9 +28,11 @@ from monarch_titan.arguments import (
     choices,
     completed,
     configs,
+    expand_model_options,
     fail,
     guarded,
     leave_ascii,
+    model_options,
     overrides,
     plan_options,
     positive,
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
     from monarch_titan.monitor.summary import RunSummary
     from monarch_titan.training.trainer import MonarchTrainer
 
-CONFIG = "a TOML file, such as configs/local.toml, or the name of a recipe"
+CONFIG = "a TOML file, such as configs/local.toml, or the name of a recipe; optional with --model"
 OVERRIDES = (
     "option overrides, such as training.steps=100 compile.components=[model,loss] lr_scheduler.decay_ratio=null; "
     "for a recipe also group=option"
@@ -77,7 +79,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not hasattr(options, "overrides") or any(text.startswith("-") for text in rest):
             parser.error(f"unrecognized arguments: {' '.join(rest)}")
         options.overrides += rest
-    if getattr(options, "config", None) and (untried := versions.untried()):
+    if hasattr(options, "model"):
+        expand_model_options(parser, options)
+    loads = getattr(options, "config", None) or getattr(options, "model", None)
+    if loads and (untried := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)
     set_gpu_environment()
     sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
@@ -98,7 +103,7 @@ def run_and_report(config: MonarchTrainer.Config) -> int:
 
 
 def train(options: argparse.Namespace) -> int:
-    """Train a TOML file or a recipe.
+    """Train a TOML file, a recipe or a published model.
 
     Under torchrun, train a single replica without Monarch and TorchFT.
     """
@@ -302,9 +307,17 @@ def _train_as_rank(options: argparse.Namespace) -> int:
 
 
 def _composed(options: argparse.Namespace) -> str:
-    from monarch_titan.config import recipes
+    from monarch_titan.config import published, recipes
+    from monarch_titan.config.loader import find, load_given, names_model
+    from monarch_titan.options.given import give
 
-    choices, rest = recipes.split(options.choices)
+    choices, rest = recipes.split(options.overrides)
+    if options.name is None or names_model(give(recipes.compose(options.name, choices), f"recipe {options.name}")):
+        given = find(options.name, options.overrides)
+        # Without this setting, the file keeps working when monarch.num_replicas is raised.
+        settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
+        heading = ["Options with a comment were chosen for this model and this hardware."]
+        return recipes.as_toml(published.with_settings(given, settings).plain(), heading, settings)
     if rest:
         raise ConfigError(f"{rest[0]!r} must be group=option; other options are for train and for the copied file.")
     return recipes.show(options.name, choices)
@@ -318,6 +331,7 @@ def _described(options: argparse.Namespace, *, notes: bool = True) -> Generator[
         notes: whether to print the configuration's notes. A run shows them itself, once it has started.
     """
     from monarch_titan.config.loader import find, load_given
+    from monarch_titan.config.published import setting_line
     from monarch_titan.options.given import ASKS_NOTHING, located
 
     given = find(options.config, options.overrides)
@@ -325,6 +339,8 @@ def _described(options: argparse.Namespace, *, notes: bool = True) -> Generator[
     for row in loaded.rows:
         if row.status == "not applied" and row.reason != ASKS_NOTHING:
             print(f"{PROGRAM}: {row.where}: {row.old} is not applied: {row.reason}", file=sys.stderr)
+    for row in loaded.settings if os.environ.get("RANK", "0") == "0" else ():
+        print(f"{PROGRAM}: chose {setting_line(row)}", file=sys.stderr)
     for note in loaded.notes if notes else ():
         print(f"{PROGRAM}: {note}", file=sys.stderr)
     with located(loaded.rows, given.source):
@@ -366,10 +382,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.commands = commands.choices
     for function in (train, validate, plan, manifests):
         command = add(commands, function)
-        completed(command.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
+        completed(command.add_argument("config", nargs="?", metavar="CONFIG", help=CONFIG), configs)
+        model_options(command)
         overrides(command, OVERRIDES)
         if function is train:
             command.add_argument("--dry-run", action="store_true", help="print the jobs without submitting them")
+            command.add_argument("--d", dest="dry_run", action="store_true", help=argparse.SUPPRESS)  # not --data
         if function is manifests:
             command.add_argument("--storage", action="store_true", help="print only the claim for the runs' volume")
         if function is plan:
@@ -389,16 +407,20 @@ def _parser() -> argparse.ArgumentParser:
     more = command.add_subparsers(metavar="show | copy")
     for function, help_ in ((recipes_show, "to print"), (recipes_copy, "to copy")):
         command = add(more, function, function.__name__.removeprefix("recipes_"))
-        completed(command.add_argument("name", metavar="NAME", help=f"the recipe {help_}"), recipe_names)
+        completed(command.add_argument("name", nargs="?", metavar="NAME", help=f"the recipe {help_}"), recipe_names)
         if function is recipes_copy:
-            command.add_argument("file", type=Path, metavar="FILE", help="TOML file to create")
-        choice = "group choices, such as cluster=slurm"
-        completed(command.add_argument("choices", nargs="*", default=[], metavar="GROUP=OPTION", help=choice), choices)
+            command.add_argument("file", metavar="FILE", help="TOML file to create")
+        choice = "group choices, such as cluster=slurm; for a published model also KEY=VALUE"
+        model_options(command)
+        completed(
+            command.add_argument("overrides", nargs="*", default=[], metavar="GROUP=OPTION", help=choice), choices
+        )
     command = add(commands, demo)
     command.add_argument("--gpu", action="store_true", help="train on six GPUs instead of the CPU")
     overrides(command, "option overrides, such as training.steps=100")
     command = add(commands, chaos)
-    completed(command.add_argument("config", metavar="CONFIG", help=CONFIG), configs)
+    completed(command.add_argument("config", nargs="?", metavar="CONFIG", help=CONFIG), configs)
+    model_options(command)
     mtbf = "mean time between failures of the whole run (default: 60)"
     command.add_argument("--mtbf", type=positive, default=60.0, metavar="SECONDS", help=mtbf)
     command.add_argument(

@@ -100,6 +100,9 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     titan.check_weights(config)
     check_here(config)
     check_memory(config)
+    if config.torchtitan.model:  # after the other checks, because a download can take hours
+        titan.fetch_published(config)
+        titan.check_weights(config)
     folder = Path(config.dump_folder).absolute()
     folder.mkdir(parents=True, exist_ok=True)
     with terminable(), _lock_folder(folder, config.monarch.kubernetes.grace_seconds):

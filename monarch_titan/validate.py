@@ -15,6 +15,7 @@ from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, located, nested, with_location
+from monarch_titan.titan import hub
 from monarch_titan.titan.names import dialect_of
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def validate_options(given: SourcedValue) -> Validation:
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
-    config, notes, rows = loaded.config, loaded.notes, loaded.rows
+    config, notes, rows = loaded.config, loaded.notes, loaded.rows + loaded.settings
     estimate, errors = _check_and_measure(config, rows, given.source)
     host_error = "" if errors else _host_error(config)
     return Validation(
@@ -140,6 +141,8 @@ def _host_error(config: MonarchTrainer.Config) -> str:
     from monarch_titan.estimate.job import check_memory
 
     try:
+        if config.torchtitan.model and hub.is_local(config.torchtitan.model):  # validate downloads no weights
+            titan.use_published_weights(config)
         titan.check_weights(config)
         check_here(config, create=False)
         check_memory(config)

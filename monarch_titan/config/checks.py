@@ -46,6 +46,7 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     """
     _check_monarch(config)
     titan.check_training(config)
+    titan.check_published(config)
     _check_fault_tolerance(config)
     titan.check_parallelism(config)
     check_float8_comm(config)

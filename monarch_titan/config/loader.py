@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
-from monarch_titan.config import legacy
+from monarch_titan.config import legacy, published
 from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.notes import notes
-from monarch_titan.config.sources import gather, with_overrides
+from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge
+from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, require
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
 from monarch_titan.released import MOVED_CONFIGS
@@ -42,6 +42,8 @@ class Loaded:
     rows: list[OptionStatus]
     notes: list[str]
     """Notes on options that were applied but may not have the expected effect."""
+    settings: list[OptionStatus]
+    """The options that were chosen for ``torchtitan.model``."""
 
 
 @upstream.quiet_libraries()
@@ -58,11 +60,13 @@ def load(path: str | os.PathLike[str], *overrides: str) -> MonarchTrainer.Config
     return load_given(find(path, overrides)).config
 
 
-def find(name: str | os.PathLike[str], overrides: Iterable[str] = ()) -> SourcedValue:
-    """Read the options of a file or a recipe and apply ``key=value`` arguments.
+def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> SourcedValue:
+    """Read the options of a file or a recipe, if one is named, and apply ``key=value`` arguments.
 
     Raises ConfigError if there is no such file or recipe.
     """
+    if name is None:
+        return with_overrides(give({}, COMMAND_LINE), overrides)
     path = Path(name)
     if path.suffix == ".toml" or path.exists() or len(path.parts) > 1:
         return gather(path, overrides)
@@ -85,9 +89,27 @@ def load_given(given: SourcedValue) -> Loaded:
         rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
         _check_sections(given)
     check_keys(given)
+    settings = []
+    if names_model(given):
+        with _located_in(given.value["torchtitan"]):
+            given = published.pinned(_expand_home(given))
+        settings = published.choose(given, build)
     base = _base_of(given)
-    config = build(given, base)
-    return Loaded(config=config, rows=titan.renamed_rows(base, given, rows), notes=reinterpreted + notes(config))
+    config = build(published.with_settings(given, settings) if settings else given, base)
+    rows = titan.renamed_rows(base, given, rows)
+    return Loaded(config=config, rows=rows, notes=reinterpreted + notes(config), settings=settings)
+
+
+def names_model(given: SourcedValue) -> bool:
+    """Return whether ``torchtitan.model`` is set. Raises ConfigError if ``[torchtitan]`` contradicts itself."""
+    if (table := given.value.get("torchtitan")) is None:
+        return False
+    base = apply(Base(), table, "torchtitan")
+    rule = f"be left out {'with' if base.model else 'without'} torchtitan.model"
+    with _located_in(table):
+        for name in ("module", "config", "flavor") if base.model else ("revision", "train_from_scratch"):
+            require(not getattr(base, name), f"torchtitan.{name}", rule, getattr(base, name))
+    return bool(base.model)
 
 
 def check_keys(given: SourcedValue) -> bool:
@@ -130,7 +152,7 @@ def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bo
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
     base_table = given.value.get("torchtitan")
     base = apply(Base(), base_table, "torchtitan") if base_table else Base()
-    if not (base.module and (base.config or base.flavor)):
+    if not (base.model or (base.module and (base.config or base.flavor))):
         raise ConfigError(
             f'{given.source}: add a base configuration: a table [torchtitan] with module = "llama3" and '
             'config = "llama3_debugmodel", TorchTitan\'s --module and --config, or flavor = "8B" for a bare model.'

@@ -35,6 +35,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *survivor_notes(config),
         *checkpoint_delay_notes(config),
         *titan.notes(config),
+        *titan.published_notes(config),
         *download_notes(config),
         *unread_file_notes(config),
         *oversubscription_notes(config),

@@ -19,7 +19,7 @@ from typing import Any
 from monarch_titan import upstream
 from monarch_titan.config.sources import with_new_names
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import give
+from monarch_titan.options.given import OptionStatus, give
 from monarch_titan.released import RENAMED
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
@@ -153,18 +153,25 @@ def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any
 
 def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
     """Return the composed recipe as equivalent TOML, with ``"null"`` for None. Raises like compose()."""
+    arguments = "".join(f" {group}={option}" for group, option in choices.items())
+    heading = [f"The recipe {name}, composed.", "", f"    monarch-titan train {name}{arguments}"]
+    return as_toml(compose(name, choices), heading)
+
+
+def as_toml(tree: dict[str, Any], heading: Iterable[str], settings: Iterable[OptionStatus] = ()) -> str:
+    """Format options as TOML below lines of comment. Each of ``settings`` has its reason as a comment."""
     import tomlkit
 
-    content = _toml(compose(name, choices))
-    arguments = "".join(f" {group}={option}" for group, option in choices.items())
-    document = tomlkit.document()
-    document.add(tomlkit.comment(f"The recipe {name}, composed."))
-    document.add(tomlkit.comment(""))
-    document.add(tomlkit.comment(f"    monarch-titan train {name}{arguments}"))
+    content, document = _toml(tree), tomlkit.document()
+    for line in heading:
+        document.add(tomlkit.comment(line))
     document.add(tomlkit.nl())
     # [torchtitan] first, as the base of the rest; but TOML requires top-level values before all tables.
     for key in sorted(content, key=lambda key: (isinstance(content[key], dict), key != "torchtitan")):
         document.add(key, tomlkit.item(content[key]))
+    for row in settings:
+        table, key = _parent(document, row.new)
+        table[key] = tomlkit.item(row.value).comment(row.reason)
     return tomlkit.dumps(document)
 
 
@@ -225,7 +232,7 @@ def _composition(name: str, choices: Mapping[str, str] = NO_CHOICES) -> Generato
 
     try:
         with _hydra(search_path()):
-            yield [f"{group}={_quoted(option)}" for group, option in choices.items()]
+            yield [f"{group}={quoted(option)}" for group, option in choices.items()]
     except (HydraException, OmegaConfBaseException, yaml.YAMLError, UnicodeDecodeError) as error:
         # Hydra hides an OmegaConf error behind one without a message.
         message = " ".join((str(error) or str(error.__cause__)).split())
@@ -257,7 +264,7 @@ def _hydra(folders: list[Path]) -> Generator[None]:
         outer.hydra, version.version_base, job.conf = before
 
 
-def _quoted(text: str) -> str:
+def quoted(text: str) -> str:
     """Quote a string for Hydra's override grammar."""
     return "'" + text.replace("\\'", "\\\\'").replace("'", "\\'") + "'"
 

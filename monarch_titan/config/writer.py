@@ -22,13 +22,15 @@ def to_toml(config: Any) -> str:
     from ``[torchtitan]``. A component whose class was replaced in Python cannot be expressed, so a comment names it.
     """
     chosen = config.torchtitan
-    base = base_config(chosen) if chosen.config or chosen.flavor else None
+    base = base_config(chosen) if chosen.config or chosen.flavor or chosen.model else None
     replaced: list[str] = []
     if base is not None:
         titan.match_components(base, config)
         if titan.facts(config).model_name != titan.facts(base).model_name:
             replaced.append(titan.facts(config).model_option)
     content = _with_keys(_table(config, base, "", replaced), titan.extra_keys(config))
+    if chosen.model and titan.facts(config).tokenizer_folder == titan.facts(base).tokenizer_folder:
+        del content["hf_assets_path"]  # it follows the model, whose folder differs between hosts
     document = tomlkit.document()
     if base is None:
         document.add(tomlkit.comment(NO_BASE))

@@ -76,6 +76,17 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str)
     console.print()
     console.print(Text(f"Files in {dump_folder}", style="bold"), overflow="fold")
     console.print(_files(Path(dump_folder)))
+    _print_loading_code(console, Path(dump_folder))
+
+
+def _print_loading_code(console: Console, run_dir: Path) -> None:
+    """Print the Python that loads the newest model that was exported for ``transformers``, if there is one."""
+    folders = [path.parent for path in sorted(run_dir.absolute().glob("replica_*/model/step-*/config.json"))]
+    if folders := [folder for folder in folders if re.fullmatch(r"step-\d+", folder.name)]:
+        newest = max(folders, key=lambda folder: int(folder.name.removeprefix("step-")))
+        console.print(Text("\nLoad the model in Python", style="bold"))
+        console.print(Text("from transformers import pipeline"), soft_wrap=True)
+        console.print(Text(f"generate = pipeline('text-generation', {str(newest)!r})"), soft_wrap=True)
 
 
 def _replicas(summary: RunSummary) -> Table:

@@ -31,12 +31,22 @@ class Base:
     """Model size, such as ``8B``; replaces the model of ``config``. Without ``config``, all other options have
     TorchTitan's defaults."""
 
+    model: str = ""
+    """Published model to train, instead of ``module``: its name on the Hugging Face Hub, or a folder with its
+    ``config.json``, tokenizer and safetensors. Options that are not set get values that suit the model."""
+
+    revision: str = ""
+    """Branch, tag or commit of ``model`` on the Hub. Default: the newest commit at the first start of the run."""
+
+    train_from_scratch: bool = False
+    """Use only the shape and the tokenizer of ``model``, and start from random weights."""
+
     attn_backend: str = ""
-    """Attention kernel of ``flavor``: ``flex`` or ``varlen``. If empty, the module chooses."""
+    """Attention kernel of ``flavor`` or ``model``: ``flex`` or ``varlen``. If empty, the module chooses."""
 
     moe_comm_backend: str = ""
-    """Backend that sends tokens to the experts of ``flavor``: ``standard``, ``deepep`` or ``hybridep``. If empty, the
-    module chooses."""
+    """Backend that sends tokens to the experts of ``flavor`` or ``model``: ``standard``, ``deepep`` or ``hybridep``.
+    If empty, the module chooses."""
 
     converters: dict[str, dict[str, Any]] = field(default_factory=dict)
     """TorchTitan's low-precision layers: ``float8_linear``, ``float8_grouped_experts``, ``mxfp8_linear``,

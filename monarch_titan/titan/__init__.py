@@ -22,6 +22,12 @@ if TYPE_CHECKING:
         options_then,
     )
     from monarch_titan.titan.optimizers import scale_learning_rate
+    from monarch_titan.titan.published_weights import (
+        check_published,
+        fetch_published,
+        published_notes,
+        use_published_weights,
+    )
     from monarch_titan.titan.v3.base_config import base_config, debug_config, extend_config
     from monarch_titan.titan.v3.checkpoint_format import CheckpointFormat
     from monarch_titan.titan.v3.compat import install_cpu_device, main, start_logging
@@ -78,6 +84,7 @@ MODULES = {
 SHARED = {
     "checkpoint_checks": "change_notes check_changes check_continued check_weights first_weights options_then",
     "optimizers": "scale_learning_rate",
+    "published_weights": "check_published fetch_published published_notes use_published_weights",
 }
 """The same for the modules of this folder, which serve every version."""
 

@@ -269,7 +269,8 @@ def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
     Reader(step).read_metadata()
     options, now = read_options(step), recorded(config)
     previous, current = options.get("torchtitan"), now["torchtitan"]
-    same = not previous or all(previous.get(name) == current.get(name) for name in ("module", "config", "flavor"))
+    names = ("module", "config", "flavor", "model", "revision")
+    same = not previous or all(previous.get(name, "") == current.get(name, "") for name in names)
     if same and written_by(options) == written_by(now):
         return
     if difference := _difference(config, str(step), in_hf=False):

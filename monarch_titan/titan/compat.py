@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import logging
 import os
 import sys
@@ -161,3 +162,26 @@ def fake_ranks(rank: int, world_size: int, meshes: Any) -> Generator[None]:
         logging.disable(disabled)
         dist.destroy_process_group()
         _clear_sharding_prop_cache()
+
+
+FLAVOR_PARTS = {
+    "llama_layers": "_build_llama3_layers",
+    "qwen_layers": "_build_qwen3_layers",
+    "qwen_moe_layers": "_build_qwen3_moe_layers",
+    "deepseek_layers": "_build_dsv3_layers",
+    "gpt_oss_layers": "_build_gptoss_layers",
+    "gpt_oss_attention": "_make_gptoss_attn_config",
+    "embedding_init": "_EMBEDDING_INIT",
+    "linear_init": "_LINEAR_INIT",
+    "head_init": "_output_linear_init",
+}
+
+
+class FlavorParts:
+    """The ``FLAVOR_PARTS`` of a module with flavors. TorchTitan's public functions build only fixed sizes."""
+
+    def __init__(self, module: str) -> None:
+        self._module = importlib.import_module(module)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, FLAVOR_PARTS.get(name, name))

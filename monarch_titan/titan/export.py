@@ -30,11 +30,10 @@ from monarch_titan import titan, upstream, versions
 from monarch_titan.control.checkpoints import PARTIAL, read_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.hub import INDEX
 from monarch_titan.titan.hugging_face import complete, for_transformers, write_json
 
 FILE_BYTES = 2 * 10**9
-
-INDEX = "model.safetensors.index.json"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -120,6 +119,8 @@ class Export:
         for weights in self.partial.glob("*.safetensors"):
             shutil.copymode(self.partial / INDEX, weights)  # safetensors makes them readable by the owner only
         for path in list(self.partial.iterdir()):
+            if path.is_dir():  # chat templates
+                shutil.rmtree(self.folder / path.name, ignore_errors=True)
             path.replace(self.folder / path.name)
         self.partial.rmdir()
         return has_config

@@ -8,17 +8,12 @@ from __future__ import annotations
 
 import json
 import logging
-import shutil
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.titan.architecture import FIXED, FULL, SLIDING
 from monarch_titan.titan.byte_tokenizer import NUM_BYTES, ByteTokenizer
-
-TOKENIZER_FILES = (
-    *("tokenizer.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json"),
-    *("vocab.json", "merges.txt", "chat_template.jinja"),
-)
-TOKENIZER_CONFIG, GENERATION_CONFIG = "tokenizer_config.json", "generation_config.json"
+from monarch_titan.titan.hub import GENERATION_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILES, copy_files
 
 BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
 """Names of the byte tokenizer's special tokens."""
@@ -86,9 +81,7 @@ def save_tokenizer(
         library, settings = _byte_tokenizer(), {}
     else:
         library, settings = getattr(tokenizer, "tokenizer", None), read_json(assets / TOKENIZER_CONFIG)
-        for name in TOKENIZER_FILES:
-            if (assets / name).is_file():
-                shutil.copy(assets / name, folder / name)
+        copy_files(assets, folder, TOKENIZER_FILES)
     if library is None:  # a custom tokenizer is defined by its files alone
         if settings:
             write_json(folder / TOKENIZER_CONFIG, settings)
@@ -96,6 +89,8 @@ def save_tokenizer(
     if not (folder / "tokenizer.json").exists():
         library.save(str(folder / "tokenizer.json"))
     names = {kind: ids[f"{kind}_id"] for kind in ("bos_token", "eos_token")}
+    if "bos_token" in settings and document_delimiters(tokenizer)[0] is None:
+        del names["bos_token"]  # Qwen's tokenizer has none, although its config.json has an id
     tables = [name for name, value in settings.items() if name.endswith("_token") and isinstance(value, dict)]
     settings |= {name: _token_text(settings[name]) for name in tables if "__type" not in settings[name]}
     # The default class depends on the model family, and Qwen's splits text by different rules.
@@ -118,7 +113,8 @@ def save_generation_config(folder: Path, assets: Path, ids: dict[str, int | None
     settings, end = read_json(assets / GENERATION_CONFIG), ids["eos_token_id"]
     if not settings:
         padding = end if ids["pad_token_id"] is None else ids["pad_token_id"]
-        token_ids = ids | {"pad_token_id": padding}
+        ends = read_json(folder / "config.json").get("eos_token_id", end)
+        token_ids = ids | {"eos_token_id": ends, "pad_token_id": padding}
         write_json(
             folder / GENERATION_CONFIG, {name: number for name, number in token_ids.items() if number is not None}
         )
@@ -177,7 +173,9 @@ def complete(folder: Path, model: Any, tokenizer: Any, assets: str, dtype: str =
         positions = max(derived["max_position_embeddings"], config.get("max_position_embeddings") or 0)
         config |= derived | {"max_position_embeddings": positions}
     if config:
-        write_json(folder / "config.json", config | ids | {"dtype": dtype})
+        ends = config.get("eos_token_id")  # a chat model has several
+        kept = {"eos_token_id": ends} if isinstance(ends, list) and ids["eos_token_id"] in ends else {}
+        write_json(folder / "config.json", config | ids | kept | {"dtype": dtype, "torch_dtype": dtype})
     save_tokenizer(folder, tokenizer, assets_folder, ids, config.get("max_position_embeddings"))
     save_generation_config(folder, assets_folder, ids)
     return bool(config)
@@ -217,7 +215,7 @@ def _common(model: Any, kind: str, architecture: str) -> dict[str, Any]:
         "tie_word_embeddings": model.enable_weight_tying,
         "max_position_embeddings": _context_length(layer.attention.rope),
         "hidden_act": "silu",
-        **_rope(layer.attention.rope),
+        **_rope(layer.attention),
     }
 
 
@@ -231,7 +229,8 @@ def _context_length(rope: Any) -> int:
     return max(trained, int(scaled.get(rope.scaling, 0)))
 
 
-def _rope(rope: Any) -> dict[str, Any]:
+def _rope(attention: Any) -> dict[str, Any]:
+    rope = attention.rope
     scaling: dict[str, Any] | None = None
     if rope.scaling == "llama":
         scaling = {
@@ -250,6 +249,8 @@ def _rope(rope: Any) -> dict[str, Any]:
             "original_max_position_embeddings": rope.original_seq_len,
             "truncate": rope.truncate,
         }
+        if hasattr(attention, "mscale"):  # without these, transformers scales only the rotary part of DeepSeek's heads
+            scaling |= {"mscale": attention.mscale, "mscale_all_dim": attention.mscale}
     return {"rope_theta": float(rope.theta), "rope_scaling": scaling}
 
 
@@ -261,9 +262,14 @@ def _grouped_attention(model: Any) -> dict[str, Any]:
     }
 
 
-def _moe(layer: Any) -> Any:
+def moe_of(layer: Any) -> Any:
     """Return a layer's mixture of experts, or None. It is ``moe`` in TorchTitan 0.3 and ``feed_forward`` in 0.4."""
     return layer.feed_forward if hasattr(layer.feed_forward, "router") else getattr(layer, "moe", None)
+
+
+def swiglu_of(moe: Any) -> Any:
+    """Return the part of gpt-oss's experts that has ``swiglu_limit``."""
+    return getattr(moe.routed_experts, "inner_experts", None) or moe.routed_experts.activation_fn
 
 
 def _expert_width(moe: Any) -> int:
@@ -280,14 +286,16 @@ def _llama(model: Any) -> dict[str, Any]:
 
 
 def _qwen(model: Any) -> dict[str, Any]:
-    layer = model.layers[0]
-    if (moe := _moe(layer)) is None:
-        dense = {"intermediate_size": layer.feed_forward.w2.in_features}
+    indices = [index for index, layer in enumerate(model.layers) if moe_of(layer) is None]
+    dense = {"intermediate_size": model.layers[indices[0]].feed_forward.w2.in_features} if indices else {}
+    if (moe := next(filter(None, map(moe_of, model.layers)), None)) is None:
         return {**_common(model, "qwen3", "Qwen3ForCausalLM"), **_grouped_attention(model), **dense}
     router = moe.router
     return {
         **_common(model, "qwen3_moe", "Qwen3MoeForCausalLM"),
         **_grouped_attention(model),
+        **dense,
+        "mlp_only_layers": indices,
         "moe_intermediate_size": _expert_width(moe),
         "num_experts": router.num_experts,
         "num_experts_per_tok": router.top_k,
@@ -296,14 +304,15 @@ def _qwen(model: Any) -> dict[str, Any]:
 
 
 def _deepseek(model: Any) -> dict[str, Any] | None:
-    experts = [layer for layer in model.layers if _moe(layer) is not None]
-    dense = [layer for layer in model.layers if _moe(layer) is None]
-    attention, moe = model.layers[0].attention, _moe(experts[0])
+    experts = [layer for layer in model.layers if moe_of(layer) is not None]
+    dense = [layer for layer in model.layers if moe_of(layer) is None]
+    attention, moe = model.layers[0].attention, moe_of(experts[0])
     if (score := moe.router.score_func) != "sigmoid" and type(score).__qualname__ != "Sigmoid.Config":
         return None  # with softmax it is DeepSeek-V2's router, which has no bias to balance the load
     width = _expert_width(moe)
     shared = moe.shared_experts.w2.in_features if moe.shared_experts is not None else 0
     return {
+        **FIXED["deepseek_v3"],  # vLLM and llama.cpp read the kind of router
         **_common(model, "deepseek_v3", "DeepseekV3ForCausalLM"),
         "num_key_value_heads": attention.n_heads,
         "q_lora_rank": attention.q_lora_rank or None,
@@ -325,8 +334,8 @@ def _deepseek(model: Any) -> dict[str, Any] | None:
 
 
 def _gpt_oss(model: Any) -> dict[str, Any]:
-    attention, moe = model.layers[0].attention, _moe(model.layers[0])
-    activation = getattr(moe.routed_experts, "inner_experts", None) or moe.routed_experts.activation_fn
+    attention, moe = model.layers[0].attention, moe_of(model.layers[0])
+    windows = [layer.attention.sliding_window_size for layer in model.layers]
     return {
         **_common(model, "gpt_oss", "GptOssForCausalLM"),
         "num_key_value_heads": attention.n_kv_heads,
@@ -334,7 +343,9 @@ def _gpt_oss(model: Any) -> dict[str, Any]:
         "intermediate_size": _expert_width(moe),
         "num_local_experts": moe.router.num_experts,
         "num_experts_per_tok": moe.router.top_k,
-        "swiglu_limit": activation.swiglu_limit,
+        "swiglu_limit": swiglu_of(moe).swiglu_limit,
+        "sliding_window": next(filter(None, windows), 128),
+        "layer_types": [SLIDING if window else FULL for window in windows],
     }
 
 

@@ -27,6 +27,7 @@ BENCHES = [
     "observing",
     "case_study",
     "parity",
+    "published_model",
     "soak",
     "kernels",
     "float8_link",

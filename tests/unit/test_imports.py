@@ -29,8 +29,8 @@ LAYERS = [
     ["run", "validate", "arguments", "run_commands"],
     ["gpu_check"],
     ["monitor"],
-    ["estimate"],
     ["config"],
+    ["estimate"],
     ["actors"],
     ["launch"],
     ["training"],
@@ -50,6 +50,7 @@ CONFINED = {
 
 # Packages that are not named after what they are installed as.
 DISTRIBUTIONS = {
+    "huggingface_hub": "huggingface-hub",
     "hydra": "hydra-core",
     "monarch": "torchmonarch",
     "opentelemetry": "opentelemetry-sdk",

@@ -11,6 +11,8 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.titan.architecture import Architecture
+from monarch_titan.titan.hub import model_folder
 from monarch_titan.titan.registry import (
     call_function,
     extended,
@@ -34,6 +36,8 @@ def base_config(base: Base) -> Any:
 
     Raises ConfigError if there is no such module, function or model, or if it needs a package that is not installed.
     """
+    if base.model:
+        return _published_config(base)
     registry = _registry(base.module)
     if not base.config:
         return _default_config(_model(base), registry)
@@ -103,6 +107,23 @@ def _model(base: Base, **arguments: Any) -> Any:
         raise ConfigError(f"torchtitan.flavor: {base.module} has no {base.flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError(f"torchtitan.flavor: {base.module} {base.flavor} cannot be made: {error}") from error
+
+
+def _published_config(base: Base) -> Any:
+    """Return a configuration with the model and the tokenizer of ``torchtitan.model``, for local text."""
+    file = Architecture(folder := model_folder(base))
+    from monarch_titan.titan.text_loader import LocalTextDataLoader
+    from monarch_titan.titan.v3.published import model_spec
+
+    try:
+        spec = model_spec(_model(Base(module=file.module, flavor="debugmodel")), file, base)
+    except ConfigError:
+        raise
+    except (ImportError, ValueError, NotImplementedError) as error:
+        raise ConfigError(f"torchtitan.model: {base.model} cannot be made: {error}") from error
+    config = _default_config(spec, _registry(file.module))
+    config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
+    return config
 
 
 def _flavors(package: str) -> list[str]:

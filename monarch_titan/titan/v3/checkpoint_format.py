@@ -57,11 +57,11 @@ class CheckpointFormat:
 
     def published_reader(self, folder: str) -> HuggingFaceStorageReader:
         """Return a reader for initial weights in safetensors."""
-        return HuggingFaceStorageReader(folder)
+        return self.adapter().get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
 
     def published(self, weights: dict[str, Any]) -> dict[str, Any]:
         """Return the tensors that initial weights in safetensors must have."""
-        return self._config.model_spec.state_dict_adapter(self.model, self._config.hf_assets_path).to_hf(weights)
+        return self.adapter().to_hf(weights)
 
     def to_record(self) -> object:
         """Return the options in the layout of 0.3, which checkpoints of every version record."""

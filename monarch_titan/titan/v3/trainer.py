@@ -26,6 +26,7 @@ from monarch_titan.titan.hugging_face import find_experts
 from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
+from monarch_titan.titan.published_weights import use_published_weights
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.facts import facts
@@ -138,6 +139,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
+    use_published_weights(config)
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)
     convert_model(config)

@@ -24,6 +24,8 @@ from torchtitan.trainer import Trainer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.titan.architecture import Architecture
+from monarch_titan.titan.hub import model_folder
 from monarch_titan.titan.registry import (
     TORCHFT_TRAINER,
     call_function,
@@ -34,7 +36,7 @@ from monarch_titan.titan.registry import (
     nearest,
     require_trainer_config,
 )
-from monarch_titan.titan.v4 import compat, datasets, models
+from monarch_titan.titan.v4 import compat, datasets, models, published
 from monarch_titan.titan.v4.components import BALANCERS, REMAT
 from monarch_titan.titan.v4.functions import FUNCTIONS, Function, function_of_0_3, short_name
 from monarch_titan.titan.v4.migration import as_in_0_3
@@ -51,6 +53,8 @@ def base_config(base: Base, **choices: Any) -> Any:
     """
     if base.attn_backend:
         choices["attn_backend"] = base.attn_backend
+    if base.model:
+        return _published_config(base, choices)
     if (function := function_of_0_3(base)) is not None:
         return _as_in_0_3(short_name(base.module), function, choices)
     _refuse_short_name(base.module)
@@ -143,6 +147,23 @@ def _as_in_0_3(module: str, function: Function, choices: dict[str, Any]) -> Any:
     as_in_0_3(model, module, function.flavor)
     model.local_compile_regions = models.compile_regions(model, function.compiled)
     return _from_numbers(function, model)
+
+
+def _published_config(base: Base, choices: dict[str, Any]) -> Any:
+    """Return a configuration with the model and the tokenizer of ``torchtitan.model``, for local text."""
+    file = Architecture(folder := model_folder(base))
+    attention = "varlen" if file.module == "gpt_oss" else "flex"
+    choices = {"seq_len": Function().seq_len, "parallelism": ParallelismConfig(), "attn_backend": attention} | choices
+    template = _model(f"torchtitan.models.{file.module}", "debugmodel", {"parallelism": choices["parallelism"]})
+    try:
+        model = published.model_config(template, file, **choices)
+    except ConfigError:
+        raise
+    except (ImportError, ValueError, NotImplementedError) as error:
+        raise ConfigError(f"torchtitan.model: {base.model} cannot be made: {error}") from error
+    config = _from_numbers(Function(), model)
+    config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
+    return config
 
 
 def _from_numbers(function: Function, model: Any) -> Any:

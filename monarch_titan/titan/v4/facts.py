@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from monarch_titan.titan.common_facts import CommonFacts, derived, option
@@ -44,10 +45,16 @@ def _bf16_optimizer_states(config: Any) -> bool:
     return all(getattr(each, "moment_dtype", "") == "bfloat16" for each in config.optim.optimizer.optimizers)
 
 
+def _model_name(config: Any) -> str:
+    if published := config.torchtitan.model:
+        return f"{models.package_of(config.model).rpartition('.')[2]} {Path(published).name}"
+    return models.model_name(config.model)
+
+
 class _Facts(CommonFacts):
     model = derived(lambda config: config.model)
     model_option = "model"
-    model_name = derived(lambda config: models.model_name(config.model))
+    model_name = derived(_model_name)
     schedule = option("optim.lr_scheduler")
     schedule_steps = option("optim.lr_scheduler.total_steps")
 

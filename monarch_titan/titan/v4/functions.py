@@ -160,6 +160,8 @@ def function_of_0_3(base: Base) -> Function | None:
 
     Raises ConfigError if the module has no such function here.
     """
+    if base.model:
+        return Function()  # a published model has the same defaults in every version
     module = short_name(base.module)
     if module not in FUNCTIONS:
         return None

@@ -30,6 +30,7 @@ from monarch_titan.titan.checkpoint_checks import recorded
 from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
+from monarch_titan.titan.published_weights import use_published_weights
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v4 import compat, cpu
 from monarch_titan.titan.v4.checkpointer import Checkpointer
@@ -264,6 +265,7 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
 
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
+    use_published_weights(config)
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)
     convert_model(config)

@@ -1,0 +1,190 @@
+"""Choose the settings for ``torchtitan.model`` that the user has not set.
+
+The settings are ordinary options below all other sources, under the names that every version of TorchTitan accepts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import tomllib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import psutil
+
+from monarch_titan import titan, upstream
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, nested, stack
+from monarch_titan.options.overlay import apply
+from monarch_titan.options.sections import Base, Monarch
+from monarch_titan.titan import hub, names
+from monarch_titan.titan.architecture import Architecture
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+Setting = tuple[str, Any, str]
+"""An option, its value and the reason."""
+
+LR, REMAT = "optimizer.param_groups.0.optimizer_kwargs.lr", "activation_checkpoint.mode"
+
+CONTINUED_LR, SCRATCH_LR, MAX_LR = 0.06, 1.2, 3e-3
+"""The learning rate times the model's width. From scratch, this gives TorchTitan's rates for Llama 3.1 8B and 70B."""
+
+STEPS, GPUS_PER_HOST = 1000, 8
+
+USABLE_MEMORY = 0.8
+"""The share of memory that the estimate may fill. It omits fragmentation and the memory of libraries."""
+
+
+def pinned(given: SourcedValue) -> SourcedValue:
+    """Make ``torchtitan.model`` an absolute path, or add its commit, so that ``config.toml`` names the same files.
+
+    A run that continues keeps the commit of its first start. Raises ConfigError.
+    """
+    base = apply(Base(), given.value["torchtitan"], "torchtitan")
+    if hub.is_local(base.model):
+        name, value = "model", str(hub.model_folder(base).resolve())
+    else:
+        folder = given.value["dump_folder"].plain() if "dump_folder" in given.value else _dump_folder(base)
+        with contextlib.suppress(OSError, ValueError, KeyError):  # a new run
+            previous = tomllib.loads(Path(str(folder), "config.toml").read_text(encoding="utf-8"))["torchtitan"]
+            if previous["model"] == base.model:
+                base.revision = base.revision or previous["revision"]
+        name, value = "revision", hub.model_folder(base).name
+    model = given.value["torchtitan"].value["model"]
+    return merge(given, nested(f"torchtitan.{name}", SourcedValue(value=value, source=model.source, line=model.line)))
+
+
+def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.Config]) -> list[OptionStatus]:
+    """Return the settings that ``given`` lacks. ``build`` makes a new configuration from options."""
+    config = build(given)
+    cpu = config.monarch.scheduler == "local" and upstream.accelerator() is None
+    offered = [*_training(config, given, cpu=cpu), *_saving(config, cpu=cpu), *_replicas(config, given, cpu=cpu)]
+    rows = [_row(setting) for setting in offered if not _is_set(given, setting[0])]
+    if not _is_set(given, "activation_checkpoint"):
+        rows.append(_row(_remat(config.monarch, with_settings(given, rows), build, cpu=cpu)))
+    return rows
+
+
+def with_settings(given: SourcedValue, rows: list[OptionStatus]) -> SourcedValue:
+    """Put the result of ``choose`` below the user's options."""
+    settings = give({}, given.source)
+    for row in rows:
+        settings = merge(settings, nested(row.new, give(row.value, given.source)))
+    return stack(settings, given)
+
+
+def setting_line(row: OptionStatus) -> str:
+    """Format a setting as the argument that would change it, with its reason."""
+    return f"{row.new}={row.value if isinstance(row.value, str) else json.dumps(row.value)}  ({row.reason})"
+
+
+def _row(setting: Setting) -> OptionStatus:
+    return OptionStatus(old="", new=setting[0], value=setting[1], status="default", reason=setting[2])
+
+
+def _is_set(given: SourcedValue, option: str) -> bool:
+    """Return whether the user sets an option, a part of it or a list around it, under either version's name."""
+    paths = {names.name_in_0_4(option), names.COMPUTED.get(option, option)}
+    keys = [names.name_in_0_4(key) for key, item in leaves(given) if item.value != {}]
+    return any(names.is_within(path, key) or names.is_within(key, path) for path in paths for key in keys)
+
+
+def _dump_folder(base: Base) -> str:
+    return f"outputs/{Path(base.model).name}"
+
+
+def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
+    facts, file = titan.facts(config), Architecture(hub.model_folder(config.torchtitan))
+    device, longest, tokens = ("a CPU", 256, 256) if cpu else ("a GPU", 4096, 8192)
+    steps = facts.steps if _is_set(given, "training.steps") else STEPS
+    length = max(1, facts.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
+    batch, scratch = max(1, tokens // length), config.torchtitan.train_from_scratch
+    yield "training.steps", steps, "steps of each replica"
+    yield "training.seq_len", length, f"for {device}; the model allows {file.context:,}"
+    if facts.pp == 1:  # a pipeline needs TorchTitan's larger batch
+        yield "training.local_batch_size", batch, f"{batch * length:,} tokens per rank and step"
+    rate = min(MAX_LR, float(f"{(SCRATCH_LR if scratch else CONTINUED_LR) / file.dim:.2g}"))
+    yield LR, rate, f"for a {'new' if scratch else 'trained'} model of width {file.dim}"
+    limit = 2000 if scratch else 100
+    warmup = min(limit, (facts.schedule_steps or steps) // 10)
+    yield "lr_scheduler.warmup_steps", warmup, f"a tenth of the steps, at most {limit}"
+    if cpu:
+        yield "metrics.log_freq", 1, "a step takes seconds on a CPU"
+    if not any(_is_set(given, option) for option in ("dataloader.dataset_path", "dataloader.sources", "data")):
+        yield "dataloader.dataset", "local_text", "the sources of Python's standard library; --data selects your text"
+
+
+def _saving(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
+    yield "dump_folder", _dump_folder(config.torchtitan), "logs, checkpoints and the final model"
+    yield "checkpoint.enable", True, "the same command continues the run"
+    yield "checkpoint.interval", 100 if cpu else 500, "steps between checkpoints"
+    yield "checkpoint.keep_latest_k", 2, "per replica"
+    yield "checkpoint.last_save_in_hf", True, "the final model is exported for transformers"
+
+
+def _replicas(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
+    section, outer = config.fault_tolerance, "fault_tolerance.outer_optimizer"
+    if not cpu and titan.facts(config).dp_shard == -1:
+        yield "monarch.procs_per_host", *_gpus_per_host(config.monarch)
+    if not section.enable:
+        yield "fault_tolerance.enable", False, "a single replica; monarch.num_replicas adds more"
+        return
+    if not cpu:
+        yield "fault_tolerance.process_group_timeout_ms", 600_000, "replicas exchange gigabytes"
+    if section.semi_sync_method == "diloco" and not (config.torchtitan.train_from_scratch or _is_set(given, outer)):
+        # DiLoCo's settings apply each update 7 times over the next outer steps, like a 7 times higher learning rate.
+        yield f"{outer}.lr", 1.0, "replicas average their weights"
+        yield f"{outer}.momentum", 0.0, "momentum would multiply the learning rate"
+
+
+def _gpus_per_host(monarch: Monarch) -> tuple[int, str]:
+    from monarch_titan.launch.local import local_devices
+
+    if monarch.scheduler == "local" and (devices := local_devices()) is not None:
+        share = len(devices.names) // max(1, monarch.num_replicas + monarch.spares)
+        return max(1, share), f"FSDP over each replica's share of {len(devices.names)} GPUs"
+    requests = {
+        "slurm": [entry for entry in monarch.slurm.gres.split(",") if entry.startswith("gpu")],
+        "kubernetes": [f":{count}" for name, count in monarch.kubernetes.resources.items() if name.endswith("/gpu")],
+        "skypilot": [monarch.skypilot.accelerators],
+    }
+    for request in filter(None, requests.get(monarch.scheduler, ())):
+        count = re.search(r":(\d+)$", request)
+        return int(count[1]) if count else 1, f"FSDP over the GPUs that monarch.{monarch.scheduler} requests"
+    return GPUS_PER_HOST, f"FSDP over a host, assuming {GPUS_PER_HOST} GPUs"
+
+
+def _remat(
+    monarch: Monarch, given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.Config], *, cpu: bool
+) -> Setting:
+    """Choose the least recomputation with which the estimate of ``validate`` fits in memory."""
+    from monarch_titan.config.checks import check
+    from monarch_titan.estimate.job import GIB, measure
+
+    float32 = [_row(("training.mixed_precision_param", "float32", ""))] if cpu and not monarch.target_gpu else []
+    try:
+        if not (memory := _rank_memory(monarch, cpu=cpu)):
+            return REMAT, "selective", "the GPU's memory is unknown without monarch.target_gpu"
+        for mode in ("none", "selective", "full"):
+            config = build(with_settings(given, [_row((REMAT, mode, "")), *float32]))
+            check(config, files=False)
+            if (needed := measure(config).worst.memory.total) <= USABLE_MEMORY * memory:
+                break
+    except ConfigError:  # the checks of every command report it, with its file and line
+        return REMAT, "selective", "the memory cannot be estimated"
+    return REMAT, mode, f"a rank needs {needed / GIB:,.1f} of {memory / GIB:,.1f} GiB"
+
+
+def _rank_memory(monarch: Monarch, *, cpu: bool) -> int | None:
+    """Return the bytes that a rank can use, or None for an unknown GPU."""
+    from monarch_titan.estimate.throughput import capacity, local_gpu
+
+    if gpu := monarch.target_gpu or (monarch.scheduler == "local" and not cpu and local_gpu()):
+        return capacity(gpu)
+    ranks = (monarch.num_replicas + monarch.spares) * monarch.ranks_per_replica
+    return psutil.virtual_memory().total // max(1, ranks) if cpu else None

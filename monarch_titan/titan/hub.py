@@ -1,0 +1,123 @@
+"""The files of a published model, from a folder or from the Hugging Face Hub. This module does not load TorchTitan.
+
+Loading a configuration needs only the small files. The weights are downloaded when a run starts.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.options.given import require
+from monarch_titan.options.sections import Base
+
+OPTION = "torchtitan.model"
+
+TOKENIZER_FILES = (
+    *("tokenizer.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt"),
+    *("chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja"),
+)
+TOKENIZER_CONFIG, GENERATION_CONFIG = "tokenizer_config.json", "generation_config.json"
+INDEX = "model.safetensors.index.json"
+SMALL_FILES = ("config.json", TOKENIZER_CONFIG, GENERATION_CONFIG, INDEX, *TOKENIZER_FILES)
+
+_snapshots: dict[tuple[str, str], Path] = {}
+"""The cache folder for each name and revision, so that a process asks the Hub once."""
+
+
+def is_local(model: str) -> bool:
+    """Return whether ``torchtitan.model`` is a path. As in ``transformers``, a folder hides a name on the Hub."""
+    return model.startswith((".", "/", "~")) or model.count("/") > 1 or Path(model).exists()
+
+
+def model_folder(base: Base) -> Path:
+    """Return the folder with a model's configuration and tokenizer. That of a download is named after its commit."""
+    if is_local(base.model):
+        require(not base.revision, "torchtitan.revision", "be empty for a model in a folder", base.revision)
+        folder = Path(base.model).absolute()
+    elif (folder := _snapshots.get((base.model, base.revision))) is None:
+        folder = _download(base.model, base.revision, SMALL_FILES)
+        _snapshots[base.model, base.revision] = _snapshots[base.model, folder.name] = folder
+    require((folder / "config.json").is_file(), OPTION, "be a folder or a repository with a config.json", base.model)
+    return folder
+
+
+def fetch(base: Base, *, weights: bool, shared: Path | None = None) -> Path:
+    """Return a folder with all files that a run needs, and download the missing ones. Raises ConfigError.
+
+    Args:
+        weights: whether the run needs the weights.
+        shared: a folder that all hosts can read, to use instead of this host's cache.
+    """
+    cache = model_folder(base)
+    if is_local(base.model):
+        return cache
+    folder, needed = cache if shared is None else shared / cache.name, _weight_files(cache) if weights else []
+    try:
+        copy_files(cache, folder, [*SMALL_FILES, *needed])
+    except OSError as error:
+        raise ConfigError(f"dump_folder must have room for {base.model}, got '{shared}': {error.strerror}.") from error
+    if missing := [name for name in needed if not (folder / name).is_file()]:
+        _download(base.model, cache.name, missing, None if shared is None else folder)
+    for name in missing:
+        if not (folder / name).is_file():
+            raise _unavailable(base.model, f"{name} is neither in the cache nor available from the Hub")
+    return folder
+
+
+def copy_files(source: Path, target: Path, patterns: Sequence[str]) -> None:
+    """Copy the matching files that ``target`` lacks. An interrupted copy leaves no truncated file under its name."""
+    for path in (path for pattern in patterns for path in source.glob(pattern) if path.is_file()):
+        if not (copy := target / path.relative_to(source)).exists():
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            Path(shutil.copyfile(path, f"{copy}.partial")).replace(copy)
+
+
+def read_table(path: Path) -> dict[str, Any]:
+    """Return the object in one of a model's JSON files. Raises ConfigError."""
+    try:
+        table = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{OPTION}: {path} must be readable JSON: {one_line(error)}") from error
+    require(isinstance(table, dict), f"{OPTION}: {path}", "hold an object", type(table).__name__)
+    return table
+
+
+def _weight_files(folder: Path) -> list[str]:
+    """List the files that ``transformers`` would load. Many repositories hold the weights in other formats too."""
+    if not (folder / INDEX).is_file():
+        return ["model.safetensors"]
+    names = sorted({str(name) for name in read_table(folder / INDEX).get("weight_map", {}).values()})
+    for name in names:
+        require(name == Path(name).name != "", f"{OPTION}: {INDEX}", "name files beside it", name)
+    return names
+
+
+def _download(model: str, revision: str, files: Sequence[str], folder: Path | None = None) -> Path:
+    import httpx
+    from huggingface_hub import errors, snapshot_download
+
+    try:
+        return Path(snapshot_download(model, revision=revision or None, allow_patterns=list(files), local_dir=folder))
+    except errors.GatedRepoError as error:
+        remedy = f"request access at https://huggingface.co/{model}, then run `hf auth login` or set HF_TOKEN"
+        raise ConfigError(f"{OPTION} must be a model that you have access to, got {model!r}: {remedy}.") from error
+    except errors.RevisionNotFoundError as error:
+        rule = f"be a branch, tag or commit of {model}"
+        raise ConfigError(f"torchtitan.revision must {rule}, got {revision!r}.") from error
+    except (errors.RepositoryNotFoundError, errors.HFValidationError) as error:
+        rule = "be a folder or a model on the Hugging Face Hub"
+        raise ConfigError(f"{OPTION} must {rule}, got {model!r}; a private model needs HF_TOKEN.") from error
+    except (OSError, RuntimeError, httpx.HTTPError) as error:  # the Xet client raises RuntimeError
+        raise _unavailable(model, one_line(error).split(". ")[0].rstrip(".")) from error
+
+
+def _unavailable(model: str, reason: str) -> ConfigError:
+    return ConfigError(
+        f"{OPTION}: cannot download {model!r}: {reason}. Run `hf download {model} --local-dir FOLDER` on a host with "
+        f"internet access, and set {OPTION} to that folder, which all hosts must be able to read."
+    )

@@ -1,0 +1,3 @@
+"""The tests of published models, on TorchTitan 0.4."""
+
+from tests.unit.test_published_models import *  # noqa: F403
