@@ -25,7 +25,6 @@ from monarch_titan.arguments import (
     Parser,
     Version,
     add,
-    choices,
     completed,
     configs,
     expand_model_options,
@@ -36,11 +35,11 @@ from monarch_titan.arguments import (
     overrides,
     plan_options,
     positive,
-    recipe_names,
     write_new,
 )
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.gpu_variables import set_gpu_environment
+from monarch_titan.recipe_commands import add_recipe_commands
 from monarch_titan.released import RENAMED_COMMANDS
 from monarch_titan.run_commands import add_run_commands
 
@@ -127,7 +126,7 @@ def manifests(options: argparse.Namespace) -> int:
     """
     from monarch_titan.run import kubernetes_manifests
 
-    with _described(options) as config:
+    with _described(options, hardware="monarch.scheduler=kubernetes") as config:
         print(kubernetes_manifests(config, storage=options.storage), end="")
     return 0
 
@@ -160,7 +159,7 @@ def plan(options: argparse.Namespace) -> int:
 
     network = None if options.network is None else options.network * 1e9 / 8
     assumed = Assumptions(days=options.days, recovery=options.recovery, network=network, speed=options.speed)
-    with _described(options) as config:
+    with _described(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
         estimate = plan(config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
     others = [] if assumed.speed else alternatives(config, estimate)  # a measured speed holds for one layout only
     Console(highlight=False, soft_wrap=True).print(render(estimate, others))
@@ -191,32 +190,6 @@ def convert(options: argparse.Namespace) -> int:
     from monarch_titan.config.convert import convert
 
     write_new(options.output, convert(options.old))
-    return 0
-
-
-def recipes(options: argparse.Namespace) -> int:
-    """List, show or copy recipes.
-
-    Recipes are found in MONARCH_TITAN_RECIPES, in ./recipes and in this package.
-    """
-    from monarch_titan.config.recipes import available
-
-    listed = available()
-    width = max(len(recipe.name) for recipe in listed)
-    for recipe in listed:
-        print(f"{recipe.name:<{width}}  {recipe.summary}")
-    return 0
-
-
-def recipes_show(options: argparse.Namespace) -> int:
-    """Print a recipe as TOML."""
-    print(_composed(options), end="")
-    return 0
-
-
-def recipes_copy(options: argparse.Namespace) -> int:
-    """Write a recipe to a TOML file that you can edit."""
-    write_new(options.file, _composed(options))
     return 0
 
 
@@ -306,35 +279,23 @@ def _train_as_rank(options: argparse.Namespace) -> int:
 # Shared code -------------------------------------------------------------------------------------------------------
 
 
-def _composed(options: argparse.Namespace) -> str:
-    from monarch_titan.config import published, recipes
-    from monarch_titan.config.loader import find, load_given, names_model
-    from monarch_titan.options.given import give
-
-    choices, rest = recipes.split(options.overrides)
-    if options.name is None or names_model(give(recipes.compose(options.name, choices), f"recipe {options.name}")):
-        given = find(options.name, options.overrides)
-        # Without this setting, the file keeps working when monarch.num_replicas is raised.
-        settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
-        heading = ["Options with a comment were chosen for this model and this hardware."]
-        return recipes.as_toml(published.with_settings(given, settings).plain(), heading, settings)
-    if rest:
-        raise ConfigError(f"{rest[0]!r} must be group=option; other options are for train and for the copied file.")
-    return recipes.show(options.name, choices)
-
-
 @contextlib.contextmanager
-def _described(options: argparse.Namespace, *, notes: bool = True) -> Generator[MonarchTrainer.Config]:
+def _described(
+    options: argparse.Namespace, *, notes: bool = True, hardware: str = ""
+) -> Generator[MonarchTrainer.Config]:
     """Load a file or recipe, report options that are not applied, and add file and line to later errors.
 
     Args:
         notes: whether to print the configuration's notes. A run shows them itself, once it has started.
+        hardware: an override that names the hardware for which a published model's settings are chosen.
     """
-    from monarch_titan.config.loader import find, load_given
+    from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.config.published import setting_line
     from monarch_titan.options.given import ASKS_NOTHING, located
 
     given = find(options.config, options.overrides)
+    if hardware and names_model(given):
+        given = find(options.config, [*options.overrides, hardware])
     loaded = load_given(given)
     for row in loaded.rows:
         if row.status == "not applied" and row.reason != ASKS_NOTHING:
@@ -403,18 +364,7 @@ def _parser() -> argparse.ArgumentParser:
     command.add_argument("old", type=Path, metavar="OLD.toml", help="a file with [model], [job] or other old sections")
     output = {"type": Path, "metavar": "NEW.toml", "help": "file to create (default: stdout)"}
     command.add_argument("-o", "--output", **output)
-    command = add(commands, recipes)
-    more = command.add_subparsers(metavar="show | copy")
-    for function, help_ in ((recipes_show, "to print"), (recipes_copy, "to copy")):
-        command = add(more, function, function.__name__.removeprefix("recipes_"))
-        completed(command.add_argument("name", nargs="?", metavar="NAME", help=f"the recipe {help_}"), recipe_names)
-        if function is recipes_copy:
-            command.add_argument("file", metavar="FILE", help="TOML file to create")
-        choice = "group choices, such as cluster=slurm; for a published model also KEY=VALUE"
-        model_options(command)
-        completed(
-            command.add_argument("overrides", nargs="*", default=[], metavar="GROUP=OPTION", help=choice), choices
-        )
+    add_recipe_commands(commands)
     command = add(commands, demo)
     command.add_argument("--gpu", action="store_true", help="train on six GPUs instead of the CPU")
     overrides(command, "option overrides, such as training.steps=100")

@@ -62,7 +62,7 @@ def pinned(given: SourcedValue) -> SourcedValue:
 def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.Config]) -> list[OptionStatus]:
     """Return the settings that ``given`` lacks. ``build`` makes a new configuration from options."""
     config = build(given)
-    cpu = config.monarch.scheduler == "local" and upstream.accelerator() is None
+    cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
     offered = [*_training(config, given, cpu=cpu), *_saving(config, cpu=cpu), *_replicas(config, given, cpu=cpu)]
     rows = [_row(setting) for setting in offered if not _is_set(given, setting[0])]
     if not _is_set(given, "activation_checkpoint"):
@@ -166,7 +166,7 @@ def _remat(
     from monarch_titan.config.checks import check
     from monarch_titan.estimate.job import GIB, measure
 
-    float32 = [_row(("training.mixed_precision_param", "float32", ""))] if cpu and not monarch.target_gpu else []
+    float32 = [_row(("training.mixed_precision_param", "float32", ""))] if cpu else []
     try:
         if not (memory := _rank_memory(monarch, cpu=cpu)):
             return REMAT, "selective", "the GPU's memory is unknown without monarch.target_gpu"

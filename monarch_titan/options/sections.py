@@ -219,7 +219,8 @@ class Monarch(metaclass=OldNames):
     a checkpoint and stop."""
 
     target_gpu: str | None = None
-    """GPU model for the estimates of ``validate`` and ``plan``, such as ``MI325X``. It does not affect training."""
+    """GPU model for the estimates of ``validate`` and ``plan``, such as ``MI325X``. It affects training only
+    through the settings that are chosen for ``torchtitan.model``."""
 
     num_replicas: int = 1
     """Number of model replicas, each with its own processes."""

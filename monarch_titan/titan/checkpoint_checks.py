@@ -252,6 +252,8 @@ def check_weights(config: MonarchTrainer.Config) -> None:
     view = titan.CheckpointFormat(config)
     in_hf = view.options.initial_load_in_hf
     option = _name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
+    if config.torchtitan.model and folder == config.hf_assets_path:
+        option = "torchtitan.model"
     try:
         _check_files(option, Path(folder), in_hf=in_hf)
         (view.published_reader(folder) if in_hf else Reader(folder)).read_metadata()

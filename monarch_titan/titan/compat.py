@@ -185,3 +185,25 @@ class FlavorParts:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._module, FLAVOR_PARTS.get(name, name))
+
+
+def read_whole_mxfp4_tensors() -> None:
+    """Make torch load all columns of weights in MXFP4, the format of gpt-oss.
+
+    Torch 2.13 reports the dequantized size of such a tensor, but keeps the packed size for its only chunk. Loading then
+    silently fills 1 of 32 columns. Torch 2.16 corrects the chunk itself.
+    """
+    from torch.distributed.checkpoint.quantized_hf_storage import QuantizedHuggingFaceStorageReader
+
+    original = QuantizedHuggingFaceStorageReader.read_metadata
+    if original.__module__ == __name__:
+        return
+
+    def read_metadata(self: Any) -> Any:
+        metadata = original(self)
+        for stored in metadata.state_dict_metadata.values():
+            if len(stored.chunks) == 1 and len((chunk := stored.chunks[0]).sizes) > len(stored.size):
+                chunk.sizes = stored.size + chunk.sizes[-1:]
+        return metadata
+
+    QuantizedHuggingFaceStorageReader.read_metadata = read_metadata

@@ -67,8 +67,9 @@ def described(config) -> list[str]:
 batch = attrgetter(CONTEXT, MICROBATCH, MICROBATCHES, STEP_BATCH)
 
 
-@pytest.mark.parametrize("name", [recipe.name for recipe in recipes.available()])
+@pytest.mark.parametrize("name", [recipe.name for recipe in recipes.available() if recipe.name != "smollm2_135m"])
 def test_recipes_pass_the_checks(name):
+    """``test_published.py`` checks ``smollm2_135m`` without a download."""
     check(load(name), files=False)
 
 

@@ -26,7 +26,7 @@ LAYERS = [
     ["__init__"],
     ["__main__", "train", "config_registry"],
     ["cli"],
-    ["run", "validate", "arguments", "run_commands"],
+    ["run", "validate", "arguments", "recipe_commands", "run_commands"],
     ["gpu_check"],
     ["monitor"],
     ["config"],

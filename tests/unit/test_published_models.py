@@ -47,7 +47,7 @@ def test_logits_equal_those_of_transformers_after_loading_and_after_export(tmp_p
     model = titan_model(config)
     before = (titan_logits(model) - reference_logits(source)).abs().max()
     for tensor in (weights := model.state_dict()).values():
-        tensor += 0.03 * torch.randn_like(tensor)
+        tensor.add_(torch.randn_like(tensor), alpha=0.03)
     model.load_state_dict(weights)
     folder = exported(config, model, tmp_path)
     after = (titan_logits(model) - reference_logits(folder)).abs().max()

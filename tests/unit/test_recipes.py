@@ -71,11 +71,13 @@ def error(call, *arguments):
 def test_published_recipe_composes(name):
     tree = published(name)
     monarch, steps = tree["monarch"], tree["fault_tolerance"]["sync_steps"]
-    assert {"module", "config"} <= tree["torchtitan"].keys()
     assert tree["dump_folder"] == f"outputs/{name}"
     assert steps == 20
     assert tree.get("training", {}).get("steps", steps) >= steps
     assert monarch["hosts_per_replica"] == 1 or monarch["scheduler"] != "local"
+    if "model" in tree["torchtitan"]:
+        return  # its tokenizer and checkpoints come with the model
+    assert {"module", "config"} <= tree["torchtitan"].keys()
     assert ("target_gpu" in monarch) == (tree.get("hf_assets_path") != "byte_tokenizer")
     assert ("target_gpu" in monarch) == tree.get("checkpoint", {}).get("enable", False), (
         "what trains for weeks is saved"

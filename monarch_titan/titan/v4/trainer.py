@@ -27,6 +27,7 @@ from torchtitan.distributed.utils import set_pg_timeouts
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.compat import read_whole_mxfp4_tensors
 from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
@@ -266,6 +267,7 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
     use_published_weights(config)
+    read_whole_mxfp4_tensors()
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)
     convert_model(config)

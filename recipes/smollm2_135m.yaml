@@ -1,0 +1,16 @@
+# Continue SmolLM2-135M on your text: 2 replicas on a laptop. All other options are chosen for the model.
+defaults:
+  - model: smollm2_135m
+  - replicas: 2x1
+  - cluster: local
+  - _self_
+
+dump_folder: outputs/smollm2_135m
+training:
+  steps: 100
+  seq_len: 128
+  local_batch_size: 1
+fault_tolerance:
+  sync_steps: 20
+monarch:
+  min_replicas: 1  # one replica continues while the other restarts
