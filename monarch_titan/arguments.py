@@ -127,6 +127,7 @@ def model_options(command: argparse.ArgumentParser) -> None:
     """Add ``--model`` and ``--data``."""
     command.add_argument("--model", metavar="NAME", help="published model: its name on Hugging Face, or its folder")
     command.add_argument("--data", metavar="PATH", help="file or folder with the training text")
+    command.set_defaults(command_parser=command)
 
 
 def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:

@@ -78,8 +78,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not hasattr(options, "overrides") or any(text.startswith("-") for text in rest):
             parser.error(f"unrecognized arguments: {' '.join(rest)}")
         options.overrides += rest
-    if hasattr(options, "model"):
-        expand_model_options(parser, options)
+    if hasattr(options, "command_parser"):
+        expand_model_options(options.command_parser, options)
     loads = getattr(options, "config", None) or getattr(options, "model", None)
     if loads and (untried := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)

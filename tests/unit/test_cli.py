@@ -201,7 +201,7 @@ def test_other_errors_are_bugs_and_keep_their_traceback(outcome, file):
     [
         ([], "the following arguments are required: COMMAND (see monarch-titan --help)"),
         (["trian"], "invalid choice: 'trian'"),
-        (["train"], "the following arguments are required: CONFIG (see monarch-titan train --help)"),
+        (["train"], "the following arguments are required: CONFIG or --model (see monarch-titan train --help)"),
         (["report"], "the following arguments are required: RUN_DIR"),
         (["train", "x.toml", "--training.steps", "4"], "options are written without dashes, as training.steps=100"),
         (["chaos", "x.toml", "--mtbf", "0"], "argument --mtbf: must be greater than 0, got 0"),
