@@ -115,6 +115,8 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) 
     yield "lr_scheduler.warmup_steps", warmup, f"a tenth of the steps, at most {limit}"
     if cpu:
         yield "metrics.log_freq", 1, "a step takes seconds on a CPU"
+    if cpu and length * (facts.local_batch if _is_set(given, "training.local_batch_size") else batch) <= file.dim:
+        yield "loss.num_chunks", 1, "the logits are smaller than the gradient that each chunk computes"
     if not any(_is_set(given, option) for option in ("dataloader.dataset_path", "dataloader.sources", "data")):
         yield "dataloader.dataset", "local_text", "the sources of Python's standard library; --data selects your text"
 

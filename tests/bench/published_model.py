@@ -88,7 +88,8 @@ def run_trainer(folder: Path) -> None:
 def measured(arguments: list[str], threads: int) -> tuple[str, str, str]:
     """Run Python, and return the wall time, the CPU time and the peak proportional memory of all its processes."""
     begin, seconds, peak = time.monotonic(), {}, 0
-    environment = os.environ | {"OMP_NUM_THREADS": str(threads)}
+    # Without huge pages, a step of so few tokens spends almost half of its time on page faults.
+    environment = os.environ | {"OMP_NUM_THREADS": str(threads), "THP_MEM_ALLOC_ENABLE": "1"}
     with psutil.Popen([sys.executable, *arguments], env=environment, stdin=subprocess.DEVNULL, stdout=2) as top:
         while top.poll() is None:
             memory = 0
