@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import cloudpickle
 import monarch.actor
 
+from monarch_titan import upstream
 from monarch_titan.actors.forkserver import ForkServer, ForkServerError
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
@@ -25,6 +26,7 @@ from monarch_titan.control.contracts import Allocation, HostsLost, Launch, Light
 from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted
 from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
+from monarch_titan.training.copy_store import CopyStore
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -84,11 +86,13 @@ class MonarchCluster:
         )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
+        self._copies = CopyStore(upstream.socket_folder(), shared=True)  # for replicas on this host
         return self
 
     async def __aexit__(self, *_: object) -> None:
         if self._fork_server is not None:
             self._fork_server.stop()  # also kills the processes that Monarch would wait for
+        self._copies.close()
         await asyncio.gather(*self._stopping)
         self._reserved.close()
 

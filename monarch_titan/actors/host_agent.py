@@ -38,6 +38,7 @@ from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.interfaces import NoInterface
 from monarch_titan.launch.leases import Lease, starting_stamp
 from monarch_titan.launch.session import AgentSession, Session, monarch_timeouts
+from monarch_titan.training.copy_store import CopyStore
 
 
 async def serve(folder: Path, job: str | None) -> int:
@@ -49,6 +50,7 @@ async def serve(folder: Path, job: str | None) -> int:
     loop.add_signal_handler(signal.SIGTERM, stop.set)
     agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
     starting = starting_stamp(folder)
+    copies = CopyStore(upstream.socket_folder(), shared=False)
     try:
         while not stop.is_set():
             if (connected := await _connect(folder)) is not None:
@@ -71,6 +73,7 @@ async def serve(folder: Path, job: str | None) -> int:
         return 0
     finally:
         agent.close()
+        copies.close()
 
 
 async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:

@@ -286,6 +286,8 @@ class TrainerActor(Actor):
                 report=self._report,
                 load_step=launch.load_step,
                 heals=launch.heals,
+                copy=launch.copy,
+                needs_copy=launch.needs_copy,
                 peers={peer: addresses[self.rank] for peer, addresses in launch.peers.items()},
                 positions=self.positions,
                 progress=self.assignment.progress,

@@ -148,8 +148,20 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
     if monarch.lighthouse.max_join_wait_ms is not None:
         positive(monarch.lighthouse, "monarch.lighthouse", "max_join_wait_ms")
     _check_recovery(monarch.recovery)
+    _check_copies(monarch)
     _check_faults(config)
     _check_callbacks(monarch)
+
+
+def _check_copies(monarch: Monarch) -> None:
+    recovery, path = monarch.recovery, "monarch.recovery"
+    if recovery.copy_interval is not None:
+        at_least(0, recovery, path, "copy_interval")
+    at_least(0, recovery, path, "copies")
+    rule = f"be less than monarch.hosts_per_replica ({monarch.hosts_per_replica})"
+    require(recovery.copies < monarch.hosts_per_replica, f"{path}.copies", rule, recovery.copies)
+    rule = "be 0 if copy_interval is 0"
+    require(recovery.copy_interval != 0 or not recovery.copies, f"{path}.copies", rule, recovery.copies)
 
 
 def _check_recovery(recovery: RecoveryPolicy) -> None:

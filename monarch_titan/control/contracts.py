@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
+from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.tasks import cancel
@@ -94,6 +95,10 @@ class Launch:
     """Whether the replica must copy a peer's state before it trains."""
     load_step: int | None = None
     """Step of the checkpoint to load, if any. A healing replica loads none: it may have been deleted by now."""
+    copy: CopyLocation | None = None
+    """Copies of an earlier attempt in host memory, from which the replica continues if they are still usable."""
+    needs_copy: bool = False
+    """Whether the replica has no other state: it neither heals nor loads a checkpoint."""
     peers: dict[int, dict[int, str]] = field(default_factory=dict)
     """Replica -> rank -> address of its state server, for the peers to heal from in order of preference."""
 

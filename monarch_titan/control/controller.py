@@ -23,6 +23,8 @@ from monarch_titan.control.contracts import (
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
+    CopiesOff,
+    CopyKept,
     Event,
     OuterStep,
     OuterStepCommitted,
@@ -171,6 +173,8 @@ class Controller:
                     record.note_progress(message.step)
             case ReplicaStarted(attempt=attempt) if attempt != self._records[message.replica].attempt.number:
                 return
+            case CopiesOff():
+                self._records[message.replica].copies.location = None
             case SpareReady():
                 self._spares.note_ready(message.spare)
         self._log(message)
@@ -184,6 +188,8 @@ class Controller:
         if isinstance(report, OuterStepCommitted):
             # Positions are valid even if the attempt has just failed.
             self._ledger.record(report.shard, report.rank, report.batches, report.data, reader=report.replica)
+        if isinstance(report, CopyKept):
+            self._ledger.pin(report.replica)
         if report.attempt != record.attempt.number:
             return
         behind = record.attempt.behind
@@ -309,7 +315,7 @@ class Controller:
 
     def _record_departure(self, record: ReplicaRecord) -> Action:
         """Record that a replica left, because the run scaled down or it moves to other hosts."""
-        attempt = record.attempt
+        attempt, record.copies.location = record.attempt, None
         self._end_attempt(record)
         self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
         return Action.START
@@ -319,20 +325,31 @@ class Controller:
         self._agreement.forget(record.replica_id)
         self._changes.notify()
 
+    @property
+    def _has_state(self) -> bool:
+        """Whether any replica has a state that the others can heal from."""
+        return any(record.attempt.has_state for record in self._records)
+
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
         """Record a failure and return the next action. May fail the whole run."""
         attempt, cause = record.attempt.number, failure.cause
         record.failures += 1
+        forced, copies = record.attempt.forced_failure is not None, record.copies
+        copies.note_failure(cause, record.step, state_is_wrong=forced, host_lost=record.hosts is None)
         self._end_attempt(record)
-        alone = self._launcher.find_checkpoint is None and not any(each.attempt.has_state for each in self._records)
-        hopeless = alone or failure.hopeless or not record.wanted
         action = Action.GIVE_UP
-        if not hopeless:
+        if record.wanted and not failure.hopeless:
             try:
                 action = self._policy.next(record.failures, cause)
             except Exception as error:
                 action = RecoveryPolicy.next(self._policy, record.failures)
                 cause += f" ({type(self._policy).__name__}.next raised {one_line(error)})"
+        if action is not Action.RESPAWN:
+            copies.location = None  # its hosts are released, and may be faulty
+        if copies.location is not None and not self._has_state:
+            record.attempt.has_state = record.attempt.from_copy = True
+        if alone := self._launcher.find_checkpoint is None and not self._has_state:
+            action = Action.GIVE_UP
         self._log(
             ReplicaFailed(
                 replica=record.replica_id,

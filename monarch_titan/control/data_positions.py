@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Collection, Mapping
 from typing import Any, TypeAlias
 
 # Positions kept per shard and rank. A healing replica learns from its peers how many batches of a shard their state has
 # seen. That count belongs to one of the reader's last outer steps, but not the very last if no peer committed it.
 KEPT = 3
+
+# Older positions kept per shard, one for each of its reader's last copies in host memory. If all replicas fail, the run
+# returns to one replica's copy, and without a position before it the others would read their shards from the start.
+PINNED = 4
 
 Positions: TypeAlias = dict[int, dict[int, dict[int, Any]]]
 """Shard -> rank -> batches drawn -> state of the rank's dataloader there."""
@@ -24,6 +29,8 @@ class DataLedger:
         self._positions: Positions = {}
         self._readers: dict[int, int] = {}
         """Shard -> replica that read it last."""
+        self._pinned: dict[int, deque[dict[int, tuple[int, Any]]]] = {}
+        """Shard -> for each pin, rank -> (batches drawn, position)."""
 
     @classmethod
     def restored(cls, saved: Mapping[int, Mapping[int, Mapping[int, Mapping[int, Any]]]]) -> DataLedger:
@@ -49,6 +56,12 @@ class DataLedger:
         for oldest in list(positions)[:-KEPT]:
             del positions[oldest]
 
+    def pin(self, replica: int) -> None:
+        """Keep the oldest known positions of the shards that a replica reads, until PINNED newer pins replace them."""
+        for shard in (shard for shard, reader in self._readers.items() if reader == replica):
+            oldest = {rank: next(iter(positions.items())) for rank, positions in self._positions[shard].items()}
+            self._pinned.setdefault(shard, deque(maxlen=PINNED)).append(oldest)
+
     def drawn(self, shard: int) -> int:
         """Return the highest batch count recorded for a shard."""
         return max((count for positions in self._positions.get(shard, {}).values() for count in positions), default=0)
@@ -64,7 +77,10 @@ class DataLedger:
 
     def _copy_shards(self, shards: Collection[int]) -> Positions:
         return {
-            shard: {rank: dict(positions) for rank, positions in self._positions[shard].items()}
+            shard: {
+                rank: dict(pin[rank] for pin in self._pinned.get(shard, ()) if rank in pin) | positions
+                for rank, positions in self._positions[shard].items()
+            }
             for shard in sorted(shards)
             if shard in self._positions
         }

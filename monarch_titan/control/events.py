@@ -19,6 +19,8 @@ import time
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from monarch_titan.control.copies import CopyLocation
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Event:
@@ -135,6 +137,26 @@ class ReplicaRejoined(Event):
     """Inner step after which it continues."""
     source: int | None
     """The peer that it healed from; None if it restored its own copy from host memory."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CopyRestored(Event):
+    """A restarted replica has loaded its own copy from host memory."""
+
+    replica: int
+    step: int
+    """Step of the copy. The replica trains again on the batches after it."""
+    outer_step: int
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CopiesOff(Event):
+    """A replica trains without copies in host memory until its next restart."""
+
+    replica: int
+    reason: str
 
 
 @_kind
@@ -540,6 +562,14 @@ class OuterStepCommitted(Report):
     lineage: str
     """Identifies the outer steps that produced the state. Different lineages at one outer step mean different states.
     """
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CopyKept(Report):
+    """All ranks of the replica have a copy of this step in host memory."""
+
+    step: int
+    location: CopyLocation | None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -59,6 +59,13 @@ class RecoveryPolicy(metaclass=OldNames):
     """Timeout of phases whose duration varies: imports, startup until the end of the second step, data loading,
     checkpoints, validation. The default is at least ``hang_timeout_seconds``."""
 
+    copy_interval: int | None = None
+    """Steps between two copies of each rank's state in host memory, from which a failed replica continues. 0 turns
+    copies off. Default: chosen during training so that copies take less than 1% of the time."""
+
+    copies: int = 0
+    """Number of other hosts of the replica that also keep each rank's copy, so that it survives the loss of a host."""
+
     policy: str = ""
     """Import path of a ``monarch_titan.RecoveryPolicy`` subclass that chooses the action after a failure."""
 

@@ -56,7 +56,10 @@ class ReplicaLauncher:
 
         Returns None if the replica is no longer wanted before it gets hosts.
         """
-        if record.attempt.number and self.find_checkpoint is not None:
+        if record.attempt.from_copy and self.find_checkpoint is not None:
+            # After the loss of a host the copy may be gone too, so the replica first loads its checkpoint.
+            record.attempt.from_copy = record.hosts is not None and not await lost_already(record.hosts)
+        if record.attempt.number and self.find_checkpoint is not None and not record.attempt.from_copy:
             self.load_step = await self.find_checkpoint()
         if action is Action.REALLOCATE:
             await self.release_hosts(record, bad=True)
@@ -130,7 +133,7 @@ class ReplicaLauncher:
 
     def _describe_launch(self, record: ReplicaRecord, action: Action) -> Launch:
         attempt = record.attempt
-        heals = (record.launched or not attempt.has_state) and self.find_checkpoint is None
+        heals = (record.launched or not attempt.has_state) and self.find_checkpoint is None and not attempt.from_copy
         return Launch(
             replica=record.replica_id,
             attempt=attempt.number,
@@ -138,7 +141,9 @@ class ReplicaLauncher:
             positions=self._ledger.for_launch(record.replica_id, self._running()),
             lighthouse_attempt=self._lighthouse.attempt,
             heals=heals,
-            load_step=None if heals else self.load_step,
+            load_step=None if heals or attempt.from_copy else self.load_step,
+            copy=record.copies.location,
+            needs_copy=attempt.from_copy,
             peers=self._peers_of(record),
         )
 

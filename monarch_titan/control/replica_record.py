@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from monarch_titan.control.contracts import Allocation, Failure, Replica
+from monarch_titan.control.copies import CopyRecord
 from monarch_titan.control.events import (
+    CopyKept,
     OuterStepCommitted,
     QuorumFormed,
     QuorumRequested,
@@ -23,6 +25,8 @@ class Attempt:
     number: int = 0
     has_state: bool = False
     """Whether a peer can heal from it: true at the start of the run, and after healing."""
+    from_copy: bool = False
+    """Whether it continues the run from its copy in host memory, because no other replica has a state."""
     forced_failure: Failure | None = None
     """Reason for the controller to stop the attempt although it still runs."""
     dismissed: bool = False
@@ -64,6 +68,7 @@ class ReplicaRecord:
     replica: Replica | None = None
     """The running processes, if any."""
     attempt: Attempt = field(default_factory=Attempt)
+    copies: CopyRecord = field(default_factory=CopyRecord)
     failures: int = 0
     """Consecutive failures without progress, see ``note_progress``."""
     step: int = 0
@@ -144,6 +149,8 @@ class ReplicaRecord:
                 self.committed.add(report.rank)
                 self.stepped_since_commit = False
                 self.outer_step = report.outer_step
+            case CopyKept():
+                self.copies.note_copy(report.location, report.step)
             case TrainerFinished():
                 attempt.has_state = True
                 attempt.finished[report.rank] = report

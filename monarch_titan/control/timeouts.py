@@ -158,6 +158,12 @@ FAILURE_REPORT_SECONDS = 3.0
 PEER_STATUS_SECONDS = 3.0
 """Timeout for a peer to tell a returning replica its step. A peer that misses it is not asked again."""
 
+COPY_CONNECT_SECONDS = 2.0
+"""Timeout for connecting to another host's copies in memory. A restarted rank then asks the next host."""
+
+COPY_SILENCE_SECONDS = 30.0
+"""Silence after which the transfer of a copy in host memory fails."""
+
 ALIGN_SECONDS = 600.0
 """Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
 

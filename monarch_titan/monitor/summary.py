@@ -24,6 +24,9 @@ SMOOTHING = 0.5
 FAULT_WINDOW = 60.0
 """A failure within this many seconds of an injected fault is attributed to that fault."""
 
+COPIES_OFF = "copies in host memory are off"
+"""Start of a note that is shown for the first replica only: the others have the same needs."""
+
 MAX_ROW_NOTES = 10
 """Number of skipped rows that get their own note. Further rows are only counted."""
 
@@ -319,6 +322,8 @@ class RunSummary:
                 self._replica(event.replica).state = State.BEHIND
             case events.ReplicaRejoined():
                 self._add_rejoined(event)
+            case events.CopiesOff() if not any(note.text.startswith(COPIES_OFF) for note in self.notes):
+                self._note(event, "warning", f"{COPIES_OFF} for replica {event.replica}: {event.reason}")
             case events.SpareStarted():
                 self.spares[event.spare] = State.STARTING
             case events.SpareReady():

@@ -171,6 +171,11 @@ class Callbacks:
         """Set fields of the pending request."""
         self._pending = replace(self._pending, **fields)
 
+    @property
+    def pending(self) -> GlobalRequest:
+        """The request that no outer step has applied yet."""
+        return self._pending
+
     def submit(self) -> GlobalRequest:
         """Return the pending request for an outer step. It stays pending until that step commits."""
         self._submitted = self._pending

@@ -124,6 +124,10 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Whether a peer's state will replace our own."""
         return self.trainer.manager is not None and self.trainer.manager.must_heal
 
+    def resume_random(self, state: bytes) -> None:
+        """Set the random state that applies once the next data iterator is created."""
+        self._random = state
+
     def preserving_random_state(self, data: Iterable[Any]) -> Iterable[Any]:
         """Wrap ``data`` so that only the run's first iterator over it changes the random state.
 
@@ -144,7 +148,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return -1
 
     def _load(self, step: int = -1) -> bool:
-        if self._heals:
+        if self._heals or self._context.needs_copy:
             return False
         chosen = self._context.load_step
         if not chosen:

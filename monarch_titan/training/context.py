@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, TypeVar
 
+from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
@@ -54,6 +55,10 @@ class ReplicaContext:
     """Whether the replica loads a peer's state before it trains."""
     peers: dict[int, str] = field(default_factory=dict)
     """Replica -> address of this rank's counterpart, for a few peers that were running at the launch."""
+    copy: CopyLocation | None = None
+    """Copies of an earlier attempt in host memory, from which the replica continues if they are still usable."""
+    needs_copy: bool = False
+    """Whether the replica has no other state: it neither heals nor loads a checkpoint."""
     positions: KnownPositions = field(default_factory=KnownPositions)
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     load_shard: Callable[[int], Any] | None = None
@@ -169,10 +174,10 @@ class Progress:
         self._warm = True
 
     @contextlib.contextmanager
-    def waiting(self) -> Generator[None]:
-        """Mark a wait for peers, inside or outside a step."""
+    def waiting(self, phase: Phase = Phase.PEERS) -> Generator[None]:
+        """Mark a wait, by default for peers, inside or outside a step."""
         before = self._phase[1]
-        begin = self._begin(Phase.PEERS)
+        begin = self._begin(phase)
         try:
             yield
         finally:

@@ -271,6 +271,22 @@ class Shards:
         self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._seen.counts[self.present.shard]
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return the exact position within the current window."""
+        present = self.present
+        return {"shard": present.shard, "began": present.began, "drawn": present.drawn, "marks": self.marks()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Return to the position of ``state_dict`` without reading a batch."""
+        for shard, marks in state["marks"].items():
+            self._positions.learn({shard: self._positions.of(shard) | marks})
+        shard, own = state["shard"], self.own.shard
+        self._others = {} if shard == own else {shard: self._load(shard)}
+        self.present, self._needs_seek = self._others.get(shard, self.own), {own} - {shard}
+        self.present.learn(state["marks"][shard])
+        self.present.seek(state["drawn"])
+        self.present.began = state["began"]
+
     def _seek_to_committed(self, batches: Batches) -> None:
         batches.learn(self._positions.of(batches.shard))
         batches.seek(self._seen.counts[batches.shard])

@@ -19,6 +19,7 @@ from monarch_titan.titan.port import BuildShard, Hooks
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints import ReplicaCheckpoints
 from monarch_titan.training.context import Assignment, ReplicaContext
+from monarch_titan.training.copies import Copies
 from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, QuorumShardedConfig, open_shard
 from monarch_titan.training.gradients import StepSuperseded
 from monarch_titan.training.membership import Membership
@@ -68,6 +69,7 @@ class MonarchTrainer(titan.Trainer):
         self.context: ReplicaContext | None = None
         self.manager: ReplicaManager | None = None
         self.membership: Membership | None = None
+        self._copies: Copies | None = None
         self._facts = facts = titan.facts(config)
         self._stepped, wandb = False, facts.wandb
         hooks = Hooks(on_meet=self._connect_early, on_loaded=self._join_peers, on_gradients=self._average_gradients)
@@ -143,13 +145,17 @@ class MonarchTrainer(titan.Trainer):
                     joined.set_result(None)
 
     def _join_peers(self) -> None:
-        """Join the peers, and heal from one of them if this replica is behind."""
+        """Join the peers, and continue from a copy in host memory or heal if this replica is behind."""
+        if self.context is not None and self.config.monarch.recovery.copy_interval != 0:
+            self._copies = Copies(self, self.context)
         checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         if self.manager is not None and self.context is not None:
             drawn = checkpoints.resume_data() if checkpoints is not None else 0
             self.membership = Membership(self, self.manager, self.context, drawn)
         if checkpoints is not None:
             checkpoints.join()
+        if self._copies is not None:
+            self._copies.restore()
         if self.membership is not None:
             self.membership.catch_up()
         self.callbacks.begin()
@@ -164,6 +170,8 @@ class MonarchTrainer(titan.Trainer):
         continues = method(self)
         if self.membership is None and method is not MonarchTrainer.should_continue_training:
             continues = on_all_ranks(continues, self.device)  # ranks may disagree, for example about the time
+        if continues and self._stepped and self._copies is not None:
+            self._copies.between_steps()
         if continues or self.step >= self._facts.steps:
             return continues
         if self.membership is not None and self.context is not None:
@@ -225,12 +233,20 @@ class MonarchTrainer(titan.Trainer):
                 with contextlib.suppress(StepSuperseded):
                     super().train_step(membership.batches)
                     trained = True
+            self._wait_for_copy()
             membership.end_step()
 
+    def _wait_for_copy(self) -> None:
+        """Wait until the state may change, in a step that may have had no optimizer step."""
+        if self._copies is not None:
+            self._copies.wait()
+
     def _average_gradients(self) -> None:
-        """Average the gradients with the peers, if the method does so at every step."""
+        """Average the gradients with the peers, if the method does so at every step, and finish a running copy."""
         if self.membership is not None:
             self.membership.end_backward()
+        if self._copies is not None:
+            self._copies.before_update()
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the run's events and trackers.
@@ -242,6 +258,7 @@ class MonarchTrainer(titan.Trainer):
 
     def _end_before_this_step(self) -> None:
         """Make the previous step the last one, because the data ran out during this step."""
+        self._wait_for_copy()
         self.step -= 1
         self._facts.steps = self.step
         if self.membership is not None:

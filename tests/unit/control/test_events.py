@@ -33,6 +33,8 @@ NAMES = [
     "resumed",
     "replica_started",
     "replica_behind",
+    "copy_restored",
+    "copies_off",
     "spare_started",
     "spare_ready",
     "spare_failed",

@@ -1,0 +1,74 @@
+"""The controller's record of a replica's copies in host memory, and the rules that trainers and estimates share."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+SLOTS = 2
+"""Copies per rank and host. One stays complete while the other is written."""
+
+MEMORY_SHARE = 0.5
+"""Maximum share of a host's free memory for copies. Healing and checkpoints need the rest."""
+
+TIME_SHARE = 0.007
+"""Share of the training time that the automatic interval spends on copies. It leaves a margin below 1%."""
+
+RESTORES = 2
+"""Consecutive restarts from copies. If none gets past the step of the failure, the state itself may be the cause."""
+
+NO_COPY = "its copy in host memory is lost"
+"""Cause of the failure of a replica that has no other state to continue from."""
+
+
+def automatic_interval(copy_seconds: float, step_seconds: float) -> int:
+    """Return the steps between two copies, each of which delays training by ``copy_seconds``."""
+    return max(1, math.ceil(copy_seconds / (TIME_SHARE * step_seconds)))
+
+
+class StoreAddress(NamedTuple):
+    """The address of a host's store of copies, and the secret that it requires."""
+
+    host: str
+    port: int
+    secret: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CopyLocation:
+    """The hosts that keep the copies of one attempt of a replica."""
+
+    writer: str
+    """Random id of the attempt. A host may also hold copies of other attempts and of earlier runs."""
+    stores: tuple[StoreAddress, ...]
+    """The store of each host, in the order of the ranks."""
+    copies: int = 0
+    """Number of other hosts that keep each copy."""
+
+    def holders(self, host: int) -> list[StoreAddress]:
+        """Return the stores with the copies of a host's ranks: its own, then those of the next hosts."""
+        return [self.stores[(host + offset) % len(self.stores)] for offset in range(1 + self.copies)]
+
+
+@dataclass(slots=True)
+class CopyRecord:
+    """The copies from which a replica may restart."""
+
+    location: CopyLocation | None = None
+    failures: int = 0
+    """Consecutive failures without a copy from beyond the step of the failure before."""
+    failed_at: int = 0
+
+    def note_copy(self, location: CopyLocation | None, step: int) -> None:
+        """Record that all ranks have a copy of this step."""
+        self.location = location
+        if step > self.failed_at:
+            self.failures = 0
+
+    def note_failure(self, cause: str, step: int, *, state_is_wrong: bool, host_lost: bool) -> None:
+        """Record a failure, and forget the copies if they are incomplete or cannot be trusted any more."""
+        self.failures, self.failed_at = self.failures + 1, step
+        incomplete = NO_COPY in cause or (host_lost and self.location is not None and not self.location.copies)
+        if incomplete or state_is_wrong or self.failures > RESTORES:
+            self.location = None
