@@ -58,7 +58,8 @@ class ReplicaLauncher:
         """
         if record.attempt.from_copy and self.find_checkpoint is not None:
             # After the loss of a host the copy may be gone too, so the replica first loads its checkpoint.
-            record.attempt.from_copy = record.hosts is not None and not await lost_already(record.hosts)
+            intact = record.hosts is not None and not await lost_already(record.hosts)
+            record.attempt.from_copy = record.attempt.has_state = intact
         if record.attempt.number and self.find_checkpoint is not None and not record.attempt.from_copy:
             self.load_step = await self.find_checkpoint()
         if action is Action.REALLOCATE:

@@ -164,6 +164,10 @@ COPY_CONNECT_SECONDS = 2.0
 COPY_SILENCE_SECONDS = 30.0
 """Silence after which the transfer of a copy in host memory fails."""
 
+COPY_HOLD_SECONDS = 120.0
+"""Time that a job keeps its other hosts after the loss of one, so that new hosts can fetch the copies in their memory.
+Only with ``monarch.recovery.copies``."""
+
 ALIGN_SECONDS = 600.0
 """Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
 

@@ -15,6 +15,7 @@ from monarch_titan.control.events import Event, HostsAwaited, HostsLent
 from monarch_titan.control.tasks import ConditionSignal, cancel
 from monarch_titan.control.timeouts import (
     COMMAND_SECONDS,
+    COPY_HOLD_SECONDS,
     GPU_CHECK_SECONDS,
     MAX_RETRY_SECONDS,
     RECONNECT_SECONDS,
@@ -98,6 +99,9 @@ class JobQueue:
         self._waits: dict[str, Iterator[float]] = {}
         """Replica or spare -> waits before its next jobs, while its jobs get faulty hosts or none."""
         self._cancellations: set[asyncio.Task[None]] = set()
+        self._holds: set[asyncio.Task[None]] = set()
+        self.holds_copies = False
+        """Whether the hosts of a job keep each other's copies in memory."""
 
     @property
     def expects_gpus(self) -> bool:
@@ -114,6 +118,11 @@ class JobQueue:
                 self._log(HostsAwaited(job=name, number="", reason=str(error)))
             except HostFaulty:
                 continue
+            except JobEnded as error:
+                if not self._holds:
+                    raise
+                self._log(HostsAwaited(job=name, number="", reason=str(error)))
+                await asyncio.wait(self._holds)  # the new job may need the hosts that hold copies
             except LaunchError as error:
                 if self._has_allocated:  # the same request worked before, so the obstacle may be removed
                     raise JobEnded(str(error)) from error
@@ -132,8 +141,21 @@ class JobQueue:
             with contextlib.suppress(LaunchError, JobEnded, TimeoutError):
                 async with asyncio.timeout(RECONNECT_SECONDS if job.lost else None):
                     return await self._wait_for_hosts(job)
-            await self.cancel(job)
         return None
+
+    async def _give_up(self, job: Job) -> None:
+        """Cancel a job that lacks hosts. If its other hosts have copies, give its successor time to fetch them."""
+
+        async def cancel_later() -> None:
+            await asyncio.sleep(COPY_HOLD_SECONDS)
+            await self.cancel(job)
+
+        # A job without an id takes any host that joins, including those that are meant for its successor.
+        if self.holds_copies and job.lost and job.number:
+            self._holds.add(later := asyncio.create_task(cancel_later()))
+            later.add_done_callback(self._holds.discard)
+        else:
+            await self.cancel(job)
 
     async def _new_job(self, name: str) -> tuple[Job, list[Host]]:
         """Get a job without bad hosts or, if the scheduler has no others, with as few as possible."""
@@ -236,7 +258,7 @@ class JobQueue:
                 settled = lambda: bool(job.unfit or job.faulty or job.ready_hosts(self._hosts_per_job))  # noqa: E731
                 await self._changes.until(settled, within=poll_interval(now() - began))
         except BaseException:
-            await self.cancel(job)
+            await self._give_up(job)
             raise
         return job, hosts
 

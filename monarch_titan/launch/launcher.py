@@ -82,6 +82,7 @@ async def launcher(
         log=log,
         network=monarch.network,
     ) as hosts:
+        hosts.queue.holds_copies = monarch.recovery.copies > 0
         yield hosts
 
 

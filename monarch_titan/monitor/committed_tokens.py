@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from monarch_titan.control import events
 
@@ -11,7 +11,8 @@ from monarch_titan.control import events
 class _Window:
     """A replica's training since its last outer step."""
 
-    tokens: int = 0
+    tokens: dict[int, int] = field(default_factory=dict)
+    """Logged step -> its tokens."""
     ended: int = 0
     """Inner step of the last committed outer step. Its ``Step`` event arrives after the ``OuterStep`` event."""
     contributed: bool = False
@@ -19,27 +20,33 @@ class _Window:
 
 
 class CommittedTokens:
-    """Counts committed tokens from a run's events. A window cut short by a failure does not count."""
+    """Counts committed tokens from a run's events. A failed window counts only up to its restored copy."""
 
     def __init__(self) -> None:
         self.total = 0
         self._windows: dict[int, _Window] = {}
+        self._failed: dict[int, _Window] = {}
         self._commits_every_step = False
 
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.RunStarted():
-                self.total, self._windows = 0, {}
+                self.total, self._windows, self._failed = 0, {}, {}
                 self._commits_every_step = event.method == "none"  # gradients are averaged in the step itself
             case events.Step():
                 window = self._windows.setdefault(event.replica, _Window())
                 if self._commits_every_step or (event.step <= window.ended and window.contributed):
                     self.total += event.tokens
                 elif event.step > window.ended:
-                    window.tokens += event.tokens
+                    window.tokens[event.step] = event.tokens
             case events.OuterStep(committed=True):
                 window = self._windows.get(event.replica, _Window())
-                self.total += window.tokens if event.contributed else 0
+                self.total += sum(window.tokens.values()) if event.contributed else 0
                 self._windows[event.replica] = _Window(ended=event.step, contributed=event.contributed)
             case events.ReplicaFailed():
-                self._windows.pop(event.replica, None)
+                if event.replica in self._windows:
+                    self._failed[event.replica] = self._windows.pop(event.replica)
+            case events.CopyRestored() if event.replica in self._failed:
+                window = self._windows[event.replica] = self._failed.pop(event.replica)
+                window.tokens = {step: tokens for step, tokens in window.tokens.items() if step <= event.step}
+                window.contributed = False  # steps before its last outer step have been counted

@@ -18,6 +18,7 @@ BENCHES = [
     "regions",
     "network",
     "healing",
+    "copies",
     "control_plane",
     "compare",
     "recovery",

@@ -10,7 +10,7 @@ import pytest
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import HostsAwaited, HostsLeftOut
 from monarch_titan.control.tasks import ConditionSignal
-from monarch_titan.control.timeouts import MAX_RETRY_SECONDS, REPLACEMENT_SECONDS
+from monarch_titan.control.timeouts import COPY_HOLD_SECONDS, MAX_RETRY_SECONDS, REPLACEMENT_SECONDS
 from monarch_titan.launch.agent_connection import Job
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity
 from monarch_titan.launch.job_queue import JobQueue
@@ -170,3 +170,16 @@ def test_replicas_move_one_after_the_other_before_the_time_limit(runner):
 
     times = runner.run(scenario())
     assert times[0] > 500 and times[-1] < 950 and min(gaps(times)) > 100
+
+
+@pytest.mark.parametrize("enough_hosts", [True, False])
+def test_job_that_lost_a_host_keeps_its_copies_for_a_while(runner, enough_hosts):
+    cluster = Cluster("a")
+    cluster.queue.holds_copies = True
+    job, _ = runner.run(cluster.queue.allocate("replica0"))
+    job.hosts, job.allocated, job.lost = {}, False, True
+    cluster.errors = {"poll": [JobEnded("a host is gone")], "submit": [] if enough_hosts else [JobEnded("too few")]}
+    runner.run(cluster.node())
+    assert (job.name in cluster.active) == enough_hosts
+    runner.run(asyncio.sleep(COPY_HOLD_SECONDS))
+    assert job.name not in cluster.active and len(cluster.active) == 1

@@ -1,0 +1,107 @@
+"""Replicas continue from their copies in host memory. Fixed intervals keep these tests independent of timing."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from monarch_titan.control.events import (
+    CopyRestored,
+    OuterStep,
+    ReplicaFailed,
+    ReplicaRejoined,
+    ReplicaState,
+    Step,
+)
+from tests.integration.harness import TrainingRun, kill
+from tests.integration.network import PREFIX, SWITCH, network
+from tests.integration.test_hosts import SSH
+
+pytestmark = pytest.mark.integration
+
+ALONE = ("monarch.num_replicas=1", "checkpoint.enable=false", "metrics.log_freq=1")
+
+REPLAYED = (
+    *("monarch.num_replicas=1", "metrics.log_freq=1", "training.steps=16", "monarch.recovery.copy_interval=8"),
+    *("fault_tolerance.sync_steps=4", "fault_tolerance.num_fragments=2"),
+    *("float8_comm.between_replicas=true", "float8_comm.min_numel=1"),
+    *("dataloader.shard=0", "dataloader.faults=['raise at batch 15']"),
+)
+"""Copies of steps 1 and 9, and a failure in step 16. Steps 10 to 15, with their outer steps, are trained twice."""
+
+
+def assert_replayed_bit_for_bit(run: TrainingRun) -> None:
+    """Check a run with the options REPLAYED."""
+    assert run.finish() == 0, run.terminal()
+    assert len(run.events(ReplicaFailed)) == 1
+    assert [event.step for event in run.events(CopyRestored)] == [9]
+    losses = [(event.step, event.loss) for event in run.events(Step)]
+    assert len(losses) == 22 and len(set(losses)) == 16
+    states = run.events(ReplicaState)
+    hashes = {(each.rank, each.step, each.global_parameters, each.outer_optimizer, each.optimizer) for each in states}
+    assert len(hashes) == len({(each.rank, each.step) for each in states})
+    assert "replica 0 continues from its copy in memory at step 9" in run.terminal()
+    assert run.left_over() == []
+
+
+@pytest.mark.parametrize("option", ["monarch.procs_per_host=2", "fault_tolerance.enable=false"])
+def test_single_replica_continues_bit_for_bit(tmp_path: Path, option: str) -> None:
+    with TrainingRun(tmp_path, *REPLAYED, option) as run:
+        assert_replayed_bit_for_bit(run)
+
+
+def test_killed_replica_keeps_the_steps_of_its_window(tmp_path: Path) -> None:
+    """The peer cannot commit alone, so the copy stays valid however long the restart takes."""
+    options = ("monarch.num_replicas=2", "monarch.recovery.copy_interval=4")
+    with TrainingRun(tmp_path, *options, "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 18']") as run:
+        assert run.finish() == 0, run.terminal()
+    assert [(event.step, event.outer_step) for event in run.events(CopyRestored)] == [(17, 1)]
+    assert [event.source for event in run.events(ReplicaRejoined)] == [None]
+    (window,) = (each for each in run.events(OuterStep) if each.committed and (each.replica, each.outer_step) == (1, 2))
+    assert window.first_batch == 10 and window.weight >= 0.7
+    assert window.seen_batches[1] == 10 + round(10 * window.weight)
+    first, second = run.samples(1)
+    assert first[17] == second[0] and not set(first[:17]) & set(second)
+    assert run.verdict().sound
+
+
+def test_run_without_outer_steps_survives_the_death_of_all_replicas(tmp_path: Path) -> None:
+    options = ("monarch.num_replicas=2", "fault_tolerance.semi_sync_method=none", "monarch.recovery.copy_interval=8")
+    with TrainingRun(tmp_path, *options, "training.steps=100000", "dataloader.batch_seconds=0.05") as run:
+        run.wait_for_step(0, 14)
+        kill(run.started(0).pids[0], run.started(1).pids[0])
+        restored = run.wait_for(CopyRestored)
+        both = run.wait_for(OuterStep, lambda event: event.time > restored.time and event.step > restored.step + 8)
+    assert restored.step >= 9 and both.seen_batches == [both.step] * 2
+    assert len(run.events(ReplicaFailed)) == 2 and run.verdict().sound
+
+
+def test_state_that_keeps_failing_is_replaced_by_the_checkpoint(tmp_path: Path) -> None:
+    options = ("monarch.num_replicas=1", "checkpoint.interval=10", "monarch.recovery.copy_interval=4")
+    faults = ("dataloader.shard=0", "dataloader.faults=['raise at batch 14', 'raise at batch 1', 'raise at batch 0']")
+    with TrainingRun(tmp_path, *options, *faults, "monarch.recovery.backoff_seconds=0", "training.steps=20") as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.step for event in run.events(CopyRestored)] == [13, 14]
+    assert [event.step for event in run.events(Step)] == [*range(1, 15), 14, *range(11, 21)]
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces")
+def test_new_hosts_continue_from_the_copies_on_the_surviving_host(tmp_path: Path) -> None:
+    names = [f"{PREFIX}{number}" for number in range(4)]
+    hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}")
+    copies = ("monarch.hosts_per_replica=2", "monarch.recovery.copies=1", "monarch.recovery.copy_interval=4")
+    options = (*ALONE, "training.steps=100000", "dataloader.batch_seconds=0.2")
+    with network(4), TrainingRun(tmp_path, *hosts, *copies, *options, namespace=SWITCH) as run:
+        run.wait_for_step(0, 15)
+        before = run.started(0)
+        host = os.readlink(f"/proc/{before.pids[1]}/ns/net")
+        kill(*[pid for pid in run.processes() if os.readlink(f"/proc/{pid}/ns/net") == host])
+        restored = run.wait_for(CopyRestored)
+        run.wait_for(Step, lambda event: event.time > restored.time and event.step > restored.step + 4)
+    assert not set(before.hosts) & set(run.started(0).hosts)
+    assert len(run.events(ReplicaFailed)) == 1
+    losses = {(event.step, event.loss) for event in run.events(Step)}
+    assert len(losses) == len(dict(losses))

@@ -1,0 +1,86 @@
+"""The controller's decisions about copies in host memory."""
+
+import pytest
+
+from monarch_titan.control.copies import NO_COPY, RESTORES, CopyLocation
+from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
+from monarch_titan.control.events import CopiesOff, CopyKept
+from tests.unit.control.harness import fail, found, policy, settle, state, train
+
+HERE = CopyLocation(writer="a", stores=())
+MIRRORED = CopyLocation(writer="a", stores=(), copies=1)
+ALONE = {"num_replicas": 1, "min_replicas": 1}
+
+
+def copy(replica, step, location=HERE):
+    replica.step(step)
+    replica.report(CopyKept, 0, step=step, location=location)
+
+
+def test_last_replica_to_fail_continues_the_run_and_the_others_heal():
+    async def scenario(run):
+        for replica in range(3):
+            copy(run[replica], 5)
+            await fail(run, replica)
+        await fail(run, 0)
+
+    run = train(scenario)
+    assert run.reason is None and all(run[replica].launch.copy == HERE for replica in range(3))
+    assert [run[replica].launch.heals for replica in range(3)] == [True, True, False]
+    assert [run[replica].launch.needs_copy for replica in range(3)] == [False, False, True]
+
+
+@pytest.mark.parametrize(("progress", "last"), [(0, (None, 20)), (1, (HERE, None))])
+def test_copy_is_dropped_unless_restarts_get_past_the_failure(progress, last):
+    async def scenario(run):
+        for attempt in range(RESTORES + 1):
+            copy(run[0], 30 + progress * attempt)
+            await fail(run, 0)
+
+    run = train(scenario, find_checkpoint=found, **ALONE)
+    assert [(each.launch.copy, each.launch.load_step) for each in run.replicas[1:]] == [(HERE, None)] * RESTORES + [last]
+
+
+@pytest.mark.parametrize("case", ["lost", "off", "new hosts"])
+def test_single_replica_without_a_usable_copy_fails_the_run(case):
+    async def scenario(run):
+        copy(run[0], 5)
+        if case == "off":
+            run.controller.receive(CopiesOff(replica=0, reason="no memory"))
+        run[0].fail(f"RuntimeError: {NO_COPY}" if case == "lost" else "it broke")
+
+    run = train(scenario, policy=policy(respawns=1 if case == "new hosts" else 4), **ALONE)
+    assert "there is no other replica left to heal from" in run.reason
+
+
+@pytest.mark.parametrize(("location", "offered"), [(HERE, None), (MIRRORED, MIRRORED)])
+def test_after_a_lost_host_the_checkpoint_is_the_fallback(location, offered):
+    async def scenario(run):
+        copy(run[0], 30, location)
+        run[0].hosts.gone.set_result("host n1: connection lost")
+        await settle()
+        await settle()
+
+    launch = train(scenario, find_checkpoint=found, **ALONE)[0].launch
+    assert (launch.attempt, launch.copy, launch.needs_copy, launch.load_step) == (1, offered, False, 20)
+
+
+def test_state_that_differs_from_the_peers_is_not_restored():
+    async def scenario(run):
+        copy(run[2], 20)
+        for replica in range(3):
+            run.controller.receive(state(replica, 1, parameters="wrong" if replica == 2 else "same"))
+        await settle()
+
+    launch = train(scenario)[2].launch
+    assert (launch.attempt, launch.copy) == (1, None)
+
+
+def test_ledger_keeps_a_bounded_number_of_positions_before_recent_copies():
+    ledger = DataLedger()
+    for batches in range(1, 1050):
+        ledger.record(0, 0, batches, f"at {batches}", reader=0)
+        if batches % 100 == 0:
+            ledger.pin(0)
+    positions = ledger.left_by(0)[0][0]
+    assert len(positions) == KEPT + PINNED and positions[898] == "at 898"
