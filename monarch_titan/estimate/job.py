@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import titan, upstream
+from monarch_titan.control.copies import MEMORY_SHARE, SLOTS
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import capacity
 
@@ -68,6 +69,19 @@ class Estimate:
     """Notes on settings that are valid but inefficient."""
     advice: dict[str, list[str]]
     """For each memory item, the options that would reduce it and are not in use yet."""
+    host_copies: int = 0
+    """The number of states that a host keeps in its memory for each of its ranks."""
+
+    @property
+    def copy_bytes(self) -> int:
+        """The size of the largest rank's copy in host memory."""
+        return max(group.memory.copied for group in self.groups)
+
+    @property
+    def copies_line(self) -> str:
+        """A one-line description of the host memory that copies need."""
+        size = self.host_copies * self.procs_per_host * self.copy_bytes
+        return f"copies in host memory: {_gib(size)} per host, off with less than {_gib(int(size / MEMORY_SHARE))} free"
 
     @property
     def worst(self) -> RankGroup:
@@ -124,7 +138,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         with model.on_rank(rank) as part:
             groups.append(_rank_group(model, part))
             notes += _padding_notes(part)
-    dims = model.dims
+    dims, recovery = model.dims, config.monarch.recovery
     parameters, active = titan.parameter_counts(model.whole)
     return Estimate(
         num_replicas=config.monarch.num_replicas,
@@ -137,6 +151,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         groups=groups,
         model=model.whole,
         gpu=gpu,
+        host_copies=0 if recovery.copy_interval == 0 else SLOTS * (1 + recovery.copies),
         notes=[*_idle_notes(config), *notes, *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
@@ -257,6 +272,8 @@ def render(estimate: Estimate) -> RenderableType:
     for item in worst.memory.host:
         table.add_row(f"{item} (host)", *(_gib(group.memory.host[item]) for group in groups))
     lines = [*map(Text, estimate.layout.split("; ")), Text(size), Text(), table]
+    if estimate.host_copies:
+        lines.append(Text(estimate.copies_line))
     lines += [Text(f"note: {note}") for note in estimate.notes]
     if estimate.gpu is not None:
         verb, style = ("does not fit", "red") if estimate.shortage() else ("fits", "green")

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
+from monarch_titan.control.copies import automatic_interval
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import Estimate, measure
 from monarch_titan.estimate.throughput import NETWORK_EFFICIENCY, Gpu, Layout, exchange, find_gpu, sensitivity, step
@@ -28,6 +29,9 @@ FLOAT8_BYTES = 33 / 32
 
 SYNC_STEPS = (5, 20, 50, 100, 200, 500)
 """The values of ``sync_steps`` to compare. DiLoCo was published with 100 to 500."""
+
+HOST_COPY_RATE = 5e9
+"""Assumed bytes per second from one GPU into a copy in host memory, while all GPUs of the host copy."""
 
 BAR_WIDTH = 24
 """Characters of the longest bar."""
@@ -61,7 +65,15 @@ class Plan:
     waiting: float
     """Seconds that an outer step adds to the steps before it."""
     copying: float
-    """Seconds that a restarted replica needs to copy a peer's state. All other replicas wait for it."""
+    """Seconds that a restarted replica needs to copy a peer's state."""
+    heals_at_once: bool
+    """Whether it does so within the window. Otherwise it waits for an outer step, and all replicas wait for it."""
+    copy_interval: int
+    """Steps between two copies in host memory; 0 without copies."""
+    copy_delay: float
+    """Seconds by which such a copy outlasts the step that it overlaps with."""
+    mirrored: bool
+    """Whether the copies survive the loss of a host."""
     others_wait: bool
     """Whether one failure leaves too few replicas to continue."""
     network: float
@@ -82,7 +94,12 @@ class Plan:
     @property
     def speed(self) -> float:
         """Tokens per second and GPU."""
-        return self.layout.tokens / self.layout.ranks / self.step * self.efficiency
+        return self.layout.tokens / self.layout.ranks / self.step * self.efficiency * (1 - self.copy_share)
+
+    @property
+    def copy_share(self) -> float:
+        """The share of the time that training waits for copies in host memory."""
+        return self.copy_delay and self.copy_delay / (self.copy_delay + self.copy_interval * self.step)
 
     @property
     def mfu(self) -> float:
@@ -98,14 +115,25 @@ class Plan:
         """The share of work that is not lost to failures."""
         return 1 - self.lost(self.sync_steps)[1]
 
+    def lost_steps(self, sync_steps: int) -> float:
+        """Return the mean number of steps that a replica loses with a host."""
+        if not self.heals_at_once:
+            return sync_steps
+        if not self.mirrored:
+            return sync_steps / 2
+        # A copy is out of date if the peers take an outer step during the recovery.
+        usable = sync_steps if self.others_wait else max(0.0, sync_steps - self.assumed.recovery / self.step)
+        return (usable * min(usable, self.copy_interval) + sync_steps**2 - usable**2) / (2 * sync_steps)
+
     def lost(self, sync_steps: int) -> tuple[float, float]:
         """Return the shares of work lost to synchronization and to failures, for a value of ``sync_steps``.
 
-        A failure costs the failed replica one window plus its recovery time, and every replica the time of the state
-        copy.
+        A failure costs the failed replica its lost steps, its recovery time and the time of the state copy.
         """
         window, replicas = sync_steps * self.step + self.waiting, self.estimate.num_replicas
-        lost = window + self.assumed.recovery * (replicas if self.others_wait else 1) + replicas * self.copying
+        lost = window * self.lost_steps(sync_steps) / sync_steps
+        lost += self.assumed.recovery * (replicas if self.others_wait else 1)
+        lost += self.copying * (1 if self.heals_at_once else replicas)
         return self.waiting / window, min(1.0, self.failures * lost)
 
 
@@ -170,6 +198,8 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         return sum(parts.values()) + waiting / sync_steps
 
     parts, waiting = times(gpu)
+    interval, step_seconds = monarch.recovery.copy_interval, sum(parts.values())
+    delay = 0.0 if interval == 0 else max(0.0, estimate.copy_bytes / HOST_COPY_RATE - step_seconds)
     return Plan(
         estimate=estimate,
         costs=model,
@@ -179,6 +209,10 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         sync_steps=sync_steps,
         waiting=waiting,
         copying=estimate.worst.memory.copied / (NETWORK_EFFICIENCY * network(gpu)),
+        heals_at_once=monarch.recovery.heal_within_window and sync_steps > 1,
+        copy_interval=automatic_interval(delay, step_seconds) if interval is None else interval,
+        copy_delay=0.0 if assumed.speed else delay,  # a measured speed includes it
+        mirrored=0 < monarch.recovery.copies < monarch.hosts_per_replica,
         others_wait=replicas - 1 < monarch.live_replicas_needed,
         network=network(gpu),
         sensitivities=sensitivity(seconds, gpu),
@@ -239,6 +273,10 @@ def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
     ]
     if job.assumed.speed is None:
         parts += [Text(), _step_table(job)]
+    if job.copy_interval:
+        steps = "step" if job.copy_interval == 1 else f"{job.copy_interval} steps"
+        cost = "" if job.assumed.speed else f", for {job.copy_share:.1%} of the time"
+        parts += [Text(), Text(f"{estimate.copies_line}; one every {steps}{cost}")]
     if replicas > 1:
         parts += [Text(), *map(Text, _replica_lines(job))]
     if job.waiting and job.sync_steps > 1:
@@ -270,17 +308,18 @@ def _step_table(job: Plan) -> RenderableType:
 def _replica_lines(job: Plan) -> Iterator[str]:
     replicas, assumed = job.estimate.num_replicas, job.assumed
     days = 1 / (DAY * job.failures * replicas)
-    averaged, window = f"models every {job.sync_steps} steps", f"{job.sync_steps} steps"
+    averaged, window = f"models every {job.sync_steps} steps", f"{job.lost_steps(job.sync_steps):.0f} steps"
     if job.sync_steps == 1:
         averaged, window = "gradients at every step", "a step"
     yield (
         f"{replicas} replicas average their {averaged}, and wait {job.waiting:.2f} s for that: "
         f"{job.efficiency:.2%} of the speed of a single replica"
     )
+    waiting = "" if job.heals_at_once else "all replicas "
     waits = f"all replicas {assumed.recovery:g} s" if job.others_wait else f"{assumed.recovery:g} s"
     yield (
         f"expected failures: one every {days:.1f} days ({assumed.days:g} days per host). Each costs the failed "
-        f"replica {window} and {waits}, and all replicas {job.copying:.1f} s for the state copy: "
+        f"replica {window} and {waits}, and {waiting}{job.copying:.1f} s for the state copy: "
         f"{1 - job.kept:.2%} of all work"
     )
     saved = job.failures * assumed.recovery * (replicas if job.others_wait else 1)

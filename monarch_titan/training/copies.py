@@ -59,6 +59,7 @@ class Copies:
         self._trainer, self._context, self._monarch = trainer, context, trainer.config.monarch
         self._slots = RankSlots(socket_path(os.environ["XDG_RUNTIME_DIR"]), context.replica, context.rank)
         self._host = context.rank // self._monarch.procs_per_host
+        self._transient = copy_state.transient_buffers(trainer)
         self._location: CopyLocation | None = None
         self._label: Label | None = None
         """The copy that was started last, until the ranks have agreed on its outcome."""
@@ -179,7 +180,7 @@ class Copies:
         membership = self._trainer.membership
         history = (0, "") if membership is None else (membership.manager.current_step(), membership.seen.lineage)
         label = self._label = Label(self._trainer.step, *history, self._location.writer, self._slot)
-        snapshot = Snapshot(copy_state.capture(self._trainer))
+        snapshot = Snapshot(copy_state.capture(self._trainer, self._transient))
         self._typical = self._slots.is_mapped(label.slot, snapshot.size)
         self._costs = [time.monotonic() - self._began]
         written = tasks.start(functools.partial(self._write, label, snapshot), "copy")

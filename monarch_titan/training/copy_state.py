@@ -23,10 +23,22 @@ def is_finite(trainer: MonarchTrainer) -> bool:
     return bool(torch.nn.utils.get_total_norm([shard for shard in shards if shard.numel()]).isfinite())
 
 
-def capture(trainer: MonarchTrainer) -> dict[str, Any]:
+def transient_buffers(trainer: MonarchTrainer) -> set[str]:
+    """Return the names of the buffers that checkpoints omit, such as RoPE tables, which can be large."""
+    names = set()
+    for part, model in enumerate(trainer.model_parts):
+        persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+        names |= {f"{part}.{name}" for name, buffer in model.named_buffers() if id(buffer) not in persistent}
+    return names
+
+
+def capture(trainer: MonarchTrainer, transient: set[str]) -> dict[str, Any]:
     """Return the state between two steps. It shares the tensors that stay unchanged until the next optimizer step."""
     state = {name: save() for name, (_, save) in healing.state_functions(trainer).items()}
-    state["model"] |= {name: buffer.clone() for name, buffer in healing.buffers(trainer).items()}
+    for name in healing.buffers(trainer):
+        buffer = state["model"].pop(name)
+        if name not in transient:
+            state["model"][name] = buffer.clone()  # a forward pass may change it
     small = {
         "trainer": state.pop("trainer"),
         "random": random_state(),

@@ -245,7 +245,8 @@ class MonarchTrainer(titan.Trainer):
         """Average the gradients with the peers, if the method does so at every step, and finish a running copy."""
         if self.membership is not None:
             self.membership.end_backward()
-        if self._copies is not None:
+        # A subclass's step may change the parameters before this point.
+        if self._copies is not None and type(self).train_step is MonarchTrainer.train_step:
             self._copies.before_update()
 
     def log(self, **values: float) -> None:

@@ -24,6 +24,7 @@ from monarch_titan.control.events import (
 from tests.accelerator.__main__ import build
 from tests.integration import warm
 from tests.integration.harness import TrainingRun
+from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
@@ -136,6 +137,11 @@ def test_all_that_replicas_do_beside_training_works_there(tmp_path: Path, device
     sent = run.events(Step)[-1].float8
     assert all(sent[path]["bytes"] < sent[path]["plain_bytes"] for path in ("all_gather", "reduce_scatter"))
     assert len(models := run.last_models()) == 2 and len(set(models)) == 1
+
+
+def test_state_on_devices_is_restored_from_host_memory(tmp_path: Path, device: dict[str, str]) -> None:
+    with TrainingRun(tmp_path, *REPLAYED, "monarch.procs_per_host=2", environment=device) as run:
+        assert_replayed_bit_for_bit(run)
 
 
 def test_tensors_and_layers_are_shared_out_there(tmp_path: Path, device: dict[str, str]) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -41,13 +43,13 @@ def assert_replayed_bit_for_bit(run: TrainingRun) -> None:
     losses = [(event.step, event.loss) for event in run.events(Step)]
     assert len(losses) == 22 and len(set(losses)) == 16
     states = run.events(ReplicaState)
-    hashes = {(each.rank, each.step, each.global_parameters, each.outer_optimizer, each.optimizer) for each in states}
-    assert len(hashes) == len({(each.rank, each.step) for each in states})
+    hashes = {(each.global_parameters, each.outer_optimizer, each.optimizer) for each in states}
+    assert len(hashes) == len({(each.rank, each.outer_step) for each in states})
     assert "replica 0 continues from its copy in memory at step 9" in run.terminal()
     assert run.left_over() == []
 
 
-@pytest.mark.parametrize("option", ["monarch.procs_per_host=2", "fault_tolerance.enable=false"])
+@pytest.mark.parametrize("option", ["torchtitan.config=deepseek_v3", "fault_tolerance.enable=false"])
 def test_single_replica_continues_bit_for_bit(tmp_path: Path, option: str) -> None:
     with TrainingRun(tmp_path, *REPLAYED, option) as run:
         assert_replayed_bit_for_bit(run)
@@ -74,7 +76,7 @@ def test_run_without_outer_steps_survives_the_death_of_all_replicas(tmp_path: Pa
         run.wait_for_step(0, 14)
         kill(run.started(0).pids[0], run.started(1).pids[0])
         restored = run.wait_for(CopyRestored)
-        both = run.wait_for(OuterStep, lambda event: event.time > restored.time and event.step > restored.step + 8)
+        both = run.wait_for(OuterStep, lambda event: event.time > restored.time and event.committed)
     assert restored.step >= 9 and both.seen_batches == [both.step] * 2
     assert len(run.events(ReplicaFailed)) == 2 and run.verdict().sound
 
@@ -97,8 +99,9 @@ def test_new_hosts_continue_from_the_copies_on_the_surviving_host(tmp_path: Path
     with network(4), TrainingRun(tmp_path, *hosts, *copies, *options, namespace=SWITCH) as run:
         run.wait_for_step(0, 15)
         before = run.started(0)
-        host = os.readlink(f"/proc/{before.pids[1]}/ns/net")
-        kill(*[pid for pid in run.processes() if os.readlink(f"/proc/{pid}/ns/net") == host])
+        for pid in subprocess.check_output(["ip", "netns", "pids", before.hosts[1]], timeout=60).split():
+            with contextlib.suppress(ProcessLookupError):  # it has died with its parent
+                kill(int(pid))
         restored = run.wait_for(CopyRestored)
         run.wait_for(Step, lambda event: event.time > restored.time and event.step > restored.step + 4)
     assert not set(before.hosts) & set(run.started(0).hosts)

@@ -75,6 +75,7 @@ def test_parts_of_the_manual_train_and_the_second_model_survives_its_replica(tmp
         "training.steps=20",
         "fault_tolerance.sync_steps=4",
         "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 10']",
+        "monarch.recovery.copy_interval=0",
         f"dataloader.dataset_path={tmp_path / 'questions.jsonl'}",
     )
     with TrainingRun(tmp_path, *options, *SMALL, config=tmp_path / "my.toml") as run:

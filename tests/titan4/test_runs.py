@@ -29,6 +29,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.integration.harness import TrainingRun, kill
+from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_elasticity import scale
 from tests.integration.warm import warmed
 from tests.titan4.small import grain_loader
@@ -86,6 +87,11 @@ def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
     assert [event.tokens / (2 * TOKENS) for event in survivor] == [1, 1] + [2] * 16
     assert [event.tokens / (2 * TOKENS) for event in healed if event.step > 15] == [1] + [2] * 9
     assert sum(event.seconds for event in survivor[1:]) == pytest.approx(survivor[-1].time - survivor[0].time, rel=0.1)
+
+
+def test_single_replica_continues_from_host_memory(tmp_path):
+    with TrainingRun(tmp_path, *REPLAYED, "monarch.min_replicas=1", config=SMALL) as run:
+        assert_replayed_bit_for_bit(run)
 
 
 def test_killed_run_continues_bit_for_bit(tmp_path):

@@ -20,7 +20,7 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.training import copies, copy_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.copy_slots import RankSlots, Snapshot
-from monarch_titan.training.copy_store import CopyStore, Label, request
+from monarch_titan.training.copy_store import CopyStore, Label, request, socket_path
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
 from monarch_titan.training.host_memory import cgroup_headroom
 from monarch_titan.upstream import LOOPBACK
@@ -158,7 +158,7 @@ class Rank:
 def host(new_store, monkeypatch):
     """Give ranks a host, and return a function that replaces it."""
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
-    monkeypatch.setattr(copy_state, "capture", lambda rank: rank.weight)
+    monkeypatch.setattr(copy_state, "capture", lambda rank, _: rank.weight)
     monkeypatch.setattr(copy_state, "load", lambda rank, state: setattr(rank, "step", int(rank.weight.copy_(state))))
 
     def replace(**options):
@@ -195,7 +195,7 @@ def test_copy_is_restored_only_at_the_outer_step_of_the_peers(host, outer_step, 
 
 def test_replica_never_starts_from_scratch_instead_of_its_copy(host):
     rank = Rank().train(3)
-    host()
+    RankSlots(socket_path(os.environ["XDG_RUNTIME_DIR"]), 0, 0).keep_only([], LOOPBACK)
     with pytest.raises(RuntimeError, match=NO_COPY):
         rank.restarted(needs_copy=True)
 
@@ -213,7 +213,7 @@ def test_too_little_memory_turns_copies_off_with_one_line(host):
 
 def test_automatic_interval_follows_the_cost_of_copies(host, monkeypatch):
     rank, taken = Rank(interval=None), []
-    monkeypatch.setattr(copy_state, "capture", lambda rank: taken.append(rank.step))
+    monkeypatch.setattr(copy_state, "capture", lambda rank, _: taken.append(rank.step))
     monkeypatch.setattr(copies, "time", SimpleNamespace(monotonic=lambda: rank.step + 0.1 * len(taken)))
     rank.train(100)
     assert taken[-1] - taken[-2] == automatic_interval(0.1, 1) == 15

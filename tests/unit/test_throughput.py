@@ -220,6 +220,21 @@ def test_plan_of_a_recipe(capsys):
     assert "--hosts must be greater than 0, got 0." in capsys.readouterr().err
 
 
+def test_plan_counts_copies_in_host_memory(capsys):
+    def plan(option):
+        options = ["monarch.hosts_per_replica=2", "fault_tolerance.sync_steps=500", f"monarch.recovery.{option}"]
+        code = main(["plan", "llama3_8b_diloco", *options, "--gpu", "H100-80GB", "--speed", "1000"])
+        told = capsys.readouterr()
+        assert code == 0, told.err
+        memory = re.search(r"copies in host memory: ([\d.]+) GiB per host", told.out)
+        return memory and float(memory[1]), int(re.search(r"failed replica (\d+) steps", told.out)[1])
+
+    assert plan("copy_interval=0") == (None, 250)
+    memory, steps = plan("copies=1")
+    # Each of two hosts has two slots for the whole replica: parameters, two moments, global parameters and momentum.
+    assert memory == pytest.approx(2 * 5 * 4 * 8.03e9 / 2**30, rel=0.01) and steps < 30
+
+
 def test_plan_refuses_a_speed_beyond_the_hardware(capsys):
     plan = ["plan", "llama3_8b_diloco", "--gpu", "H100-80GB", "--hosts", "4", "--speed"]
     assert main([*plan, "1e6"]) == 2

@@ -38,7 +38,9 @@ def test_copy_is_dropped_unless_restarts_get_past_the_failure(progress, last):
             await fail(run, 0)
 
     run = train(scenario, find_checkpoint=found, **ALONE)
-    assert [(each.launch.copy, each.launch.load_step) for each in run.replicas[1:]] == [(HERE, None)] * RESTORES + [last]
+    assert [(each.launch.copy, each.launch.load_step) for each in run.replicas[1:]] == [(HERE, None)] * RESTORES + [
+        last
+    ]
 
 
 @pytest.mark.parametrize("case", ["lost", "off", "new hosts"])
