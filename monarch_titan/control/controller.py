@@ -1,4 +1,7 @@
-"""Runs every replica to completion, restarts failed ones, and compares their final states."""
+"""Runs every replica to completion, restarts failed ones, and compares their final states.
+
+This module is long because it connects all other parts of ``control``.
+"""
 
 from __future__ import annotations
 

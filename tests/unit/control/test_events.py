@@ -33,6 +33,7 @@ NAMES = [
     "resumed",
     "replica_started",
     "replica_behind",
+    "replica_rejoined",
     "copy_restored",
     "copies_off",
     "spare_started",
