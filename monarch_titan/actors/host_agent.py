@@ -120,7 +120,7 @@ class HostAgent:
                 connection.send(ill=fault)
                 return fault
             with ProbeServer(connection.local_address, request.get("network")) as server:
-                ready = {"start": start, "devices": devices, "probe": server.probe}
+                ready = {"start": start, "devices": devices} | ({"probe": server.probe} if "network" in request else {})
                 return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
         except NoInterface as error:
             self.faulty = True

@@ -64,10 +64,10 @@ class ReplicaLauncher:
             self.load_step = await self.find_checkpoint()
         if action is Action.REALLOCATE:
             await self.release_hosts(record, bad=True)
+        if record.hosts is not None and await lost_already(record.hosts):
+            await self.release_hosts(record)  # or the next spare would inherit them
         if action is not Action.START and (spare := await self._assign_spare(record, action)) is not None:
             return spare
-        if record.hosts is not None and await lost_already(record.hosts):
-            await self.release_hosts(record)
         if record.hosts is None:
             record.hosts = await self._new_hosts(record)
         if record.hosts is None:

@@ -18,6 +18,7 @@ from monarch_titan.actors.stacks import HEADING
 from monarch_titan.control.events import HostsLeftOut, HostsLent, OuterStep, ReplicaFailed
 from monarch_titan.launch.data_network import DataNetwork
 from monarch_titan.launch.probe import Probe
+from tests.integration.away import SSH
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import INTERFACE, SWITCH, address, ip, network
 from tests.integration.probe_hosts import (
@@ -30,7 +31,6 @@ from tests.integration.probe_hosts import (
     probe_hosts,
     sent_bytes,
 )
-from tests.integration.test_hosts import SSH
 
 pytestmark = [
     pytest.mark.integration,
@@ -103,7 +103,7 @@ def test_replica_avoids_a_broken_link_and_a_hang_leaves_evidence(names: list[str
     with TrainingRun(tmp_path, *on_hosts(names), *options, "checkpoint.enable=true", namespace=SWITCH) as run:
         hung = run.wait_for(ReplicaFailed, lambda event: event.attempt == 1)
     assert f"; link test: {names[0]} - {names[2]}: no connection" in run.events(ReplicaFailed)[0].cause
-    assert [event.hosts for event in run.events(HostsLeftOut)] == [[names[2]]]
+    assert run.events(HostsLeftOut)[0].hosts == [names[2]]
     assert set(run.events(HostsLent)[1].hosts) == {names[0], names[1], names[3]}
     assert hung.rank == 2
     assert re.search(r"2 of 3 ranks were in .+, rank 2 in _fail \(faulty.py:\d+\)", hung.cause), hung.cause
