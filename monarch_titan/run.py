@@ -259,7 +259,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
     forks = monarch.fork_server is not False and monarch.scheduler == "local"
     if monarch.scheduler != "local":
         os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
-    upstream.set_monarch_environment(forks=monarch.fork_server is not False, here=monarch.scheduler == "local")
+    upstream.set_monarch_environment(forks=forks or monarch.scheduler != "local", here=monarch.scheduler == "local")
     from monarch_titan.launch.launcher import launcher, tls_environment
 
     os.environ.update(tls_environment(monarch))

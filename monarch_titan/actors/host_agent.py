@@ -95,8 +95,8 @@ class HostAgent:
 
     def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
         self._folder, self._job, self._stop = folder, job, stop
-        log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
-        self._fork_server: ForkServer | None = ForkServer(["monarch_titan.actors.preload"], log)
+        self._log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
+        self._fork_server = ForkServer(["monarch_titan.actors.preload"], self._log)
         self._gpus = GpuCheck()
         self.faulty = False
         """Whether this host has failed its check."""
@@ -161,25 +161,29 @@ class HostAgent:
     async def _prepare(
         self, address: str, forks: bool | None, alone: bool, tls: dict[str, str]
     ) -> tuple[dict[str, str], list[str]]:
-        """Start the fork server if wanted; return the environment and the command for new processes."""
+        """Start the fork server; return the environment and the command for new processes."""
         set_gpu_environment()
-        upstream.set_monarch_environment(forks=forks is not False)
+        upstream.set_monarch_environment(forks=True)
         environment = {**os.environ, ADDRESS: address, **tls}
         environment.setdefault(compiled.CACHE, str(self._folder))
         if not alone:
             environment.setdefault("OMP_NUM_THREADS", "1")
-        if forks is False or self._fork_server is None:
-            return environment, [sys.executable]
         try:
-            if self._fork_server.pid is None:
-                self._fork_server.start()
-            await self._fork_server.ready()
-            *command, environment[SOCKET_VARIABLE] = self._fork_server.client_command
-            return environment, command
+            await self._start_fork_server(preload=forks is not False)
         except ForkServerError as error:
-            print(f"{error}. Starting processes without it, which is slower.", flush=True)
-            self.close()
-            return environment, [sys.executable]
+            print(f"{error}. Each process imports its own libraries, which is slower.", flush=True)
+            await self._start_fork_server(preload=False)
+        *command, environment[SOCKET_VARIABLE] = self._fork_server.client_command
+        return environment, command
+
+    async def _start_fork_server(self, *, preload: bool) -> None:
+        """Start the server unless it runs. It is needed even without preloading: only a parent gets exit codes."""
+        if not preload and self._fork_server.modules:
+            self._fork_server.stop()
+            self._fork_server = ForkServer([], self._log)
+        if self._fork_server.pid is None:
+            self._fork_server.start()
+        await self._fork_server.ready()
 
     async def _follow_orders(self, connection: Session, worker: subprocess.Popen[bytes]) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
@@ -188,7 +192,7 @@ class HostAgent:
                 "its Monarch worker exited": stack.enter_context(watched(worker.pid)),
                 "the job was stopped": self._stop,
             }
-            if self._fork_server is not None and self._fork_server.pid is not None:
+            if self._fork_server.pid is not None:
                 ends["the fork server died"] = stack.enter_context(watched(self._fork_server.pid))
             waits = {asyncio.create_task(event.wait()): reason for reason, event in ends.items()}
             reporters: list[asyncio.Task[None]] = []
@@ -220,13 +224,11 @@ class HostAgent:
         """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()
-        connection.send(pid=pid, code=None if self._fork_server is None else await self._fork_server.exit_code(pid))
+        connection.send(pid=pid, code=await self._fork_server.exit_code(pid))
 
     def close(self) -> None:
         """Stop the fork server and its processes."""
-        if self._fork_server is not None:
-            self._fork_server.stop()
-        self._fork_server = None
+        self._fork_server.stop()
 
 
 @contextlib.contextmanager

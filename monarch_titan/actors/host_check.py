@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.actors.forkserver import MODULE_VARIABLE, SOCKET_VARIABLE
+from monarch_titan.actors.forkserver import MODULE_VARIABLE
 from monarch_titan.actors.process_exit import describe_exit
 from monarch_titan.control.timeouts import GPU_CHECK_SECONDS
 from monarch_titan.launch.contracts import HOST_NAME
@@ -58,9 +58,8 @@ class GpuCheck:
 
 async def _check_gpus(module: str, environment: dict[str, str], start: list[str]) -> dict[str, Any]:
     """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
-    command = start if SOCKET_VARIABLE in environment else [*start, "-m", module]
     variables = {**environment, MODULE_VARIABLE: module}
-    process = await asyncio.create_subprocess_exec(*command, env=variables, stdout=subprocess.PIPE)
+    process = await asyncio.create_subprocess_exec(*start, env=variables, stdout=subprocess.PIPE)
     try:
         output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
         cause = describe_exit(process.returncode or 0)

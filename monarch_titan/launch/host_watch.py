@@ -146,11 +146,12 @@ class HostSession(Session):
 
         If all of several hosts are silent, the cut more likely separates them from the file server as well.
         """
+        alone = len(self._hosts.sessions) == 1
         while True:
             await asyncio.sleep(SILENCE_SECONDS)
             await wait_until_over([self._lease])
             witnesses = self._hosts.witnesses(since)
-            if len(self._hosts.sessions) == 1 or any(witness.steady_since <= since for witness in witnesses):
+            if alone or any(witness.steady_since <= since for witness in witnesses):
                 return "it cannot be reached"
 
 

@@ -16,6 +16,7 @@ from collections.abc import Generator
 from enum import Enum
 from pathlib import Path
 
+from monarch_titan.control.files import write_atomically
 from monarch_titan.control.tasks import run_in_thread, suspend_running_loop
 from monarch_titan.control.timeouts import LEASE_RENEWAL_SECONDS, LEASE_SECONDS
 
@@ -136,7 +137,7 @@ def keeping_hosts(folder: Path) -> Generator[None]:
     def renew() -> None:
         while not done.is_set():
             with contextlib.suppress(OSError):  # only runs on clusters have the folder
-                (folder / STARTING).write_bytes(_stamp(busy=True))
+                write_atomically(folder / STARTING, secrets.token_hex(8))
             done.wait(LEASE_RENEWAL_SECONDS)
         with contextlib.suppress(OSError):
             (folder / STARTING).unlink()

@@ -95,6 +95,15 @@ def test_joining_host_without_required_gpus_is_refused(tmp_path: Path) -> None:
     assert join.returncode == 1 and b"finds no GPU" in join.stdout, join
 
 
+def test_agent_reports_the_exit_code_of_a_rank_without_preloading(tmp_path: Path) -> None:
+    hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names=['{PREFIX}0']", f"monarch.ssh.ssh={SSH}")
+    options = (*hosts, "monarch.num_replicas=1", "training.steps=100000", "monarch.fork_server=false")
+    with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
+        run.wait_for_step(0, 1)
+        kill(run.started(0).pids[0])
+        assert run.wait_for(ReplicaFailed).cause == "killed by SIGKILL"
+
+
 def certificates(folder: Path) -> dict[str, Path]:
     """An authority, and a certificate from it for all addresses of the test's network."""
     ca, cert = (["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", f"/CN={name}"] for name in "ab")
