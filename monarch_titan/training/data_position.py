@@ -195,8 +195,12 @@ class Batches:
         for oldest in list(self._marks)[:-MARKS]:
             del self._marks[oldest]
 
-    def seek(self, count: int) -> None:
-        """Continue after the first ``count`` batches of the shard. Raises RuntimeError when all marks are later."""
+    def seek(self, count: int, known: Callable[[], Mapping[int, Any]] = dict) -> None:
+        """Continue after the first ``count`` batches of the shard. Raises RuntimeError when all marks are later.
+
+        Args:
+            known: returns positions that arrive during a long replay, as from a controller that was away.
+        """
         if count == self.drawn:
             return
         self._marks = {mark: state for mark, state in self._marks.items() if mark <= count}
@@ -206,6 +210,10 @@ class Batches:
         self._dataloader.load_state_dict(self._marks[self.drawn])
         self._iterator = None
         while self.drawn < count:
+            if closer := {mark: state for mark, state in known().items() if self.drawn < mark <= count}:
+                self.learn(closer)
+                self.seek(count, known)
+                return
             next(self)
         self.began = count
 
@@ -289,4 +297,4 @@ class Shards:
 
     def _seek_to_committed(self, batches: Batches) -> None:
         batches.learn(self._positions.of(batches.shard))
-        batches.seek(self._seen.counts[batches.shard])
+        batches.seek(self._seen.counts[batches.shard], lambda: self._positions.of(batches.shard))

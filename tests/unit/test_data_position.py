@@ -45,6 +45,12 @@ def test_a_relaunched_replica_takes_an_earlier_position_where_the_newest_was_see
     assert draw(batches, 1) == [4]
 
 
+def test_replay_jumps_to_a_position_that_arrives_late():
+    batches = Batches(Numbers())
+    batches.seek(1000, lambda: {999: 5999, 1001: 0} if batches.drawn >= 3 else {})
+    assert (batches.drawn, draw(batches, 1)) == (1000, [6000])
+
+
 def test_the_beginning_of_the_shard_is_always_a_position():
     batches = Batches(Numbers(), marks={8: 8})
     batches.seek(2)
