@@ -18,6 +18,7 @@ from monarch_titan.control.events import (
     OuterStep,
     ReplicaFailed,
 )
+from monarch_titan.launch.agent_connection import ControllerEndpoint
 from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
 from tests.integration.network import address, ip
 
@@ -35,24 +36,26 @@ OPTIONS = (
 
 def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -> None:
     with endless_run(tmp_path, *OPTIONS) as run:
+        began = time.time()
         with unplugged(CONTROLLER):
             run.wait_for(ControllerCutOff)
             batches = len(run.samples(0)[-1])
             run.wait_until(lambda: len(run.samples(0)[-1]) > batches + 10)  # two more windows
         run.wait_for(ControllerReconnected)
         wait_for_all(run)
-        agents = (run.folder / "hosts.json").read_text()
+        jobs = ControllerEndpoint.read(run.folder).jobs
         with restarted(run) as (killed, resumed):
             wait_for_all(run)
-            assert (run.folder / "hosts.json").read_text() == agents
+            assert ControllerEndpoint.read(run.folder).jobs == jobs
             run.process.send_signal(signal.SIGTERM)
             assert run.finish() == 128 + signal.SIGTERM
             assert run.left_over() == []
     assert not run.events(ReplicaFailed)
-    orphaned = [step.outer_step for step in run.events(OuterStep) if killed < step.time < resumed.time]
-    assert (resumed.outer_step, len(resumed.replicas)) == (max(orphaned), HOSTS)
-    for steps in run.committed().values():
-        assert steps == list(range(steps[0], steps[-1] + 1))
+    committed = [step for step in run.events(OuterStep) if step.committed and began < step.time < resumed.time]
+    assert committed[-1].time > killed and len(resumed.replicas) == HOSTS
+    for replica in range(HOSTS):
+        steps = [step.outer_step for step in committed if step.replica == replica]
+        assert steps == list(range(steps[0], resumed.outer_step + 1))
     assert run.verdict().sound
 
 
