@@ -103,7 +103,7 @@ REPLACEMENT_SECONDS = 600.0
 
 SAVE_MARGIN_SECONDS = 60.0
 """Time reserved for a checkpoint before a time limit. A long job reserves a tenth of its remaining time, up to
-``monarch.recovery.stall_timeout_seconds``."""
+``monarch.recovery.stall_timeout_seconds``; a very short job reserves half."""
 
 CONTAINER_RETRY_SECONDS = 600.0
 """Time for which Kubernetes may fail to pull an image or to create a container."""

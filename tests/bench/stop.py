@@ -1,12 +1,13 @@
 """Time from a stop to the complete checkpoint, early in a window of 10 minutes.
 
 Each run continues from the checkpoint of the one before, and all samples are counted. With ``--slurm``, as root, the
-same at the time limits of a real SLURM, which takes five minutes more.
+same at the time limits of a real SLURM, which takes six minutes more.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import shlex
 import sys
 import tempfile
@@ -16,9 +17,10 @@ from pathlib import Path
 from monarch_titan.control import requests
 from monarch_titan.control.events import OuterStep, ReplicaStarted, Resumed, RunEnding, RunFinished, Step
 from tests.bench.common import Tables, spread
+from tests.integration import warm
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import SWITCH
-from tests.integration.slurm import slurm
+from tests.integration.slurm import Cluster, slurm
 
 OPTIONS = ("training.steps=100000", "fault_tolerance.sync_steps=600", "dataloader.batch_seconds=1")
 
@@ -60,38 +62,39 @@ def stops(folder: Path, table: Tables, repeats: int) -> None:
         table.row(name, spread(saves), spread(exits), miscounted(run, 3))
 
 
-def time_limits(folder: Path, table: Tables) -> None:
-    table.begin("SLURM", "result")
-    for name in ("controller", "replica", "queued"):
-        (folder / name).mkdir()
-    with slurm(folder / "slurm", 1) as cluster:
-        login = {"namespace": SWITCH, "environment": cluster.environment}
-        train = [sys.executable, "-m", "monarch_titan", "train", str(SMALL), "dump_folder=run", *OPTIONS]
-        sbatch = ["sbatch", "--wait", "--time=3", f"--wrap={shlex.join(train)}"]
-        with TrainingRun(folder / "controller", command=sbatch, warm=False, **login) as run:
-            run.finish()
-        assert run.events(RunFinished)[-1].reason == "the job's time limit"
-        seconds = saved_at(run, 3) - run.events(RunEnding)[0].time
-        table.row("limit of a job with the whole run", f"saved in {seconds:.1f} s, {miscounted(run, 3)} samples lost")
+def on_slurm(folder: Path, cluster: Cluster, *options: str) -> TrainingRun:
+    options = (*OPTIONS, "monarch.scheduler=slurm", "monarch.slurm.gres=none", *options)
+    return TrainingRun(folder, *options, namespace=SWITCH, environment=cluster.environment)
 
-        options = (*OPTIONS, "monarch.scheduler=slurm", "monarch.slurm.gres=none")
-        with TrainingRun(
-            folder / "replica", *options, "monarch.num_replicas=1", "monarch.slurm.time=2", **login
-        ) as run:
-            restart = run.wait_for(ReplicaStarted, lambda event: event.attempt == 1, timeout=400)
-            first = run.wait_for(Step, lambda event: event.time > restart.time).step
-            table.row(
-                "limit of the only replica", f"saved step {run.events(OuterStep)[0].step}, continued with {first}"
-            )
-            run.process.terminate()
-            run.finish()
 
-        with TrainingRun(folder / "queued", *options, "monarch.num_replicas=2", **login) as run:
-            run.wait_for(Step, lambda event: event.step == 3)
-            begin = time.time()
-            run.process.terminate()
-            run.finish(120)
-        table.row("SIGTERM with one of two replicas queued", f"saved in {saved_at(run, 1) - begin:.1f} s")
+def limit_of_the_controller(folder: Path, cluster: Cluster) -> str:
+    train = [sys.executable, "-m", "monarch_titan", "train", str(SMALL), "dump_folder=run", *OPTIONS]
+    sbatch = ["sbatch", "--wait", "--time=3", f"--wrap={shlex.join(train)}"]
+    with TrainingRun(folder, command=sbatch, namespace=SWITCH, environment=cluster.environment) as run:
+        run.finish()
+    assert run.events(RunFinished)[-1].reason == "the job's time limit"
+    return f"saved in {saved_at(run, 3) - run.events(RunEnding)[0].time:.1f} s, {miscounted(run, 3)} samples lost"
+
+
+def limit_of_the_only_replica(folder: Path, cluster: Cluster) -> str:
+    with on_slurm(folder, cluster, "monarch.num_replicas=1", "monarch.slurm.time=2") as run:
+        restart = run.wait_for(ReplicaStarted, lambda event: event.attempt == 1, timeout=400)
+        first = run.wait_for(Step, lambda event: event.time > restart.time).step
+        run.process.terminate()
+        run.finish()
+    return f"saved step {run.events(OuterStep)[0].step}, continued with {first}"
+
+
+def sigterm_with_a_queued_peer(folder: Path, cluster: Cluster) -> str:
+    with on_slurm(folder, cluster, "monarch.num_replicas=2") as run:
+        run.wait_for(Step, lambda event: event.step == 3)
+        begin = time.time()
+        run.process.terminate()
+        run.finish(120)
+    return f"saved in {saved_at(run, 1) - begin:.1f} s"
+
+
+ON_SLURM = [limit_of_the_controller, limit_of_the_only_replica, sigterm_with_a_queued_peer]
 
 
 def main() -> None:
@@ -99,11 +102,16 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--slurm", action="store_true")
     options, table = parser.parse_args(), Tables(__spec__.name)
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        warm.start()
+        stack.callback(warm.stop)
         if options.repeats:
-            stops(Path(folder), table, options.repeats)
+            stops(Path(name), table, options.repeats)
         if options.slurm:
-            time_limits(Path(folder), table)
+            table.begin("on SLURM", "result")
+            cluster = stack.enter_context(slurm(Path(name) / "slurm", 1))
+            for case in ON_SLURM:
+                table.row(case.__name__.replace("_", " "), case(Path(tempfile.mkdtemp(dir=name)), cluster))
 
 
 if __name__ == "__main__":
