@@ -7,6 +7,7 @@ before all ranks have completed the other, so the ranks always have one step in 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, TypeVar
 import torch
 import torch.distributed as dist
 
+from monarch_titan import upstream
 from monarch_titan.control import tasks
 from monarch_titan.control.copies import NO_COPY, SLOTS, CopyLocation, StoreAddress, automatic_interval
 from monarch_titan.control.data_interface import data_address
@@ -136,7 +138,11 @@ class Copies:
         if self._off or self._steps < self._interval or (isinstance(sync, OuterSync) and sync.exchanging):
             return
         self.wait()
+        if upstream.accelerator() is not None:
+            torch.accelerator.current_stream().synchronize()  # the rest of the step is not a cost of the copy
+        began = time.monotonic()
         finite = copy_state.is_finite(self._trainer)
+        self._costs.append(time.monotonic() - began)
         if self._agree(finite):
             self._start()
 
@@ -221,6 +227,7 @@ class Copies:
         self._failures += 1
         self._off = no_room or self._failures >= TRIES
         if self._off:
-            self._slots.keep_only([], self._context.hostname)
+            with contextlib.suppress(OSError):  # an unreachable store may be the reason
+                self._slots.keep_only([], self._context.hostname)
             if self._context.rank == 0:
                 self._context.report(CopiesOff(replica=self._context.replica, reason=reason))

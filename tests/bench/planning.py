@@ -62,6 +62,7 @@ class Setting:
             f"monarch.procs_per_host={self.ranks}",
             f"fault_tolerance.sync_steps={max(2, self.sync_steps)}",
             f"monarch.faults.schedule={faults}",
+            *("monarch.recovery.copy_interval=0", "monarch.recovery.heal_within_window=false"),
             *method,
             "training.seq_len=32",
             *self.options,
