@@ -328,8 +328,6 @@ def check_kernels(config: MonarchTrainer.Config) -> None:
 
 def _check_data(config: MonarchTrainer.Config, *, files: bool) -> None:
     facts = titan.facts(config)
-    rule = "be true with several replicas, or the first to run out of data would stop the others"
-    require(facts.data.infinite or config.monarch.shards == 1, "dataloader.infinite", rule, False)
     for dataset in filter(None, (facts.data, facts.validation_data)):
         if dataset.name != "local_text":
             continue

@@ -293,6 +293,7 @@ class _ExtraState:
     def __init__(self, trainer: MonarchTrainer) -> None:
         self._trainer = trainer
         self._same_ranks = self._with_data_position = True
+        self._with_ends = True
         self._callbacks = bool(trainer.config.monarch.callbacks)
         self.random: bytes | None = None
         """This rank's random state, as loaded."""
@@ -300,6 +301,7 @@ class _ExtraState:
     def expect(self, manifest: RankManifest, with_data_position: bool, names: Iterable[str]) -> None:
         """Limit ``state_dict`` to the entries to load from a checkpoint with this manifest and these keys."""
         self._with_data_position = with_data_position
+        self._with_ends = f"{REPLICA}.batches.ended" in names
         # Random state is per rank, so it is not restored if the number of ranks has changed.
         self._same_ranks = manifest.ranks == dist.get_world_size()
         self._callbacks = any(name.startswith(f"{REPLICA}.callbacks") for name in names)
@@ -316,6 +318,10 @@ class _ExtraState:
             state |= {"manager": membership.manager.state_dict(), "sync": membership.sync.state_dict()}
             if self._with_data_position:
                 state["batches"] = membership.seen.state_dict()
+                if not self._with_ends:
+                    state["batches"].pop("ended", None)
+                elif membership.seen.finite:
+                    state["sources"] = self._sources()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -327,10 +333,17 @@ class _ExtraState:
         self._callbacks = bool(self._trainer.config.monarch.callbacks) or self._trainer.callbacks.lr_factor != 1.0
         if (membership := self._trainer.membership) is not None:
             if self._with_data_position:
+                if membership.seen.finite and state.get("sources") != self._sources():
+                    state["batches"].pop("ended", None)  # shards that had ended may have new data
                 membership.seen.load_state_dict(state["batches"])
+                if all(membership.seen.ended):
+                    titan.facts(self._trainer.config).steps = self._trainer.step
             membership.manager.load_state_dict(state["manager"])
             membership.sync.load_state_dict(state["sync"])
-        self._same_ranks = self._with_data_position = True  # later checkpoints hold everything
+        self._same_ranks = self._with_data_position = self._with_ends = True  # later checkpoints hold everything
+
+    def _sources(self) -> str:
+        return repr(titan.facts(self._trainer.config).data.sources)
 
 
 @dataclass(frozen=True, slots=True)

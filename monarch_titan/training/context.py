@@ -63,6 +63,8 @@ class ReplicaContext:
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     load_shard: Callable[[int], Any] | None = None
     """Builds this rank's dataloader for any shard. Set when the replica's own dataloader is built."""
+    idle: bool = False
+    """Whether the current inner step has no data, because the replica's shards have ended."""
     texts: list[LocalTextDataset] = field(default_factory=list)
     """The local text datasets that this rank reads."""
     progress: Progress = field(default_factory=lambda: Progress(RecoveryPolicy()))
@@ -182,6 +184,10 @@ class Progress:
             yield
         finally:
             self._waited += self._begin(before) - begin
+
+    def ignore_step(self) -> None:
+        """Keep the current step, which computes nothing, from lowering the time limit."""
+        self._warm = False
 
     def loading(self, batches: Iterable[T]) -> Iterator[T]:
         """Yield the batches, marking each fetch so that slow data does not count as a hung step."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -79,9 +79,13 @@ class CommittedBatches:
         replicas: maximum number of replicas, which is also the number of shards.
         replica: this replica's number.
         patience: outer steps that a replica may miss before another takes over its shard.
+        finite: whether shards can end. The buffer then has one more element per shard, for its end.
     """
 
-    def __init__(self, replicas: int, replica: int, patience: int = AWAY_OUTER_STEPS) -> None:
+    def __init__(self, replicas: int, replica: int, patience: int = AWAY_OUTER_STEPS, *, finite: bool = False) -> None:
+        self.finite = finite
+        self.ended = [False] * replicas
+        """Shard -> whether all its batches are committed."""
         self.counts = [0] * replicas
         """Shard -> committed batches."""
         self.lineage = ""
@@ -92,7 +96,7 @@ class CommittedBatches:
         self.agreed = GlobalRequest()
         """The merged request of the last outer step."""
         self._replica, self._patience = replica, patience
-        self.size = COLUMNS * replicas
+        self.size = (COLUMNS + finite) * replicas
         """Number of float32 elements in the all-reduce buffer."""
 
     @property
@@ -104,31 +108,38 @@ class CommittedBatches:
         """Return whether this replica owns a shard."""
         return self.readers.readers[shard] == self._replica
 
-    def write(self, tail: torch.Tensor, shard: int, drawn: int) -> None:
+    def write(self, tail: torch.Tensor, shard: int, drawn: int, ended: bool = False) -> None:
         """Write our request and the batches drawn from ``shard`` into ``tail``: float32 zeros of shape (size,)."""
-        rows = tail.view(-1, COLUMNS)
+        rows = tail.view(len(self.counts), -1)
         rows[self._replica, 2], rows[self._replica, 3] = self.request().encode()
         if self.reads(shard):  # otherwise our count would be added to the owner's
             rows[shard, 0], rows[shard, 1] = divmod(drawn, BASE)
+            if ended:
+                rows[shard, COLUMNS] = 1
 
     def read(self, tail: torch.Tensor) -> None:
         """Update counts, request and owners from the summed tails of a committed outer step."""
-        rows = tail.view(-1, COLUMNS).tolist()
-        counts = [round(high) * BASE + round(low) for high, low, _, _ in rows]
-        requests = [(code, lr_factor) for _, _, code, lr_factor in rows]
+        rows = tail.view(len(self.counts), -1).tolist()
+        counts = [round(high) * BASE + round(low) for high, low, *_ in rows]
+        requests = [(code, lr_factor) for _, _, code, lr_factor, *_ in rows]
         # Shards that were not read in this window have zeros.
         self.counts = [max(pair) for pair in zip(self.counts, counts, strict=True)]
         self.agreed = GlobalRequest.merge(requests)
+        if self.finite:
+            self.ended = [ended or bool(row[COLUMNS]) for ended, row in zip(self.ended, rows, strict=True)]
+            self.agreed = replace(self.agreed, ends=self.agreed.ends or all(self.ended))
         self.lineage = hashlib.sha256(f"{self.lineage} {counts} {requests}".encode()).hexdigest()[:16]
         self.readers.note([bool(code) for code, _ in requests], self._patience)
 
     def state_dict(self) -> dict[str, Any]:
         readers = {"readers": list(self.readers.readers), "missed": list(self.readers.missed)}
-        return {"counts": list(self.counts), "lineage": self.lineage, **readers}
+        ended = {"ended": list(self.ended)} if self.finite else {}
+        return {"counts": list(self.counts), "lineage": self.lineage, **readers, **ended}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.counts, self.lineage = list(state["counts"]), state["lineage"]
         self.readers = ShardOwners(list(state["readers"]), list(state["missed"]))
+        self.ended = list(state.get("ended", [False] * len(self.counts)))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -140,6 +151,8 @@ class Position:
     """Number of batches before this position."""
     state: Any
     """The dataloader's state at this position."""
+    ended: bool = False
+    """Whether the rest of the shard is too short for a step."""
 
 
 class Batches:
@@ -155,6 +168,7 @@ class Batches:
     def __init__(self, dataloader: Any, count: int = 0, marks: dict[int, Any] | None = None, shard: int = 0) -> None:
         self._dataloader, self.shard = dataloader, shard
         self.drawn = self.began = count
+        self.ended = False
         self._marks = dict(marks or {})
         self._iterator: Iterator[Any] | None = None
         self._make_iterator: Callable[[], Iterator[Any]] = lambda: iter(dataloader)
@@ -175,7 +189,12 @@ class Batches:
         return batch
 
     def position(self) -> Position:
-        return Position(shard=self.shard, drawn=self.drawn, state=self._dataloader.state_dict())
+        return Position(shard=self.shard, drawn=self.drawn, state=self._dataloader.state_dict(), ended=self.ended)
+
+    def end_at(self, position: Position) -> None:
+        """Return to the start of a step that ran out of data. An exhausted dataloader's state would start an epoch."""
+        self._dataloader.load_state_dict(position.state)
+        self.drawn, self.ended, self._iterator = position.drawn, True, None
 
     @property
     def marks(self) -> dict[int, Any]:
@@ -206,7 +225,7 @@ class Batches:
         self._marks = {mark: state for mark, state in self._marks.items() if mark <= count}
         if not self._marks:
             raise RuntimeError(f"no position in the data is known at or before batch {count}.")
-        self.drawn = max(self._marks)
+        self.drawn, self.ended = max(self._marks), False
         self._dataloader.load_state_dict(self._marks[self.drawn])
         self._iterator = None
         while self.drawn < count:
@@ -261,7 +280,7 @@ class Shards:
     def begin_window(self) -> None:
         """Choose the shard of the next window."""
         counts, own = self._seen.counts, self.own.shard
-        owned = self._seen.readers.of(own)
+        owned = [shard for shard in self._seen.readers.of(own) if not self._seen.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
         self._others = {other: batches for other, batches in self._others.items() if other in owned}
         if shard != own and shard not in self._others:

@@ -252,7 +252,7 @@ class OuterSync:
         if weight:
             self._buffers.write(floats)
             floats *= weight
-        self._seen.write(counts, position.shard, position.drawn)
+        self._seen.write(counts, position.shard, position.drawn, position.ended)
 
         def exchange() -> PendingSum:
             return self._exchange.sum(buffer, fragment.numel, fragment.residual)
@@ -288,7 +288,8 @@ class OuterSync:
             _, weight, floats, counts = pending.buffer.split(self._sizes(fragment))
             self._seen.read(counts)
             self._buffers.read(floats, weight)
-            fragment.step(pending.buffer)
+            if not self._seen.finite or weight > 0:  # momentum must not move the parameters in windows without data
+                fragment.step(pending.buffer)
             fragment.restore(0.0 if self._at_end() else self._alpha)
         self._report(
             SyncResult(

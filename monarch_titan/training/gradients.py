@@ -28,6 +28,10 @@ class StepSuperseded(Exception):
     """The peers committed this step and we have loaded their state, so the step must be abandoned."""
 
 
+class NoGradients(Exception):
+    """No replica had data for this step. It is committed, and the optimizer must not take it."""
+
+
 class GradientSync:
     """Averages gradients over the replicas in quorum at every step.
 
@@ -78,6 +82,7 @@ class GradientSync:
         """Replace each gradient by its mean over the quorum, and commit. Call it after the last backward pass.
 
         Raises StepSuperseded if this replica healed meanwhile, and FloatingPointError if a gradient is not finite.
+        Raises NoGradients if the data of all members has ended.
         """
         gradients = [
             local(parameter.grad)
@@ -101,7 +106,7 @@ class GradientSync:
         position = self._batches.present.position()
         # Batches from a shard that another replica still owns do not count.
         tail[0] = weight = self.weight if self._seen.reads(position.shard) else 0.0
-        self._seen.write(tail[1:], position.shard, position.drawn)
+        self._seen.write(tail[1:], position.shard, position.drawn, position.ended)
         buffer = torch.cat([*(gradient.reshape(-1).float() for gradient in gradients), tail])
         if weight != 1.0:
             buffer[: -tail.numel()] *= weight
@@ -123,11 +128,13 @@ class GradientSync:
         )
         if committed:
             self._result = result
+            if self._seen.finite and not tail[0]:
+                raise NoGradients
         else:
             self._report(result)
         return committed
 
-    def end_step(self, cut: bool = False) -> None:
+    def end_step(self, cut: bool = False, *, trained: bool = True) -> None:
         """Report the committed step, now that the optimizer has applied it."""
         if self._result is not None:
             self._report(self._result)

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING
 
 from monarch_titan import titan
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState
+from monarch_titan.errors import ConfigError
 from monarch_titan.training import healing
 from monarch_titan.training.checkpoints import random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
 from monarch_titan.training.diloco import OuterSync, SyncResult
+from monarch_titan.training.finite_data import TOO_LITTLE_DATA, FiniteData
 from monarch_titan.training.global_request import GlobalRequest
 from monarch_titan.training.gradients import GradientSync
 from monarch_titan.training.quorum import PeersFinished, ReplicaManager
@@ -49,7 +51,10 @@ class Membership:
         config = trainer.config
         self._every_step = config.fault_tolerance.semi_sync_method == "none"
         self._facts = titan.facts(config)
-        self.seen = CommittedBatches(config.monarch.shards, context.replica, patience(config.fault_tolerance.interval))
+        shards = config.monarch.shards
+        finite = shards > 1 and not self._facts.data.infinite
+        self.finite_data = FiniteData(self) if finite else None
+        self.seen = CommittedBatches(shards, context.replica, patience(config.fault_tolerance.interval), finite=finite)
         self.seen.request = self._request
         self._steps_cut = 0
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
@@ -58,7 +63,7 @@ class Membership:
         self._micro_batches = trainer.gradient_accumulation_steps
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
         own.set_iterator_factory(lambda: trainer.batch_generator(trainer.dataloader))
-        self.batches = Shards(own, self.seen, self._open_shard, context.positions)
+        self.batches = Shards(own, self.seen, self.open_shard, context.positions)
         parts, batches, seen, float8 = trainer.model_parts, self.batches, self.seen, config.float8_comm
         self.sync: OuterSync | GradientSync
         self.rejoin: Rejoin | None = None
@@ -71,8 +76,8 @@ class Membership:
             self.rejoin = Rejoin(self, self.sync)
             self.sync.on_step, manager.server.source.at_end = self.rejoin.follow, self._at_end
 
-    def _open_shard(self, shard: int) -> Batches:
-        """Open an absent replica's shard without changing the random state."""
+    def open_shard(self, shard: int) -> Batches:
+        """Open another dataloader for a shard without changing the random state."""
         assert self.context.load_shard is not None
         random = random_state()
         loader = self.context.load_shard(shard)
@@ -148,7 +153,9 @@ class Membership:
             self.sync.average()
 
     def end_step(self) -> None:
-        self.sync.end_step(cut=self.trainer.must_save_now())
+        self.sync.end_step(cut=self.trainer.must_save_now(), trained=not self.context.idle)
+        if all(self.seen.ended) and not any(self.seen.counts):
+            raise ConfigError(TOO_LITTLE_DATA)
 
     def report(self, result: SyncResult) -> None:
         """Report an outer step to the controller. If it committed, apply its request and start the next window."""

@@ -60,6 +60,8 @@ class StepReporter:
             self._context.report(Metrics(replica=self._context.replica, step=step, values=values))
             return
         tokens, seconds = self._window(metrics)
+        if self._context.idle:
+            return
         self._context.report(
             Step(
                 replica=self._context.replica,

@@ -186,7 +186,7 @@ class MonarchTrainer(titan.Trainer):
         """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
         if isinstance(self.checkpointer, ReplicaCheckpoints):
             data_iterable = self.checkpointer.preserving_random_state(data_iterable)
-        if not self._facts.data.infinite:
+        if not self._facts.data.infinite and (self.manager is None or self.config.monarch.shards == 1):
             data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
         return batches if self.context is None else self.context.progress.loading(batches)
@@ -231,7 +231,10 @@ class MonarchTrainer(titan.Trainer):
             while not trained:
                 membership.begin_step()
                 with contextlib.suppress(StepSuperseded):
-                    super().train_step(membership.batches)
+                    if membership.finite_data is None:
+                        super().train_step(membership.batches)
+                    else:
+                        membership.finite_data.step(super().train_step)
                     trained = True
             self._wait_for_copy()
             membership.end_step()

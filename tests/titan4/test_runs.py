@@ -207,6 +207,25 @@ def test_old_file_trains_and_heals_without_checkpoints(tmp_path):
     assert saved_steps(run, 0) == set()
 
 
+@pytest.mark.parametrize("method", ["diloco", "none"])
+def test_replicas_train_until_the_longer_shard_ends(tmp_path, method):
+    (tmp_path / "texts").mkdir()
+    for name, steps in (("a", 1), ("b", 6)):
+        (tmp_path / "texts" / f"{name}.txt").write_text(name * (steps * TOKENS + 5))
+    options = [
+        "data.sources=[{path:texts}]",
+        "dataloader.infinite=false",
+        "monarch.num_replicas=2",
+        "training.steps=99",
+    ]
+    options += [f"fault_tolerance.semi_sync_method={method}", "fault_tolerance.sync_steps=4"]
+    with TrainingRun(tmp_path, *options, config=SMALL) as run:
+        assert run.finish() == 0, run.terminal()
+    last = run.events(OuterStep)[-1]
+    assert (last.seen_batches, last.step) == ([1, 6], {"diloco": 8, "none": 7}[method])
+    assert sum(event.tokens for event in run.events(Step)) == 7 * TOKENS
+
+
 def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
     (tmp_path / "text.txt").write_text("x" * (3 * TOKENS + 5))
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--no-python"]

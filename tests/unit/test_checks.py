@@ -129,11 +129,6 @@ RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * mon
         ),
         ("monarch.procs_per_host=0", "monarch.procs_per_host must be at least 1, got 0."),
         (
-            "dataloader.infinite=false",
-            "dataloader.infinite must be true with several replicas, or the first to run out of data would stop "
-            "the others, got false.",
-        ),
-        (
             "training.steps=100 lr_scheduler.total_steps=60",
             "lr_scheduler.total_steps must be at least training.steps (100), or the learning rate falls below zero, "
             "got 60.",

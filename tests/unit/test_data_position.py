@@ -256,3 +256,42 @@ def test_window_of_what_others_have_left_is_resumed_in_its_middle():
     again._positions.learn(marks)
     again.resume(marks)
     assert (again.present.began, draw(again, 1)) == (10, [14])
+
+
+# Data that ends
+
+
+def commit_ends(seen, ends):
+    """Commit an outer step in which each given replica has read 5 batches of its shard, to its end or not."""
+    tail = torch.zeros(seen.size)
+    for replica, ended in ends.items():
+        CommittedBatches(2, replica, finite=True).write(tail, replica, 5, ended)
+    seen.read(tail)
+
+
+def test_run_ends_with_its_last_shard_even_after_healing():
+    peer, healed = (CommittedBatches(2, replica, finite=True) for replica in (0, 1))
+    commit_ends(peer, {0: True, 1: False})
+    assert not peer.at_end
+    healed.load_state_dict(peer.state_dict())
+    commit_ends(healed, {1: True})
+    assert healed.at_end
+
+
+def test_ended_shard_is_not_chosen_although_it_is_the_least_read():
+    seen = CommittedBatches(2, 0, finite=True)
+    seen.load_state_dict(seen.state_dict() | {"counts": [0, 9], "readers": [0, 0], "ended": [True, False]})
+    data = Shards(Batches(Numbers()), seen, load)
+    data.begin_window()
+    assert (data.present.shard, data.present.drawn) == (1, 9)
+
+
+def test_end_of_a_shard_drops_the_partial_step_and_is_undone_by_seeking_back():
+    batches = Batches(Numbers())
+    draw(batches, 4)
+    start = batches.position()
+    draw(batches, 1)
+    batches.end_at(start)
+    assert (batches.position().drawn, batches.position().state, batches.position().ended) == (4, 4, True)
+    batches.seek(2)
+    assert not batches.position().ended

@@ -56,7 +56,8 @@ def _check_data(config: Any) -> None:
         samples_per_microbatch(tokens, view.seq_len)
     reason = "with several data-parallel ranks, which TorchTitan 0.4 does not let read to the end of its datasets"
     if isinstance(config.dataloader, datasets.GrainDataLoader.Config):
-        require(view.data.infinite or view.dp_ranks == 1, "dataloader.repeat", f"be true {reason}", False)
+        readers = view.dp_ranks * config.monarch.shards
+        require(view.data.infinite or readers == 1, "dataloader.repeat", f"be true {reason}", False)
     if isinstance(getattr(config.validator, "dataloader", None), datasets.GrainDataLoader.Config):
         readers = view.dp_ranks * (config.monarch.shards if config.monarch.shard_validation else 1)
         require(view.validation_steps > 0 or readers == 1, "validator.steps", f"be at least 1 {reason}", -1)

@@ -1,0 +1,115 @@
+"""Mixtures and data that ends, with real processes. Every sample is one document that names its source and number."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import signal
+from collections import Counter
+from pathlib import Path
+
+import numpy
+import pytest
+
+from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaState, Resumed, Step
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from tests.integration.harness import TrainingRun, kill
+from tests.integration.test_elasticity import scale
+
+pytestmark = pytest.mark.integration
+
+SEQ_LEN, BATCH = 32, 4
+PAIR = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=5")
+
+
+def documents(name: str, numbers: range) -> list[str]:
+    return [f"{name} {number}".ljust(SEQ_LEN - 1, ".") for number in numbers]
+
+
+def jsonl(texts: list[str]) -> bytes:
+    return "".join(json.dumps({"text": text}) + "\n" for text in texts).encode()
+
+
+def trained(run: TrainingRun, shard: int) -> list[str]:
+    """Return the samples of a shard's committed batches. A reader that restarts replaces the batches from there on."""
+    batches: list[str] = []
+    for life in filter(None, run.samples(shard)):
+        batches[batches.index(life[0]) if life[0] in batches else len(batches) :] = life
+    committed = max(event.seen_batches[shard] for event in run.events(OuterStep))
+    assert len(batches) >= committed, "a batch was counted twice"
+    digits = "".join(batches[:committed])
+    ids = [int(digits[start : start + 3], 16) for start in range(0, len(digits), 3)]
+    return [ByteTokenizer().decode(ids[start : start + SEQ_LEN]) for start in range(0, len(ids), SEQ_LEN)]
+
+
+def wait_for_window(run: TrainingRun, replica: int, after: float = 0.0) -> None:
+    run.wait_for(OuterStep, lambda e: e.replica == replica and e.committed and e.contributed and e.time > after)
+
+
+def test_mixture_keeps_its_shares_through_a_kill_a_scale_and_a_resume(tmp_path: Path) -> None:
+    texts = {name: documents(name, range(60_000)) for name in "abc"}
+    (tmp_path / "a.jsonl").write_bytes(jsonl(texts["a"]))
+    (tmp_path / "b.jsonl.gz").write_bytes(gzip.compress(jsonl(texts["b"]), 1))
+    numpy.save(tmp_path / "c.npy", numpy.array([ByteTokenizer().encode(text) for text in texts["c"]], "uint16"))
+    options = [*PAIR, "monarch.max_replicas=3", f"training.local_batch_size={BATCH}", "lr_scheduler.total_steps=9000"]
+    options += ["data.sources=[{path:a.jsonl,weight:70},{path:b.jsonl.gz,weight:20},{path:c.npy,weight:10}]"]
+    with TrainingRun(tmp_path, *options, "training.steps=5000", "dataloader.batch_seconds=0.1") as run:
+        run.wait_for_step(1, 12)
+        kill(*run.started(1).pids.values())
+        wait_for_window(run, 1, after=run.wait_for(ReplicaFailed).time + 1)
+        assert scale(run, 3).startswith("0: ")
+        wait_for_window(run, 2)
+        os.kill(run.process.pid, signal.SIGINT)
+        assert run.finish() == 130, run.terminal()
+    stopped = max(event.step for event in run.events(OuterStep))
+    with TrainingRun(tmp_path, *options, f"training.steps={stopped + 90}") as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.step for event in run.events(Resumed)] == [stopped]
+    assert run.verdict().sound, run.verdict()
+    counts: Counter[str] = Counter()
+    for shard in range(3):
+        samples = trained(run, shard)
+        for name, source in texts.items():
+            own = [sample for sample in samples if sample[0] == name]
+            assert own == source[shard::3][: len(own)]
+            counts[name] += len(own)
+    print(f"samples by source: {dict(counts)}")
+    assert [counts[name] / counts.total() for name in "abc"] == pytest.approx([0.7, 0.2, 0.1], abs=0.01)
+
+
+def write_uneven(file: Path, lengths: list[int]) -> list[list[str]]:
+    """Write a file that gives each shard a number of documents, padded with empty ones. Returns them by shard."""
+    shards = [documents(f"{file.stem}{shard}", range(length)) for shard, length in enumerate(lengths)]
+    file.write_bytes(jsonl(["".join(texts[row : row + 1]) for row in range(max(lengths)) for texts in shards]))
+    return shards
+
+
+def test_every_shard_is_trained_to_its_end_through_a_kill_and_a_resume(tmp_path: Path) -> None:
+    """Shard 0 ends before the checkpoint, shard 1 ends with a window, and the replica of shard 2 never starts."""
+    first, more = write_uneven(tmp_path / "a.jsonl", [3, 25, 7]), write_uneven(tmp_path / "b.jsonl", [2, 2, 2])
+    options = [*PAIR, "monarch.max_replicas=3", "dataloader.infinite=false", "data.sources=[{path:a.jsonl}]"]
+    with TrainingRun(tmp_path, *options, "training.steps=10") as run:
+        assert run.finish() == 0, run.terminal()
+    options.append("training.steps=1000")
+    with TrainingRun(tmp_path, *options, "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 7']") as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    assert [trained(run, shard) for shard in range(3)] == first
+    with TrainingRun(tmp_path, *options, "data.sources=[{path:a.jsonl},{path:b.jsonl}]") as run:
+        assert run.finish() == 0, run.terminal()
+    assert [trained(run, shard) for shard in range(3)] == [a + b for a, b in zip(first, more, strict=True)]
+    assert run.verdict().sound and run.events(OuterStep)[-1].step < 1000
+    with_data = {event.outer_step for event in run.events(OuterStep) if event.committed and event.contributed}
+    assert len({event.global_parameters for event in run.events(ReplicaState)}) == len(with_data)
+
+
+def test_replica_without_data_keeps_applying_the_gradients_of_its_peer(tmp_path: Path) -> None:
+    """Each replica has two ranks and accumulates two batches. Its shard ends with the last step that both can fill."""
+    write_uneven(tmp_path / "a.jsonl", [9, 5, 12, 14])
+    options = [*PAIR, "monarch.procs_per_host=2", "training.global_batch_size=4", "dataloader.dataset_path=a.jsonl"]
+    with TrainingRun(tmp_path, *options, "fault_tolerance.semi_sync_method=none", "dataloader.infinite=false") as run:
+        assert run.finish() == 0, run.terminal()
+    assert run.events(OuterStep)[-1].seen_batches == [4, 12] and run.verdict().sound
+    assert Counter(event.replica for event in run.events(Step)) == {0: 2, 1: 6}
+    assert len({event.global_parameters for event in run.events(ReplicaState) if event.rank == 0}) == 6
