@@ -13,6 +13,7 @@ import time
 from tests.bench.common import FIGURES
 
 BENCHES = [
+    "data",
     "planning",
     "lines",
     "regions",
