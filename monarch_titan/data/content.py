@@ -61,14 +61,13 @@ class Content:
 
     def __init__(self, path: str, encoding: str) -> None:
         self._path, self._encoding = path, encoding
-        self._decompress = COMPRESSIONS.get(suffixes(path)[1])
         self.damage = ""
         """The reason why the stream ended early, once a read has reached that point."""
         with open(path, "rb") as file:
-            plain = self._decompress is None and self._decoder(file.read(4)) is None
+            plain = not suffixes(path)[1] and _decoder(file.read(4), encoding) is None
         self.size = os.path.getsize(path) if plain else None
         """Length in bytes; None for a stream."""
-        self._parts: Iterator[bytes] | None = None
+        self._parts: Iterator[bytes | str] | None = None
         self._start, self._buffer = 0, bytearray()
 
     def read(self, offset: int, size: int) -> bytes:
@@ -78,34 +77,40 @@ class Content:
                 file.seek(offset)
                 return file.read(size)
         if self._parts is None or offset < self._start:
-            self._parts, self._start, self._buffer = self._stream(), 0, bytearray()
+            self._parts, self._start, self._buffer = _stream(self._path, self._encoding), 0, bytearray()
         while True:
             passed = min(offset - self._start, len(self._buffer))
             del self._buffer[:passed]
             self._start += passed
             if len(self._buffer) >= size or (part := next(self._parts, None)) is None:
                 return bytes(self._buffer[:size])
-            self._buffer += part
+            if isinstance(part, str):
+                self.damage = part
+            else:
+                self._buffer += part
 
-    def _decoder(self, start: bytes) -> codecs.IncrementalDecoder | None:
-        encoding = codecs.lookup(bom_encoding(start) or self._encoding)
-        return None if encoding.name in (UTF_8, "utf-8-sig") else encoding.incrementaldecoder()
 
-    def _stream(self) -> Iterator[bytes]:
-        with open(self._path, "rb") as file:
-            encoding = self._encoding
-            try:
-                stream = self._decompress(file) if self._decompress else file
+def _decoder(start: bytes, encoding: str) -> codecs.IncrementalDecoder | None:
+    codec = codecs.lookup(bom_encoding(start) or encoding)
+    return None if codec.name in (UTF_8, "utf-8-sig") else codec.incrementaldecoder()
+
+
+def _stream(path: str, encoding: str) -> Iterator[bytes | str]:
+    """Yield the text of a file in parts. If the file is damaged, the last item is a string with the reason."""
+    decompress = COMPRESSIONS.get(suffixes(path)[1])
+    with open(path, "rb") as file:
+        try:
+            stream = decompress(file) if decompress else file
+            part = stream.read(PART)
+            decoder, encoding = _decoder(part, encoding), bom_encoding(part) or encoding
+            while part:
+                yield decoder.decode(part).encode() if decoder else part
                 part = stream.read(PART)
-                decoder, encoding = self._decoder(part), bom_encoding(part) or encoding
-                while part:
-                    yield decoder.decode(part).encode() if decoder else part
-                    part = stream.read(PART)
-                if decoder:
-                    yield decoder.decode(b"", final=True).encode()
-            except UnicodeError:
-                self.damage = f"is not {encoding}: name its encoding in dataloader.encoding"
-            except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-                if getattr(error, "errno", None) is not None:
-                    raise
-                self.damage = f"cannot be decompressed to its end: {str(error).rstrip('.')}"
+            if decoder:
+                yield decoder.decode(b"", final=True).encode()
+        except UnicodeError:
+            yield f"is not {encoding}: name its encoding in dataloader.encoding"
+        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+            if getattr(error, "errno", None) is not None:
+                raise
+            yield f"cannot be decompressed to its end: {str(error).rstrip('.')}"

@@ -267,8 +267,16 @@ class Shards:
         return next(self.present)
 
     def marks(self) -> dict[int, dict[int, Any]]:
-        """Return shard -> batch count -> dataloader state for all open shards."""
-        return {batches.shard: batches.marks for batches in (self.own, *self._others.values())}
+        """Return shard -> batch count -> dataloader state for all open shards, and known committed ones of the others.
+
+        Without its position a shard is replayed, which gives other samples after a change of the mixture.
+        """
+        closed = {
+            shard: {count: known[count]}
+            for shard, count in enumerate(self._seen.counts)
+            if count in (known := self._positions.of(shard))
+        }
+        return closed | {batches.shard: batches.marks for batches in (self.own, *self._others.values())}
 
     def rejoin(self) -> None:
         """After healing, continue this replica's shard at the position in the peer's state."""
@@ -282,6 +290,7 @@ class Shards:
         counts, own = self._seen.counts, self.own.shard
         owned = [shard for shard in self._seen.readers.of(own) if not self._seen.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
+        self._positions.learn({other: each.marks for other, each in self._others.items() if self._seen.ended[other]})
         self._others = {other: batches for other, batches in self._others.items() if other in owned}
         if shard != own and shard not in self._others:
             self._others[shard] = self._load(shard)

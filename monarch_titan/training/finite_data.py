@@ -21,7 +21,7 @@ from monarch_titan.training.tensors import on_all_ranks
 if TYPE_CHECKING:
     from monarch_titan.training.membership import Membership
 
-TOO_LITTLE_DATA = "the data must fill one step of a replica if it is not repeated, got less: lower the batch size."
+TOO_LITTLE_DATA = "dataloader.infinite must be true if the data does not fill one step of a replica, got false."
 
 
 class FiniteData:

@@ -1,6 +1,6 @@
 """Startup time and memory of ``local_text`` by corpus size: ``make bench-data``. Takes 2 minutes and 2 GB of disk.
 
-Each corpus consists of hard links to one generated file, so it is read from the page cache. Each row is measured in a
+A large corpus consists of hard links to one generated file, so it is read from the page cache. Each row runs in a
 forked process: the controller's check, the first sample of one of 8 shards, and the first sample after a resume at the
 start of the last file.
 """
