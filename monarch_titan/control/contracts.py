@@ -46,8 +46,10 @@ class Launcher(Protocol):
 async def lost_already(hosts: Allocation) -> bool:
     """Whether any of the hosts is already known to be lost."""
     lost = asyncio.create_task(hosts.lost())
-    done, _ = await asyncio.wait([lost], timeout=0)
-    await cancel(lost)
+    try:
+        done, _ = await asyncio.wait([lost], timeout=0)
+    finally:
+        await cancel(lost)
     return bool(done)
 
 

@@ -231,7 +231,7 @@ def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -
     if failure.started is not None:
         sentences.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
     if failure.back is not None:
-        sentences.append(f"It rejoined the outer steps after {failure.back - event.time:.1f} s.")
+        sentences.append(f"It rejoined the training after {failure.back - event.time:.1f} s.")
     elif event.action == "give up":
         sentences.append("It was given up.")
     elif summary.finished is None and not earlier:

@@ -10,6 +10,9 @@ from enum import StrEnum, auto
 MIN_REMAINING_SECONDS = 2.0
 """Shortest rest of a window that is worth training. With less, a replica heals in the quorum."""
 
+NOTICE_SECONDS = (0.1, 0.4, 1.0, 2.0)
+"""For each attempt to heal, the time that its request gets to reach all ranks of the peer."""
+
 LEAD_SECONDS = 0.5
 """Head start of a replica that missed the last quorum. The lighthouse does not wait for such a replica."""
 

@@ -25,6 +25,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.training import healing
 from monarch_titan.training.peer_status import (
     MIN_REMAINING_SECONDS,
+    NOTICE_SECONDS,
     Activity,
     PeerStatus,
     newest,
@@ -41,9 +42,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-NOTICE_SECONDS = (0.1, 0.4, 1.0, 2.0)
-"""For each attempt to heal, the time that its request gets to reach all ranks of the peer."""
 
 POLL_SECONDS = 0.05
 

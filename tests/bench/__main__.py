@@ -30,6 +30,7 @@ BENCHES = [
     "case_study",
     "parity",
     "published_model",
+    "rejoin",
     "soak",
     "kernels",
     "float8_link",

@@ -28,7 +28,7 @@ def main(events: str, picture: str) -> int:
         for note in summary.notes[shown:]:
             console.print(note_line(note))
         shown = len(summary.notes)
-        if not framed and isinstance(event, OuterStep) and event.committed and not event.contributed:
+        if not framed and isinstance(event, OuterStep) and event.committed and event.weight < 1:
             framed = True
             console.print(frame(summary, now=event.time, height=20))
     print_report(console, summary, FOLDER)

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import monarch_titan as mt
-from monarch_titan.control.events import FaultInjected, OuterStep, Quorum
+from monarch_titan.control.events import FaultInjected, OuterStep, Quorum, ReplicaRejoined
 from monarch_titan.estimate.plan import DAY, Assumptions, plan
 from tests.bench.common import Tables, events, short_run
 from tests.bench.models import llama3
@@ -141,13 +141,14 @@ def train_in(folder: Path, setting: Setting) -> Path:
 def _measured(folder: Path) -> Run:
     steps = [event for event in events(folder, OuterStep) if event.committed and event.replica == 0]
     first, last = steps[SKIPPED - 1], steps[-1]
-    faults, quorums = events(folder, FaultInjected), events(folder, Quorum)
+    ready = [(event.time - event.seconds, event.replica) for event in events(folder, Quorum)]
+    ready += [(event.time, event.replica) for event in events(folder, ReplicaRejoined)]
     return Run(
         batches=(sum(last.seen_batches) - sum(first.seen_batches)) / (last.time - first.time),
         seconds=last.time - first.time,
         recoveries=[
-            next(q.time - q.seconds - fault.time for q in quorums if q.replica == fault.replica and q.time > fault.time)
-            for fault in faults
+            min(time - fault.time for time, replica in ready if replica == fault.replica and time > fault.time)
+            for fault in events(folder, FaultInjected)
         ],
     )
 

@@ -1,6 +1,6 @@
 """Half an hour with a failure a minute and windows longer than that: what is committed, and what each failure costs.
 
-Four replicas train the debug model, whose batches take as long to come as a large model computes. So the pace without
+Four replicas train a small model, whose batches take as long to come as a large model computes. So the pace without
 failures is known. Whether anything was lost, read twice or leaked is looked at, too.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+import statistics
 import sys
 import tempfile
 import time
@@ -15,17 +16,19 @@ from pathlib import Path
 
 import psutil
 
-from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaFailed, ReplicaStarted
+from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaFailed, ReplicaRejoined, ReplicaStarted, Step
 from monarch_titan.monitor.chaos_verdict import Soak, Verdict
-from tests.bench.common import DEBUG, Tables
+from tests.bench.common import Tables
 from tests.integration.harness import TrainingRun
 
-REPLICAS, SYNC_STEPS = 4, 20
+REPLICAS = 4
 OVERRIDES = (
-    "training.seq_len=64",
+    "training.steps=100000000",
     f"monarch.num_replicas={REPLICAS}",
     "monarch.procs_per_host=1",
-    f"fault_tolerance.sync_steps={SYNC_STEPS}",
+    "monarch.recovery.heal_within_window=true",
+    "monarch.recovery.copy_interval=null",
+    "checkpoint.enable=false",
     "monarch.faults.kinds=[SIGKILL, SIGSEGV, SIGTERM, replica]",
 )
 SETTLED_MINUTES = 2.0
@@ -40,7 +43,7 @@ class Soaked:
         """Open in the controller, sampled."""
         with (
             tempfile.TemporaryDirectory() as name,
-            TrainingRun(Path(name), *OVERRIDES, *overrides, config=DEBUG) as run,
+            TrainingRun(Path(name), *OVERRIDES, *overrides) as run,
         ):
             begin = run.wait_for(OuterStep).time
             controller = psutil.Process(run.process.pid)
@@ -59,11 +62,19 @@ class Soaked:
         self.verdict: Verdict = soak.verdict()
         self.faults = sum(isinstance(event, FaultInjected) for event in events)
         self.from_spares = sum(isinstance(event, ReplicaStarted) and event.spare is not None for event in events)
+        self.returns = [event for event in events if isinstance(event, ReplicaRejoined)]
+        self._step_seconds = statistics.median(event.seconds for event in events if isinstance(event, Step))
         self._failures = [event for event in events if isinstance(event, ReplicaFailed)]
         self._steps = [event for event in events if isinstance(event, OuterStep) and event.committed]
 
-    def windows(self) -> tuple[float, int, int]:
-        """A minute, and how many replicas have lost: those that failed since the outer step before, and others."""
+    def shares(self) -> tuple[float, float]:
+        """Return the committed batches as a share of all replicas' steps, and of the steps that fit into the time."""
+        first, last = self._steps[0], self._steps[-1]
+        batches = (sum(last.seen_batches) - sum(first.seen_batches)) / REPLICAS
+        return batches / (last.step - first.step), batches * self._step_seconds / (last.time - first.time)
+
+    def lost_windows(self) -> tuple[int, int]:
+        """Count the whole windows lost by replicas that failed since the outer step before, and by others."""
         committed = {step.outer_step: step.time for step in self._steps}
         first, last = min(committed), max(committed)
         contributed = {(step.outer_step, step.replica) for step in self._steps if step.contributed}
@@ -75,8 +86,7 @@ class Soaked:
                 since, until = committed[outer_step - 1], committed[outer_step]
                 failed = any(each.replica == replica and since < each.time <= until for each in self._failures)
                 own, others = own + failed, others + (not failed)
-        counted = sum(outer_step > first for outer_step, _ in contributed)
-        return 60 * counted / (committed[last] - committed[first]), own, others
+        return own, others
 
 
 def main() -> int:
@@ -84,25 +94,29 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=30)
     parser.add_argument("--mtbf", type=float, default=60, help="seconds")
     parser.add_argument("--window", type=float, default=70, help="seconds")
+    parser.add_argument("--sync-steps", type=int, default=20, help="steps of a window")
     parser.add_argument("--spares", type=int, default=0)
     options = parser.parse_args()
     tables = Tables(__spec__.name)
     soaked = Soaked(
         options.minutes,
-        f"dataloader.batch_seconds={options.window / SYNC_STEPS}",
+        f"dataloader.batch_seconds={options.window / options.sync_steps}",
+        f"fault_tolerance.sync_steps={options.sync_steps}",
         f"monarch.faults.mtbf_seconds={options.mtbf}",
         f"monarch.spares={options.spares}",
     )
-    verdict, (pace, own, others) = soaked.verdict, soaked.windows()
+    verdict, (own, others) = soaked.verdict, soaked.lost_windows()
     tables.begin(f"{options.minutes:g} minutes, windows of {options.window:g} s, {options.spares} spares", "")
-    share = pace * options.window / 60 / REPLICAS
+    of_steps, of_time = soaked.shares()
     found = {
         "failures": verdict.failures,
         "signals": soaked.faults,
         "taken over by a spare": soaked.from_spares,
         "outer steps": verdict.outer_steps,
-        "windows a minute": round(pace, 2),
-        "of those without failures, %": round(100 * share, 1),
+        "restored from a copy": sum(event.source is None for event in soaked.returns),
+        "healed within a window": sum(event.source is not None for event in soaked.returns),
+        "steps that reached the model, %": round(100 * of_steps, 1),
+        "undisturbed work that reached the model, %": round(100 * of_time, 1),
         "windows lost by replicas that failed": own,
         "windows lost by others": others,
         "batches lost": verdict.lost,

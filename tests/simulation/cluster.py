@@ -17,7 +17,7 @@ from tests.simulation.quorum import Quorums, SimulatedLighthouse
 from tests.simulation.replica import SimulatedReplica
 from tests.simulation.schedule import Crash, Interrupt, Moment, Outage, Scale, Schedule
 from tests.simulation.spare import SimulatedSpare
-from tests.simulation.world import World
+from tests.simulation.world import Copy, World
 
 LAUNCH = 0.4
 
@@ -65,6 +65,8 @@ class Cluster:
         self.log: list[Logged] = []
         self.parts = world.disk.newest(self.schedule.num_replicas)
         """Of the checkpoint that the run goes on from."""
+        self.copies: dict[int, Copy] = {}
+        """Replica -> its newest copy in host memory."""
         self.complaints: list[str] = []
         self.status = ""
         """``succeeded``, ``failed``, ``interrupted`` or ``killed``."""
@@ -195,6 +197,8 @@ class Cluster:
         for replica in self.replicas:
             if replica.launch.replica in outage.replicas and not replica.stopped:
                 replica.die()
+        for number in outage.replicas if outage.memory else ():
+            self.copies.pop(number, None)
         if outage.lighthouse and self.quorums.lighthouse is not None:
             self.quorums.lighthouse.die()
 

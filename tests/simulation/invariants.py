@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterator
 
 from monarch_titan.control.events import (
@@ -27,12 +28,17 @@ END = 30.0
 """Virtual seconds within which a run that has failed has stopped everything: stopping takes parts of a second."""
 
 
-def broken(schedule: Schedule) -> list[str]:
-    """What a run on this schedule did that it must not do, in sentences; empty when all is well."""
+def broken(schedule: Schedule, transitions: Counter[str] | None = None) -> list[str]:
+    """What a run on this schedule did that it must not do, in sentences; empty when all is well.
+
+    Its failures and the paths of its returning replicas are added to ``transitions``.
+    """
     try:
         story = play(schedule)
     except AssertionError as error:
         return [f"assertion: {error}"]
+    if transitions is not None:
+        transitions.update(story.world.transitions, failures=len(story.died))
     return violations(story)
 
 

@@ -18,14 +18,16 @@ from monarch_titan.control.contracts import (
     PeerGone,
 )
 from monarch_titan.control.data_positions import KnownPositions, of_rank
-from monarch_titan.control.events import QuorumFormed, QuorumRequested
+from monarch_titan.control.events import QuorumFormed, QuorumRequested, StateServed
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
+from monarch_titan.training.peer_status import Activity
 from tests.simulation.clock import now
 from tests.simulation.quorum import PATIENCE, Quorum, State, Window
+from tests.simulation.rejoin import SimulatedRejoin
 from tests.simulation.reports import SAMPLES, Reports
 from tests.simulation.schedule import Crash, Moment
 from tests.simulation.shard import Shard
-from tests.simulation.world import Part
+from tests.simulation.world import Broken, Part
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster
@@ -43,10 +45,6 @@ FEW = 2 * SAMPLES
 """A replica passes over no more than two windows: of those that it took and could not report."""
 
 
-class Broken(Exception):
-    """What makes a trainer fail by itself."""
-
-
 class SimulatedReplica:
     """One attempt of a replica.
 
@@ -59,15 +57,17 @@ class SimulatedReplica:
         self.lighthouse_attempt = launch.lighthouse_attempt
         self.states: list[State] = []
         """All that it has had, the present one last."""
-        self.windows_trained = 0
-        self._part = cluster.parts.get(launch.replica)
+        self.step = 0
+        self.step_seconds = cluster.schedule.window_seconds[launch.replica] / SAMPLES
+        self.rejoin = SimulatedRejoin(self)
+        self._part = None if launch.needs_copy else cluster.parts.get(launch.replica)
         self._begin()
-        self.held = self.stopped = self.released = False
+        self.held = self.stopped = self.released = self._stepped = False
         self.died_at: float | None = None
         self.cause = ""
         self._quorum: Quorum | None = None
         self._failed_in_a_row = 0
-        self._reports = Reports(self)
+        self.reports = Reports(self)
         self._commands: asyncio.Queue[asyncio.Future[None] | None] = asyncio.Queue()
         self._ended: asyncio.Future[Failure | None] = asyncio.get_running_loop().create_future()
         self._gone = asyncio.Event()
@@ -84,11 +84,11 @@ class SimulatedReplica:
             Shards(self._load(own, rank, begin), self._seen, self._loads(rank), self._positions[rank])
             for rank in self.ranks
         ]
-        if self.launch.heals:
+        if self.launch.heals or self.launch.needs_copy:
             return
-        self._take(part.state if part is not None else State.first(replicas))
+        self.take(part.state if part is not None else State.first(replicas))
         if part is not None:
-            self.windows_trained = part.windows_trained
+            self.step = SAMPLES * part.windows_trained
 
     def _load(self, shard: int, rank: int, begin: int = 0) -> Batches:
         self._loaders.append(loader := Shard(shard, rank, begin))
@@ -97,7 +97,7 @@ class SimulatedReplica:
     def _loads(self, rank: int) -> Callable[[int], Batches]:
         return lambda shard: self._load(shard, rank)
 
-    def _take(self, state: State) -> None:
+    def take(self, state: State) -> None:
         """Have this state from now on."""
         self.states.append(state)
         who = {"readers": state.readers, "missed": state.missed}
@@ -110,14 +110,30 @@ class SimulatedReplica:
         assert len(found) == 1, f"ranks torn apart: {found}"
         return found.pop()
 
-    def _window(self) -> Window:
-        """Draw a window's samples, on every rank the same ones of its own shard."""
-        shard, first = self.position
-        for rank, data in enumerate(self.data):
-            drawn = [next(data) for _ in range(SAMPLES)]
-            expected = [(shard, rank, first + index) for index in range(SAMPLES)]
-            assert drawn == expected, f"drawn {drawn} rather than {expected}"
-        return Window(shard, first, first + SAMPLES)
+    @property
+    def windows_trained(self) -> int:
+        return self.step // SAMPLES
+
+    @property
+    def quorum_step(self) -> int:
+        """The last step of the current window."""
+        return SAMPLES * (self.states[-1].outer_step + 1)
+
+    async def _window(self) -> Window | None:
+        """Train the rest of the window. Returns its samples, those of a restored copy included, or None without any."""
+        while self.step < self.quorum_step:
+            if self._stepped:
+                self.rejoin.keep_copy()
+            self.rejoin.publish(Activity.TRAINING, self.step + 1)
+            await asyncio.sleep(self.step_seconds)
+            shard, sample = self.position
+            drawn = [next(data) for data in self.data]
+            assert drawn == [(shard, rank, sample) for rank in self.ranks], f"drawn {drawn} at sample {sample}"
+            self.step, self._stepped = self.step + 1, True
+            self.reports.step()
+            await self.rejoin.follow()
+        (shard, end), first = self.position, self.data[0].present.began
+        return Window(shard, first, end) if end > first else None
 
     @property
     def state(self) -> State | None:
@@ -182,6 +198,7 @@ class SimulatedReplica:
     def _end_process(self) -> None:
         if not self.dead:
             self.died_at = now()
+            self.rejoin.changed.set()
             self.cluster.quorums.lose(self)
         if self._task is not None:
             self._task.cancel()
@@ -193,7 +210,7 @@ class SimulatedReplica:
             self._ended.set_result(Failure(cause=self.cause))
 
     @contextlib.contextmanager
-    def _moment(self, moment: Moment) -> Generator[None]:
+    def moment(self, moment: Moment) -> Generator[None]:
         """Be at a moment; if the schedule says so, die in it."""
         death = self.cluster.world.death(self.launch.replica, moment)
         timer = None if death is None else asyncio.get_running_loop().call_later(death.after, self.die)
@@ -220,42 +237,42 @@ class SimulatedReplica:
 
     async def _train(self) -> None:
         schedule = self.cluster.schedule
-        self._reports.started()
-        with self._moment(Moment.START):
+        self.reports.started()
+        with self.moment(Moment.START):
             await asyncio.sleep(MANAGER)
             self.cluster.quorums.beat(self)
             await asyncio.sleep(self._build)
+        self.reports.tell(StateServed, address=self.rejoin.address)
         if self.state is not None and self._part is not None:
-            self._reports.position(self.state)
+            self.reports.position(self.state)
             for rank, data in enumerate(self.data):
                 for shard, positions in self._part.positions[rank].items():
                     known = self._positions[rank]
                     known.learn({shard: {**known.of(shard), **positions}})
                 data.resume(self._part.positions[rank])
-        finished = self.state is None and await self._outer_step(None)
-        while not finished and self.windows_trained < schedule.outer_steps:
-            with self._moment(Moment.WINDOW):
-                await asyncio.sleep(schedule.window_seconds[self.launch.replica])
-            window = self._window()
-            self.windows_trained += 1
-            self._reports.step()
+        await self.rejoin.restore()
+        finished = self.state is None and not await self.rejoin.heal() and await self._outer_step(None)
+        while not finished and self.states[-1].outer_step < schedule.outer_steps:
+            with self.moment(Moment.WINDOW):
+                window = await self._window()
             finished = await self._outer_step(window)
         await self._wait_for_peers()
 
     async def _wait_for_peers(self) -> None:
         self.held = True
-        self._reports.finished()
-        with self._moment(Moment.HELD):
+        self.rejoin.publish(Activity.FINISHING, self.step)
+        self.reports.finished()
+        with self.moment(Moment.HELD):
             command = await self._commands.get()
         while command is not None:
             try:
-                with self._moment(Moment.ATTENDING):
+                with self.moment(Moment.ATTENDING):
                     if await self._join():
-                        self._reports.finished()
+                        self.reports.finished()
             finally:
                 if not command.done():
                     command.set_result(None)
-            with self._moment(Moment.HELD):
+            with self.moment(Moment.HELD):
                 command = await self._commands.get()
 
     async def _outer_step(self, window: Window | None) -> bool:
@@ -269,27 +286,29 @@ class SimulatedReplica:
                 return True
             if healed:
                 window = None  # it is not of these parameters: its samples are drawn anew
-                self._jump(Shards.rejoin)
-            with self._moment(Moment.OUTER_STEP):
+                self.jump(Shards.rejoin)
+            with self.moment(Moment.OUTER_STEP):
                 state = await quorum.reduce(self, window)
             self._quorum = None
             self._failed_in_a_row = 0 if state is not None else self._failed_in_a_row + 1
             if self._failed_in_a_row > COMMIT_RETRIES:
                 raise Broken("outer steps did not commit")
             if state is not None:
-                self._take(state)
-                self._reports.commit(state)
-            self._reports.outer_step(committed=state is not None, contributed=window is not None)
+                self.take(state)
+                self.reports.commit(state)
+            self.reports.outer_step(committed=state is not None, contributed=window is not None)
         self._begin_window()
-        with self._moment(Moment.COMMITTED):
+        with self.moment(Moment.COMMITTED):
             await asyncio.sleep(COMMIT)
         await self._save(state, len(quorum.members))
         return False
 
     def _begin_window(self) -> None:
-        self._jump(Shards.begin_window)
+        self.rejoin.following = False
+        self.rejoin.publish(Activity.TRAINING, self.step)
+        self.jump(Shards.begin_window)
 
-    def _jump(self, jump: Callable[[Shards], None]) -> None:
+    def jump(self, jump: Callable[[Shards], None]) -> None:
         """Go on elsewhere in the data. Passing over more than a few samples takes long where they are tokenized, and is
         only for shards whose places were lost with a checkpoint."""
         before = sum(loader.drawn for loader in self._loaders)
@@ -306,7 +325,7 @@ class SimulatedReplica:
         every, disk = self.cluster.schedule.checkpoint_every, self.cluster.world.disk
         if every and (self.windows_trained % every == 0 or self.windows_trained == self.cluster.schedule.outer_steps):
             disk.begin(self.launch.replica, self.windows_trained)
-            with self._moment(Moment.SAVING):
+            with self.moment(Moment.SAVING):
                 await asyncio.sleep(SAVE)
             part = Part(
                 state=state,
@@ -322,12 +341,15 @@ class SimulatedReplica:
         deadline = now() + PATIENCE
         while True:
             if not self.held:
-                self._reports.tell(QuorumRequested)
-            with self._moment(Moment.QUORUM):
+                self.reports.tell(QuorumRequested)
+            self.rejoin.publish(Activity.WAITING, self.step)
+            with self.moment(Moment.QUORUM):
                 quorum = self._quorum = await self.cluster.quorums.ask(self)
+            self.rejoin.members = [member.launch.replica for member in quorum.members]
+            self.rejoin.publish(Activity.EXCHANGING, self.step)
             healed = quorum.is_behind(self) and await self._heal(quorum)
             if not self.held:
-                self._reports.tell(QuorumFormed, has_state=self.state is not None)
+                self.reports.tell(QuorumFormed, has_state=self.state is not None)
             if self.state is not None:
                 return healed
             if now() > deadline:
@@ -337,16 +359,16 @@ class SimulatedReplica:
     async def _heal(self, quorum: Quorum) -> bool:
         """Take a peer's state. A quorum of which a member is gone gives none, and who has none asks for another one."""
         source = quorum.source_for(self)
-        state, windows_trained = source.state, source.windows_trained
+        state, step = source.state, source.step
         assert state is not None
         lost = any(member.dead for member in quorum.members)
         if not lost:
-            with self._moment(Moment.HEALING):
+            with self.moment(Moment.HEALING):
                 await asyncio.sleep(HEAL)
         if lost or source.dead:
             if self.state is not None:
                 raise Broken("could not take the state of a peer")
             return False
-        self._take(state)
-        self.windows_trained = windows_trained
+        self.take(state)
+        self.step = step
         return True

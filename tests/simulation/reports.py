@@ -42,7 +42,7 @@ class Reports:
 
     @property
     def _step(self) -> int:
-        return SAMPLES * self._replica.windows_trained
+        return self._replica.step
 
     def started(self) -> None:
         self._send(ReplicaStarted(**self._ids, pids=dict.fromkeys(self._replica.ranks, 1), actor_pid=1))
