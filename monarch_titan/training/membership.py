@@ -135,8 +135,6 @@ class Membership:
     def begin_step(self) -> None:
         self.committed = False
         self.sync.begin_step()
-        if self.rejoin is not None:
-            self.rejoin.begin_step()
         if self.trainer.config.monarch.global_batch == "fixed":
             self._take_share()
 

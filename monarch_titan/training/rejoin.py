@@ -88,13 +88,12 @@ class Rejoin:
         self.following = False
         self.publish()
 
-    def begin_step(self) -> None:
-        """Start a snapshot if a peer has reserved one for this step."""
+    def between_steps(self) -> None:
+        """Publish the next step, and start a snapshot if a peer has reserved one before it."""
         trainer = self._trainer
-        if (snapshot := self._source.begin_step(trainer.step)) is None:
+        if (snapshot := self._source.begin_step(trainer.step + 1)) is None:
             return
-        state = self._manager.live_state(without="model")
-        state |= {"model": healing.buffers(trainer), "last_step": trainer.step - 1}
+        state = self._manager.live_state(without="model") | {"model": healing.buffers(trainer)}
         outer = [tensor for part in self._sync.fragments for tensor in (*part.globals, *part.optimizer_tensors())]
         self._source.take(snapshot, state, healing.optimizer_tensors(trainer), outer)
 
@@ -183,7 +182,6 @@ class Rejoin:
         with self._manager.waiting():
             self._source.end_window()
             self._manager.load_live_state(state)
-            self._trainer.step = state["last_step"]
             self._sync.restart_from_globals()
             self._membership.batches.rejoin()
         return True

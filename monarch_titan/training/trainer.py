@@ -168,6 +168,8 @@ class MonarchTrainer(titan.Trainer):
         """Call the subclass's ``should_continue_training``. An early end applies to all at the next outer step."""
         method = type(self).should_continue_training
         continues = method(self)
+        if self.membership is not None and self.membership.rejoin is not None and self.step < self._facts.steps:
+            self.membership.rejoin.between_steps()
         if self.membership is None and method is not MonarchTrainer.should_continue_training:
             continues = on_all_ranks(continues, self.device)  # ranks may disagree, for example about the time
         if continues and self._stepped and self._copies is not None:

@@ -25,6 +25,7 @@ from tests.accelerator.__main__ import build
 from tests.integration import warm
 from tests.integration.harness import TrainingRun
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
+from tests.integration.test_rejoin import rejoin_and_stop
 from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
@@ -118,6 +119,10 @@ def test_ranks_that_die_at_any_moment_heal_on_devices_of_their_own(tmp_path: Pat
     assert sorted(taken.name for taken in locks.iterdir()) == ["0", "1", "2", "3", "4", "5"]
     run.assert_healed_like_peers()
     assert run.verdict().sound
+
+
+def test_replica_rejoins_within_a_window(tmp_path: Path, device: dict[str, str]) -> None:
+    rejoin_and_stop(tmp_path, environment=device)
 
 
 def test_all_that_replicas_do_beside_training_works_there(tmp_path: Path, device: dict[str, str]) -> None:

@@ -31,6 +31,7 @@ from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.integration.harness import TrainingRun, kill
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_elasticity import scale
+from tests.integration.test_rejoin import rejoin_and_stop
 from tests.integration.warm import warmed
 from tests.titan4.small import grain_loader
 
@@ -92,6 +93,10 @@ def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
 def test_single_replica_continues_from_host_memory(tmp_path):
     with TrainingRun(tmp_path, *REPLAYED, "monarch.min_replicas=1", config=SMALL) as run:
         assert_replayed_bit_for_bit(run)
+
+
+def test_replica_rejoins_within_a_window(tmp_path):
+    rejoin_and_stop(tmp_path, config=SMALL)
 
 
 def test_killed_run_continues_bit_for_bit(tmp_path):

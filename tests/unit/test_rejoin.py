@@ -110,9 +110,7 @@ class Member(test_diloco.Replica):
 
     def step(self, count=1):
         for _ in range(count):
-            self.trainer.step += 1
-            self.rejoin.begin_step()
-            self.trainer.step -= 1
+            self.rejoin.between_steps()
             self.trainer.train_step()
             self.sync.end_step()
 
