@@ -15,7 +15,7 @@ from pathlib import Path
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaRejoined, Step, Validation
 from tests.bench.common import DEBUG, Tables, spread
 from tests.integration.harness import TrainingRun, kill
-from tests.integration.warm import ROOT
+from tests.integration.warm import ROOT, another
 
 ROUNDS = 5
 REPLICAS, WINDOW, WINDOWS = 3, 40, 6
@@ -100,7 +100,8 @@ def main() -> int:
     if options.only != "loss":
         measure_delay(tables)
     if options.only != "delay":
-        measure_loss(tables, options.seeds)
+        with another({}):
+            measure_loss(tables, options.seeds)
     return 0
 
 
