@@ -57,6 +57,11 @@ def test_undisturbed_run_has_all_its_goodput():
     assert (found.lost, found.repeated, found.differences, found.failures, found.faults) == (0, 0, 0, 0, 0)
 
 
+def test_partly_trained_window_counts_with_its_share():
+    last = commit(30.0, 0, 3, 20, [30, 26]), commit(30.0, 1, 3, 20, [30, 26], weight=0.6)
+    assert verdict(*undisturbed(2), failed(23.0), *last).goodput == pytest.approx(3.6 / 4)
+
+
 def test_window_that_a_failure_took_is_missing_in_the_goodput():
     """Replica 1 fails in its third window and contributes again in the fourth, from where it had been."""
     events = [

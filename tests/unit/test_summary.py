@@ -18,6 +18,7 @@ from monarch_titan.control.events import (
     ReplicaFinished,
     ReplicaLeft,
     ReplicaLost,
+    ReplicaRejoined,
     ReplicaSlow,
     ReplicaStarted,
     Resumed,
@@ -196,6 +197,12 @@ def test_a_replica_that_has_healed_shows_no_loss_of_another_step():
     assert fold(*events).replicas[1].state is State.BEHIND
     assert fold(*events, healed).replicas[1].loss is None
     assert fold(*events, healed, step(10, 1, 21, loss=2.0)).replicas[1].loss == 2.0
+
+
+def test_replica_is_back_when_it_rejoins_within_a_window():
+    back = ReplicaRejoined(time=START + 5, replica=1, outer_step=0, step=9, source=0)
+    replica = fold(STARTED, started(1, 1), failed(3), started(4, 1, 1), back).replicas[1]
+    assert (replica.state, replica.step, replica.failures[0].recovery_seconds) == (State.TRAINING, 9, 2)
 
 
 def test_a_run_that_went_on_counts_its_own_outer_steps():

@@ -69,6 +69,13 @@ def test_replica_that_always_comes_too_late_is_told_of():
     assert [event.replica for event in found] == [1]
 
 
+def test_partly_trained_window_is_no_baseline():
+    stragglers = Stragglers(3.0)
+    for number in (1, 2, 3):
+        for replica, share in enumerate([1.0, 0.1]):
+            assert stragglers.take(outer_step(number, replica, share, weight=share)) == []
+
+
 def test_replica_that_has_just_started_is_no_measure_of_others():
     stragglers, found = Stragglers(3.0), []
     for number in (1, 2, 3):
