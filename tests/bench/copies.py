@@ -20,7 +20,7 @@ from tests.integration import warm
 from tests.integration.harness import TrainingRun, kill
 
 MOMENTS = (0.1, 0.5, 0.9)
-AUTOMATIC, OFF = "monarch.recovery.copy_interval=None", "monarch.recovery.copy_interval=0"
+AUTOMATIC, OFF = "monarch.recovery.copy_interval=null", "monarch.recovery.copy_interval=0"
 WARM_STEPS = 10
 
 
