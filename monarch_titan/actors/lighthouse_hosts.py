@@ -79,8 +79,8 @@ class HostedLighthouse:
 
     async def run(self) -> str | None:
         """Return the cause when the process dies, or None when it has to move to other hosts."""
+        assert self._current is not None
         current = self._current
-        assert current is not None
 
         async def must_move() -> None:
             await self._changes.until(lambda: current.hosts not in self._suitable())
