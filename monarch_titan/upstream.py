@@ -480,7 +480,7 @@ def flight_record() -> bytes:
     """
     import torch
 
-    c10d: Any = torch._C._distributed_c10d
+    c10d: Any = importlib.import_module("torch._C._distributed_c10d")
     if accelerator() != "cuda":
         return c10d._dump_fr_trace(True, False, False)  # collectives, without stacks, including finished ones
     world: Any = torch.distributed.group.WORLD
