@@ -168,7 +168,7 @@ class Host:
     """Command that starts a process on the host."""
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-    """Set when the host has failed a link test."""
+    """Set when the host has dropped off the data network."""
     probe: Probe | None = None
     """Its probe server; None if its agent is of an earlier version."""
     exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)

@@ -231,6 +231,7 @@ class JobHosts:
         self._launcher, self._members = launcher, members
         self._job: Job | None = job
         self.address, self.start = members[0].address, members[0].start
+        self._link_fault = ""
         self.probes = [host.probe for host in members]
         scheme = upstream.monarch_scheme(os.environ)
         workers = [f"{scheme}://{host_port(host.address, host.port)}" for host in members]
@@ -238,13 +239,18 @@ class JobHosts:
 
     async def lost(self) -> str:
         """Wait until a host is lost or fails a link test; return its name and the cause."""
+        if self._link_fault:
+            return self._link_fault
         ends = [end for host in self._members for end in (host.lost, host.rejected)]
         if not any(end.done() for end in ends):  # lost_already() does not wait
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         return next(end for end in ends if end.done()).result()
 
     async def diagnose_links(self, cause: str) -> str:
-        return await self._launcher.network.diagnose(self._members, cause)
+        cause, excluded = await self._launcher.network.diagnose(self._members, cause)
+        if excluded:
+            self._link_fault = cause  # pending calls of lost() must not overtake the replica's own failure report
+        return cause
 
     async def wait_for_exit(self, host: int, pid: int) -> None:
         await asyncio.shield(self._members[host].watch(pid))  # exit_code() needs the result later
@@ -262,4 +268,4 @@ class JobHosts:
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None
         if job is not None:
-            await self._launcher.release(job, bad=bad)
+            await self._launcher.release(job, bad=bad and not self._link_fault)

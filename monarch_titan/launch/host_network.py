@@ -66,22 +66,26 @@ class HostNetwork:
                 faulty, _ = (await LinkTest(hosts).run(timed=False)).faults()
                 if len(faulty) == 1:  # several at once point to a switch
                     ((index, text),) = faulty.items()
-                    self._reject([list(hosts)[index]], f"link test: {text}")
+                    self._reject(list(hosts)[index], f"link test: {text}")
 
-    async def diagnose(self, members: list[Host], cause: str) -> str:
-        """Test the links of a replica that failed before it trained, and return the cause with the result."""
+    async def diagnose(self, members: list[Host], cause: str) -> tuple[str, bool]:
+        """Test the links of a replica that failed before it trained.
+
+        Returns the cause with the result, and whether a host was excluded.
+        """
         if len(probes(members)) < 2 or not COMMUNICATION_FAILURE.search(cause):
-            return cause
+            return cause, False
         faulty, result = await hosts_to_exclude(probes(members), probes(self.hosts))
         # The default choice avoids a network that misses a host, but NCCL still uses it.
         unreached = [host for host in probes(members) if host in self.choice.unreached]
         if not faulty and 0 < 2 * len(unreached) <= len(members):
             faulty, result = unreached, self.choice.obstacle
-        self._reject(faulty, f"link test: {result}")
-        return f"{cause}; link test: {result}"
+        if faulty:
+            self._exclude([probes(members)[host] for host in faulty], f"link test: {result}")
+        return f"{cause}; link test: {result}", bool(faulty)
 
-    def _reject(self, faulty: list[Probe], reason: str) -> None:
+    def _reject(self, faulty: Probe, reason: str) -> None:
         for host in self.hosts:
-            if host.probe in faulty and not host.rejected.done():
+            if host.probe == faulty and not host.rejected.done():
                 self._exclude([host.name], reason)
                 host.rejected.set_result(f"host {host.name}: {reason}")

@@ -126,3 +126,19 @@ def test_check_names_the_host_with_broken_links(names: list[str], tmp_path: Path
     findings = json.loads((tmp_path / "report.json").read_text())["findings"]
     assert [each["subject"] for each in findings if each["wrong"]] == [names[1]]
     assert len(next(each["figures"] for each in findings if each["subject"] == "links")) == 3
+
+
+@pytest.mark.parametrize(
+    ("option", "code", "message"),
+    [
+        ("monarch.network=ib7", 1, "monarch.network must match an interface that is up, got 'ib7'"),
+        ("monarch.network=10.98.0.0/40", 2, "monarch.network must be an interface, such as ib0, or a subnet"),
+        ("monarch.scheduler=local", 2, "monarch.scheduler must name a cluster"),
+    ],
+)
+def test_check_reports_a_wrong_option(names: list[str], tmp_path: Path, option: str, code: int, message: str) -> None:
+    options = (*on_hosts(names), "monarch.num_replicas=1", f"dump_folder={tmp_path / 'run'}", option)
+    command = (sys.executable, "-m", "monarch_titan", "check", str(SMALL), *options)
+    with TrainingRun(tmp_path, command=command, namespace=SWITCH) as run:
+        assert run.finish(120) == code, run.terminal()
+    assert message in run.terminal()

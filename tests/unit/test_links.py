@@ -156,10 +156,11 @@ def test_only_a_communication_failure_starts_a_link_test(fabric: Fabric, option:
         network, excluded = supervised(option)
         fabric.bad[0] = BROKEN
         await network.admit()
-        assert await network.diagnose(network.hosts[:2], "ValueError: bad batch") == "ValueError: bad batch"
-        assert (await network.diagnose(network.hosts[2:], "DistBackendError")).endswith("no fault found")
+        assert await network.diagnose(network.hosts[:2], "ValueError: bad batch") == ("ValueError: bad batch", False)
+        assert (await network.diagnose(network.hosts[2:], "DistBackendError"))[0].endswith("no fault found")
         assert not excluded
-        assert "node0" in await network.diagnose(network.hosts[:2], "DistBackendError")
+        cause, found = await network.diagnose(network.hosts[:2], "DistBackendError")
+        assert found and "node0" in cause
         assert excluded == ["node0"]
 
     asyncio.run(scenario())
