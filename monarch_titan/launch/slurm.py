@@ -87,7 +87,7 @@ class Slurm:
             output = await _run(*sbatch, text=self._script(command), keep=USER_DEFAULTS)
         except CommandFailed as failure:
             message = str(failure)
-            if gpus and UNKNOWN_RESOURCE in message and not self.requests_gpus:  # this SLURM does not manage GPUs
+            if gpus and not self.requests_gpus and await self._has_no_gpus(message):
                 self._gpus = 0
                 return await self.submit(name, hosts, command, exclude)
             if gpus and NO_SUCH_NODES in message:
@@ -99,6 +99,13 @@ class Slurm:
         self.requests_gpus |= bool(gpus)
         self._submitted = asyncio.get_running_loop().time()
         return output.rpartition("\n")[2]  # a site's wrapper may print a notice first
+
+    async def _has_no_gpus(self, refusal: str) -> bool:
+        """Return whether SLURM does not manage GPUs, or the user has named a partition without any."""
+        if NO_SUCH_NODES not in refusal or not self._options.partition:
+            return UNKNOWN_RESOURCE in refusal
+        resources = await _run("sinfo", "--noheader", "--format=%G", f"--partition={self._options.partition}")
+        return bool(resources) and "gpu" not in resources
 
     def _sbatch(self, name: str, hosts: int, exclude: Sequence[str] = ()) -> list[str]:
         options = self._options

@@ -246,3 +246,17 @@ def test_dry_run_prints_what_would_be_submitted(tmp_path, capsys):
     assert main(common) == 0
     assert capsys.readouterr().out == "Everything would run on this host.\n"
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(
+    ("partition", "resources", "runs"), [("cpu", "(null)", True), ("a", "gpu:4", False), ("", "(null)", False)]
+)
+def test_only_a_named_partition_without_gpus_trains_on_cpus(commands, tmp_path, partition, resources, runs):
+    commands("sinfo", f"echo '{resources}'")
+    commands("sbatch", f'case "$*" in *gres=gpu*) echo {slurm_module.NO_SUCH_NODES} >&2; exit 1;; esac; echo 7')
+    submit = Slurm(schedulers.Slurm(partition=partition), tmp_path, gpus=8).submit("replica0", 1, ["x"])
+    if runs:
+        assert asyncio.run(submit) == "7"
+    else:
+        with pytest.raises(LaunchError, match="require_gpus = false"):
+            asyncio.run(submit)
