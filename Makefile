@@ -25,10 +25,16 @@ PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 READY := $(VENV)/.ready
 
 .PHONY: demo test test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
-	test-titan4 types bench case-study soak venv clean
+	picture test-titan4 types bench case-study soak venv clean
 
 demo: $(READY)
 	$(BIN)/monarch-titan demo
+
+# The README's picture, from a new run of the demo.
+picture: $(READY)
+	rm -rf build/picture
+	$(BIN)/monarch-titan demo dump_folder=build/picture
+	$(BIN)/python -m tests.bench.picture build/picture/events.jsonl .assets/demo.svg
 
 # Tests with real processes two at a time: some of them count seconds.
 test: $(READY)

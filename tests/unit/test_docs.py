@@ -39,7 +39,8 @@ def test_whole_files_in_it_save_checkpoints(page):
     for text in re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL):
         file = tomllib.loads(text)
         if file.keys() & {"model", "torchtitan"} and "monarch" in file:
-            assert file["checkpoint"]["enable"] is True
+            by_default = file["monarch"].get("scheduler", "local") != "local" or "model" in file.get("torchtitan", {})
+            assert file.get("checkpoint", {}).get("enable", by_default)
 
 
 def test_readme_stays_short():
