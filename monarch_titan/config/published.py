@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import titan, upstream
+from monarch_titan.control import timeouts
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, nested, stack
 from monarch_titan.options.overlay import apply
@@ -63,7 +64,7 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
     """Return the settings that ``given`` lacks. ``build`` makes a new configuration from options."""
     config = build(given)
     cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
-    offered = [*_training(config, given, cpu=cpu), *_saving(config, cpu=cpu), *_replicas(config, given, cpu=cpu)]
+    offered = [*_training(config, given, cpu=cpu), *_saving(config, cpu=cpu), *_replicas(config, cpu=cpu)]
     rows = [_row(setting) for setting in offered if not _is_set(given, setting[0])]
     if not _is_set(given, "activation_checkpoint"):
         rows.append(_row(_remat(config.monarch, with_settings(given, rows), build, cpu=cpu)))
@@ -129,7 +130,7 @@ def _saving(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
     yield "checkpoint.last_save_in_hf", True, "the final model is exported for transformers"
 
 
-def _replicas(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
+def _replicas(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
     section, outer = config.fault_tolerance, "fault_tolerance.outer_optimizer"
     if not cpu and titan.facts(config).dp_shard == -1:
         yield "monarch.procs_per_host", *_gpus_per_host(config.monarch)
@@ -137,10 +138,15 @@ def _replicas(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) 
         yield "fault_tolerance.enable", False, "a single replica; monarch.num_replicas adds more"
         return
     if not cpu:
-        yield "fault_tolerance.process_group_timeout_ms", 600_000, "replicas exchange gigabytes"
-    if section.semi_sync_method == "diloco" and not (config.torchtitan.train_from_scratch or _is_set(given, outer)):
+        yield (
+            "fault_tolerance.process_group_timeout_ms",
+            1000 * timeouts.LARGE_EXCHANGE_SECONDS,
+            "replicas exchange gigabytes",
+        )
+    uses_sgd = section.semi_sync_method == "diloco" and not section.outer_optimizer.optimizer
+    if uses_sgd and not config.torchtitan.train_from_scratch:
         # DiLoCo's settings apply each update 7 times over the next outer steps, like a 7 times higher learning rate.
-        yield f"{outer}.lr", 1.0, "replicas average their weights"
+        yield f"{outer}.lr", 1.0, "applies the mean update of the replicas"
         yield f"{outer}.momentum", 0.0, "momentum would multiply the learning rate"
 
 
@@ -184,9 +190,13 @@ def _remat(
 
 def _rank_memory(monarch: Monarch, *, cpu: bool) -> int | None:
     """Return the bytes that a rank can use, or None for an unknown GPU."""
-    from monarch_titan.estimate.throughput import capacity, local_gpu
+    import torch
 
-    if gpu := monarch.target_gpu or (monarch.scheduler == "local" and not cpu and local_gpu()):
-        return capacity(gpu)
+    from monarch_titan.estimate.throughput import capacity
+
+    if monarch.target_gpu:
+        return capacity(monarch.target_gpu)
+    if monarch.scheduler == "local" and upstream.accelerator() == "cuda":
+        return torch.cuda.get_device_properties(0).total_memory
     ranks = (monarch.num_replicas + monarch.spares) * monarch.ranks_per_replica
     return psutil.virtual_memory().total // max(1, ranks) if cpu else None

@@ -59,6 +59,17 @@ def test_options_of_the_user_take_precedence(tiny):
     assert not {LR, REMAT, "training.seq_len", "training.local_batch_size"} & {row.new for row in result.settings}
 
 
+def test_changing_the_outer_rate_does_not_turn_on_momentum(tiny):
+    config = loaded("monarch.num_replicas=2", "fault_tolerance.outer_optimizer.lr=0.9").config
+    assert config.fault_tolerance.outer_optimizer.momentum == 0
+
+
+def test_mixture_replaces_the_default_text(tiny):
+    result = loaded("data.sources=[{path:a.txt,weight:3},{path:b.txt,weight:1}]")
+    assert len(result.config.dataloader.sources) == 2
+    assert "dataloader.dataset" not in {row.new for row in result.settings}
+
+
 def test_training_from_scratch_gets_a_higher_rate_and_outer_momentum(tiny):
     continued = loaded("monarch.num_replicas=2").config
     new = loaded("monarch.num_replicas=2", "torchtitan.train_from_scratch=true").config
