@@ -168,6 +168,9 @@ COPY_HOLD_SECONDS = 120.0
 """Time that a job keeps its other hosts after the loss of one, so that new hosts can fetch the copies in their memory.
 Only with ``monarch.recovery.copies``."""
 
+FINAL_SAVE_SECONDS = 3600.0
+"""Time for which the final checkpoint is retried, for example on a full disk."""
+
 ALIGN_SECONDS = 600.0
 """Timeout for bringing all replicas to the same outer step at the end of a run, healing included."""
 

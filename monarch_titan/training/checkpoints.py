@@ -47,6 +47,7 @@ from monarch_titan.control.checkpoints import (
     write_positions,
 )
 from monarch_titan.control.events import WriteFailed
+from monarch_titan.control.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.titan.export import Export
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.tensors import on_all_ranks
@@ -57,8 +58,8 @@ if TYPE_CHECKING:
 # The key of our state, next to TorchTitan's "train_state", "optimizer", "lr_scheduler" and "dataloader".
 REPLICA = "replica"
 
-FINAL_SAVE_SECONDS, RETRY_SECONDS = 3600.0, 20.0
-"""Time limit for retrying the final checkpoint, and the pause between attempts."""
+RETRY_SECONDS = 20.0
+"""Pause between two attempts to write the final checkpoint."""
 
 MIN_FREE_BYTES = 2**16
 """A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""

@@ -114,7 +114,7 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def slurm(folder: Path, nodes: int, gpus: int = 0) -> Generator[Cluster]:
+def slurm(folder: Path, nodes: int, gpus: int = 0, size: str = "CPUs=1 RealMemory=4000") -> Generator[Cluster]:
     """Yield an idle cluster with ``gpus`` per node. SLURM's name for the host n0 is node-0, and so on."""
     folder.mkdir()
     cluster = Cluster(folder, nodes)
@@ -125,7 +125,7 @@ def slurm(folder: Path, nodes: int, gpus: int = 0) -> Generator[Cluster]:
     known = [("localhost", "127.0.0.1"), (CONTROLLER, address()), *zip(hostnames, places, strict=True)]
     hosts.write_text("".join(f"{place} {name}\n" for name, place in known))
     described = [
-        f"NodeName={name} NodeHostname={hostname} NodeAddr={place} CPUs=1 RealMemory=4000 State=UNKNOWN"
+        f"NodeName={name} NodeHostname={hostname} NodeAddr={place} {size} State=UNKNOWN"
         + (f" Gres=gpu:{gpus}" if gpus else "")
         for name, hostname, place in zip(names, hostnames, places, strict=True)
     ]

@@ -173,7 +173,7 @@ def test_job_that_can_never_start_is_told_in_one_line(cluster, run_on):
 
 
 def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint(cluster, tmp_path):
-    script = re.search(r"```sh\n(#!/bin/bash.*?)```", (ROOT / "docs/slurm.md").read_text(), re.DOTALL)[1]
+    script = re.search(r"```sh\n(#!/bin/bash.*?)```", (ROOT / "docs/first_job.md").read_text(), re.DOTALL)[1]
     (tmp_path / "controller.sh").write_text(script)
     (tmp_path / "run.toml").write_text(SMALL.read_text())
     options = (
@@ -184,7 +184,8 @@ def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint(cluster,
     program = shlex.join(warmed([sys.executable, "-m", "monarch_titan"]))
     (tmp_path / "monarch-titan").write_text(f'#!/bin/sh\nexec {program} "$@" {shlex.join(options)}\n')
     (tmp_path / "monarch-titan").chmod(0o755)
-    sbatch = ["sbatch", "--wait", "--cpus-per-task=1", "--mem=0", "--output=terminal.txt", "controller.sh"]
+    small = ("--partition=debug", "--cpus-per-task=1", "--mem=0")
+    sbatch = ["sbatch", "--wait", *small, "--output=terminal.txt", "controller.sh"]
     environment = {**cluster.environment, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     with TrainingRun(tmp_path, command=sbatch, namespace=SWITCH, environment=environment) as run:
         for replica in range(2):
