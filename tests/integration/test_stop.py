@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan import Callback
 from monarch_titan.cli import main
 from monarch_titan.control.events import (
     LighthouseStarted,
@@ -98,11 +99,21 @@ def test_stop_and_sigterm_save_in_the_middle_of_a_long_window(tmp_path: Path) ->
         assert len(set(read)) == len(read) == run.events(OuterStep)[-1].seen_batches[shard // 2]
 
 
+class SaveStep3(Callback):
+    """Requests a checkpoint as the order ``SaveNow`` does."""
+
+    def on_step(self) -> None:
+        if self.trainer.step == 2:
+            self.trainer.context.save_now = True
+
+
 def test_run_without_fault_tolerance_saves_before_the_time_limit_of_its_job(tmp_path: Path) -> None:
     options = ("monarch.num_replicas=1", "fault_tolerance.enable=false", "dataloader.batch_seconds=0.2")
+    options += ("monarch.callbacks=['tests.integration.test_stop.SaveStep3']",)
     with TrainingRun(tmp_path, "training.steps=100000", *options, environment=squeue_with_limit(tmp_path)) as run:
-        run.wait_for_step(0, 2)
+        run.wait_for_step(0, 5)
         (tmp_path / "limit").touch()
         assert run.finish(180) == 143, run.terminal()
     assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by the job's time limit"
-    assert (run.folder / f"replica_0/checkpoint/step-{run.events(Step)[-1].step}/seal-0.json").exists()
+    saved = {seal.parent.name for seal in run.folder.glob("replica_0/checkpoint/*/seal-0.json")}
+    assert {"step-3", f"step-{run.events(Step)[-1].step}"} <= saved and "step-4" not in saved

@@ -150,8 +150,8 @@ def test_spare_takes_over_a_folder_and_replicas_join_and_leave(tmp_path):
         assert run.finish() == 128 + signal.SIGTERM, run.terminal()
     run.assert_healed_like_peers()
     assert run.verdict().sound
-    last = run.events(Step)[-1].step
-    assert last in saved_steps(run, 0) & saved_steps(run, 1)
+    assert run.events(OuterStep)[-1].step in saved_steps(run, 0) & saved_steps(run, 1)
+    last = max(event.step for event in run.events(Step) if event.replica == 1)
     curves = EventAccumulator(str(max(run.folder.glob("replica_1/tb/*")))).Reload()
     assert curves.Scalars("loss_metrics/global_avg_loss")[-1].step == last
     assert any(run.folder.glob("tb/**/events.*")), "the tracker of the whole run"
