@@ -251,6 +251,15 @@ class RowsLeftOut(Event):
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class DataEnded(Event):
+    """A replica finished because all shards of the data are trained."""
+
+    replica: int
+    step: int
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class HostsAwaited(Event):
     """A job is waiting for hosts. Logged whenever the reason changes."""
 

@@ -84,9 +84,9 @@ def find_files(path: str | None, options: ReadOptions) -> tuple[list[File], str]
     Token files next to text were probably made from it, so only one of the two is read. The same holds for a compressed
     file next to its uncompressed copy. Raises ConfigError if there is nothing to read, and OSError.
     """
-    known = [(each, kind) for each in list_paths(path, options) if (kind := _format(each))]
-    texts = [(each, kind) for each, kind in known if kind != "tokens"]
-    tokens, note = [(each, kind) for each, kind in known if kind == "tokens"], ""
+    known: list[tuple[str, Format]] = [(each, kind) for each in list_paths(path, options) if (kind := _format(each))]
+    texts = [each for each in known if each[1] != "tokens"]
+    tokens, note = [each for each in known if each[1] == "tokens"], ""
     if tokens and (options.dtype or all(Path(each).stem.lower() == "readme" for each, _ in texts)):
         known = tokens
     elif tokens:

@@ -38,8 +38,7 @@ def _read(path: str, dtype: numpy.dtype | str, offset: int, count: int) -> numpy
 
 def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> Unusable | None:
     """Return the defect of ids that the embedding could not look up."""
-    wrong = ids[(ids < 0) | (ids >= options.vocab_size)] if options.vocab_size is not None else ()
-    if not len(wrong):
+    if options.vocab_size is None or not len(wrong := ids[(ids < 0) | (ids >= options.vocab_size)]):
         return None
     return Unusable(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")
 

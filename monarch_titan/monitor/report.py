@@ -170,7 +170,9 @@ def _failure_count(summary: RunSummary) -> str:
 def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
     """Print the last saved step and the command that continues from it, unwrapped so that it can be copied."""
     saved = saved_step(run_dir)
-    if saved:
+    if summary.data_ended:
+        console.print(f"All data is trained. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
+    elif saved:
         if (command := continue_command(run_dir, saved, summary)) is None:
             more = ", with more training.steps" if saved >= summary.steps else ""
             console.print(f"Saved at step {saved}. To continue, start the same Python program again{more}")

@@ -160,6 +160,7 @@ class RunSummary:
         """Outer steps committed before the checkpoint that this run continued from."""
         self._rows_left_out: set[int] = set()
         self._more_left_out = 0
+        self.data_ended = False
         self.lighthouse_failures = 0
         self.notes: list[Note] = []
         self._start = started.time if started else None
@@ -301,6 +302,8 @@ class RunSummary:
                 self._add_step(event)
             case events.Validation():
                 self._validations.add(event.replica, event.step, event.loss)
+            case events.DataEnded():
+                self.data_ended = True
             case events.RowsLeftOut():
                 self._add_left_out(event)
             case events.Quorum():

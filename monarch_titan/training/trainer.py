@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Self
 import torch.distributed as dist
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.events import RowsLeftOut, TrainerFinished, WriteFailed
+from monarch_titan.control.events import DataEnded, RowsLeftOut, TrainerFinished, WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.titan.port import BuildShard, Hooks
@@ -287,6 +287,8 @@ class MonarchTrainer(titan.Trainer):
         outer_step, state = 0, ""
         if self.membership is not None:
             outer_step, state = self.membership.manager.current_step(), self.membership.sync.digest()
+            if context.rank == 0 and all(self.membership.seen.ended):
+                context.report(DataEnded(replica=context.replica, step=self.step))
         context.report(TrainerFinished(**context.ids(), step=self.step, outer_step=outer_step, state=state))
 
     def close(self) -> None:

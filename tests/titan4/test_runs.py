@@ -229,6 +229,7 @@ def test_replicas_train_until_the_longer_shard_ends(tmp_path, method):
     last = run.events(OuterStep)[-1]
     assert (last.seen_batches, last.step) == ([1, 6], {"diloco": 8, "none": 7}[method])
     assert sum(event.tokens for event in run.events(Step)) == 7 * TOKENS
+    assert f"All data is trained. Saved at step {last.step}" in run.terminal()
 
 
 def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):

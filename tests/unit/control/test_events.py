@@ -43,6 +43,7 @@ NAMES = [
     "validation",
     "metrics",
     "rows_left_out",
+    "data_ended",
     "hosts_awaited",
     "hosts_lent",
     "controller_cut_off",
