@@ -20,7 +20,7 @@ STREAMS = 4
 """Parallel TCP connections of a throughput measurement."""
 
 WARMUP_SECONDS, TRANSFER_SECONDS = 0.1, 0.2
-PINGS, PING_SECONDS = 10, 0.05
+MIN_PINGS, MAX_PINGS, PING_SECONDS = 4, 10, 0.1
 BLOCK_BYTES = 2**18
 
 GREETING_BYTES = 2**16
@@ -84,7 +84,7 @@ def measure(peer: Probe, *, timed: bool) -> Link:
     try:
         with peer.connect("echo", LINK_SECONDS) as (connection, _):
             address, trips = connection.getsockname()[0], list[float]()
-            while len(trips) < PINGS and sum(trips) < PING_SECONDS:
+            while len(trips) < (MAX_PINGS if sum(trips) < PING_SECONDS else MIN_PINGS):
                 trips.append(_round_trip(connection))
         streams = [start(lambda: _download(peer)) for _ in range(STREAMS if timed else 0)]
         return Link(local_address=address, latency=min(trips), rate=sum(stream.result() for stream in streams))

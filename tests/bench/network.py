@@ -6,6 +6,7 @@ The hosts are network namespaces, so this needs root. It takes about four minute
 from __future__ import annotations
 
 import argparse
+import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -18,16 +19,34 @@ from tests.bench.common import Tables
 from tests.integration import warm
 from tests.integration.harness import TrainingRun, kill
 from tests.integration.network import INTERFACE, SWITCH, ip, network, shape
-from tests.integration.probe_hosts import FAST, add_fast_network, as_controller, break_link, probe_hosts, sent_bytes
+from tests.integration.probe_hosts import (
+    FAST,
+    add_fast_network,
+    as_controller,
+    break_link,
+    fast_address,
+    probe_hosts,
+    sent_bytes,
+)
 from tests.integration.test_data_network import on_hosts
 
 HOSTS = 32
+
+
+def fix_neighbours(names: list[str]) -> None:
+    """Use static ARP entries. All namespaces share one table, whose 1,024 dynamic entries are too few for all pairs."""
+    hardware = [f"02:00:00:00:00:{number:02x}" for number in range(len(names))]
+    entries = [f"neigh add {fast_address(number)} lladdr {each} dev {FAST}\n" for number, each in enumerate(hardware)]
+    for name, own in zip(names, hardware, strict=True):
+        ip("-n", name, "link", "set", FAST, "address", own)
+        subprocess.run(["ip", "-n", name, "-batch", "-"], input="".join(entries), text=True, check=True)
 
 
 def links(tables: Tables) -> None:
     tables.begin(f"{HOSTS} hosts", "seconds", "result")
     with network(HOSTS, "20mbit") as names:
         add_fast_network(names)
+        fix_neighbours(names)
         for name in names:
             shape(name, FAST, "100mbit")  # two cores can fill 16 such links at once
         with probe_hosts(names) as hosts:
