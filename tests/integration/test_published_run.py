@@ -18,7 +18,7 @@ def published_run(folder, name, *overrides):
     save_model(folder / "source", name)
     (folder / "text.txt").write_text("The quick brown fox jumps over the lazy dog. " * 500)
     train = (sys.executable, "-m", "monarch_titan", "train", "--model", "source", "--data", "text.txt")
-    small = ("dump_folder=run", "training.seq_len=32", "training.local_batch_size=1")
+    small = ("dump_folder=run", "training.seq_len=48", "training.local_batch_size=1")
     return TrainingRun(folder, command=(*train, *small, *overrides))
 
 
@@ -31,7 +31,7 @@ def test_report_loads_the_model_that_two_replicas_trained(tmp_path):
     exported, original = map(reference_logits, (names["generate"].model.name_or_path, tmp_path / "source"))
     trained = titan_model(load(run.folder / "config.toml"), run.folder / "replica_1/checkpoint/step-10")
     assert (titan_logits(trained) - exported).abs().max() < 1e-4
-    assert 1e-3 < (exported - original).norm() / original.norm() < 0.9, "unrelated weights would give 1.4"
+    assert 0.3 < torch.cosine_similarity(exported, original).mean() < 0.999, "trained from the published weights"
 
 
 def test_sharded_experts_return_unchanged_without_a_learning_rate(tmp_path):

@@ -123,6 +123,7 @@ def _published_config(base: Base) -> Any:
         raise ConfigError(f"torchtitan.model: {base.model} cannot be made: {error}") from error
     config = _default_config(spec, _registry(file.module))
     config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
+    config.training.disable_cuda_graphs = True  # as on TorchTitan 0.4; they would rule out expert parallelism
     return config
 
 
