@@ -34,7 +34,7 @@ HOSTS = 32
 
 
 def fix_neighbours(names: list[str]) -> None:
-    """Use static ARP entries. All namespaces share one table, whose 1,024 dynamic entries are too few for all pairs."""
+    """Use static ARP entries. All namespaces share one table, whose default size is too small for all pairs."""
     hardware = [f"02:00:00:00:00:{number:02x}" for number in range(len(names))]
     entries = [f"neigh add {fast_address(number)} lladdr {each} dev {FAST}\n" for number, each in enumerate(hardware)]
     for name, own in zip(names, hardware, strict=True):
