@@ -1,4 +1,4 @@
-# DeepSeek 16B with experts, linear layers and communication in FP8, DiLoCo across 4 replicas of 8 GPUs.
+# DeepSeek 16B in FP8, DiLoCo across 4 replicas of 8 GPUs.
 defaults:
   - model: deepseek_v3_16b
   - replicas: 4x8

@@ -1,4 +1,4 @@
-# DeepSeek-V3 671B with experts, linear layers and communication in FP8, DiLoCo across replicas of 128 or 256 GPUs.
+# DeepSeek-V3 671B in FP8, DiLoCo across 2 replicas of 128 GPUs.
 defaults:
   - model: deepseek_v3_671b
   - replicas: 2x16x8
@@ -11,11 +11,11 @@ defaults:
 
 dump_folder: outputs/deepseek_v3_671b_float8
 parallelism:
-  # One host: the tokens' all-to-all, which nothing hides, stays inside it. Gathering weights goes over the network, but
-  # while other layers compute. TorchTitan's own 2 would gather four times as much.
+  # The tokens' all-to-all cannot overlap with computation, so it stays inside one host. Weights are gathered over the
+  # network while other layers compute. TorchTitan's degree of 2 would gather four times as much.
   expert_parallel_degree: 8
 activation_checkpoint:
-  # Selective keeps both all-to-alls of all 58 expert layers for the backward pass: 167 GB a rank with this batch.
+  # Selective checkpointing would keep both all-to-alls of 58 expert layers: 167 GB per rank with this batch.
   mode: full
 fault_tolerance:
   semi_sync_method: diloco

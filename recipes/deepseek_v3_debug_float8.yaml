@@ -1,4 +1,4 @@
-# DeepSeek-V3 debug model with emulated FP8 linear layers and FP8 communication on a CPU: 2 replicas x 2 ranks.
+# DeepSeek-V3 debug model with emulated FP8 on a CPU: 2 replicas x 2 ranks.
 defaults:
   - model: deepseek_v3_debug
   - replicas: 2x2
@@ -11,7 +11,7 @@ defaults:
 
 dump_folder: outputs/deepseek_v3_debug_float8
 parallelism:
-  expert_parallel_degree: 2  # or no token would leave its rank
+  expert_parallel_degree: 2  # with 1, no token would leave its rank
 fault_tolerance:
   semi_sync_method: diloco
   sync_steps: 20

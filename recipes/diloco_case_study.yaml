@@ -1,4 +1,4 @@
-# The published case study's shape on one machine: 4 replicas x 8 ranks, DiLoCo every 20 steps.
+# The layout of the published case study on a CPU: 4 replicas x 8 ranks.
 defaults:
   - model: llama3_debug
   - replicas: 4x8
@@ -14,7 +14,7 @@ training:
 fault_tolerance:
   semi_sync_method: diloco
   sync_steps: 20
-  process_group_timeout_ms: 120000  # many processes a core: a collective can take tens of seconds,
+  process_group_timeout_ms: 120000  # on shared cores, a collective can take tens of seconds
 monarch:
   lighthouse:
-    heartbeat_timeout_ms: 10000  # and a heartbeat be late by seconds
+    heartbeat_timeout_ms: 10000  # on shared cores, a heartbeat can be seconds late

@@ -10,9 +10,9 @@ defaults:
 
 dump_folder: outputs/gpt_oss_20b_diloco
 training:
-  disable_cuda_graphs: true  # TorchTitan asks for it when experts are parallel
+  disable_cuda_graphs: true  # TorchTitan requires this with expert parallelism
 parallelism:
-  expert_parallel_degree: 8  # 4 of 32 experts on each GPU of a host: tokens travel inside it
+  expert_parallel_degree: 8  # 4 of 32 experts per GPU; tokens stay inside the host
 fault_tolerance:
   semi_sync_method: diloco
   sync_steps: 20

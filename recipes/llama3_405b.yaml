@@ -1,4 +1,4 @@
-# Llama 3.1 405B, DiLoCo across 2 replicas of 128 GPUs.
+# Llama 3.1 405B with FP8 linear layers, DiLoCo across 2 replicas of 128 GPUs.
 defaults:
   - model: llama3_405b
   - replicas: 2x16x8

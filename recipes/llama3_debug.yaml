@@ -1,4 +1,4 @@
-# Llama 3 debug model on a CPU: 3 replicas x 2 ranks, DiLoCo every 20 steps.
+# Llama 3 debug model on a CPU: 3 replicas x 2 ranks.
 defaults:
   - model: llama3_debug
   - replicas: 3x2

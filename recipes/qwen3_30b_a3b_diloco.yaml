@@ -10,9 +10,9 @@ defaults:
 
 dump_folder: outputs/qwen3_30b_a3b_diloco
 training:
-  disable_cuda_graphs: true  # TorchTitan asks for it when experts are parallel
+  disable_cuda_graphs: true  # TorchTitan requires this with expert parallelism
 parallelism:
-  expert_parallel_degree: 8  # 16 of 128 experts on each GPU of a host: tokens travel inside it
+  expert_parallel_degree: 8  # 16 of 128 experts per GPU; tokens stay inside the host
 fault_tolerance:
   semi_sync_method: diloco
   sync_steps: 20

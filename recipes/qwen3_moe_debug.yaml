@@ -11,4 +11,4 @@ dump_folder: outputs/qwen3_moe_debug
 fault_tolerance:
   semi_sync_method: diloco
   sync_steps: 20
-  num_fragments: 4  # the buffer of an outer step is 0.3 GB a replica, not 1.3
+  num_fragments: 4  # shrinks the buffer of an outer step from 1.3 to 0.3 GB per replica

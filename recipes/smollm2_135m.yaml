@@ -1,4 +1,5 @@
-# Continue SmolLM2-135M on your text: 2 replicas on a laptop. All other options are chosen for the model.
+# Continue SmolLM2-135M on your text: 2 replicas on a laptop.
+# Options that are not set here get values that suit the model.
 defaults:
   - model: smollm2_135m
   - replicas: 2x1

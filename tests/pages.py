@@ -1,6 +1,6 @@
 """Pages that say what docstrings say: ``python -m tests.pages`` writes them, and a test compares them.
 
-They list all options, timeouts and rooms.
+They list all options, timeouts, folders and failure messages.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 from monarch_titan.control import timeouts
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+from tests import messages
 from tests.unit.test_imports import LAYERS
 
 ROOT = Path(__file__).parents[1]
@@ -84,7 +85,7 @@ def options() -> str:
 
 def rooms() -> str:
     """A table of the package's folders, from the top down."""
-    lines = ["| room | purpose |", "|---|---|"]
+    lines = ["| folder | purpose |", "|---|---|"]
     for room in (room for layer in LAYERS for room in layer):
         if (file := PACKAGE / room / "__init__.py").exists():
             summary = ast.get_docstring(ast.parse(file.read_text())).splitlines()[0]
@@ -121,7 +122,13 @@ def timeout_page() -> str:
     return "\n".join([*lines, ""])
 
 
-PAGES = {"timeouts.md": timeout_page, "options.md": options, "architecture.md": architecture}
+def errors() -> str:
+    """``docs/errors.md``, with a new row for each unlisted failure message. Its advice is written on the page."""
+    page = (ROOT / "docs" / "errors.md").read_text()
+    return page + "".join(f"| `{_sentences(message)}` |  |\n" for message in messages.unlisted(page))
+
+
+PAGES = {"timeouts.md": timeout_page, "options.md": options, "architecture.md": architecture, "errors.md": errors}
 
 if __name__ == "__main__":
     for name, page in PAGES.items():

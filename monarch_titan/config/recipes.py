@@ -1,8 +1,8 @@
 """Recipes: named, complete configurations that Hydra composes from small YAML files.
 
-A recipe is ``NAME.yaml``, documented in ``NAME.md``. A group is a folder beside the recipes, and each YAML file in it
-is an option. The recipe's defaults list selects one option per group; ``group=option`` selects another. The result is
-loaded like the content of a TOML file.
+A recipe is ``NAME.yaml``. A group is a folder beside the recipes, and each YAML file in it is an option. The recipe's
+defaults list selects one option per group; ``group=option`` selects another. The result is loaded like the content of a
+TOML file.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Recipe:
     name: str
     path: Path
     page: Path | None
-    """The page with its requirements and expected results."""
+    """The optional page ``NAME.md`` beside a user's recipe."""
     summary: str
     """The heading of the page, or else the first comment of the YAML file."""
 

@@ -192,7 +192,7 @@ class RunMetrics:
         yield _gauge("last_commit_timestamp_seconds", "Time of the last committed outer step", self._last_commit)
         for name, text, histogram in (
             ("outer_step_seconds", "Duration of committed outer steps, seen by each replica", self._outer_steps),
-            ("recovery_seconds", "Time from a failure to the replica's next committed outer step", self._recoveries),
+            ("recovery_seconds", "Time from a failure until the replica has recovered", self._recoveries),
         ):
             yield HistogramMetricFamily(f"monarch_titan_{name}", text, histogram.buckets, histogram.sum)
 

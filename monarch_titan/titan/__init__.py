@@ -1,4 +1,4 @@
-"""The only room that imports TorchTitan or reads its options by name.
+"""The only folder that imports TorchTitan or reads its options by name.
 
 Other rooms use the names below, as ``titan.facts(config)``, and the types of ``port.py``. Each name is imported on
 first use, because TorchTitan takes seconds to load. A folder per version provides them: ``v3``, ``v4``.

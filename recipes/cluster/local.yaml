@@ -1,4 +1,4 @@
 # @package _global_
-# This machine.
+# All replicas on this host.
 monarch:
   scheduler: local

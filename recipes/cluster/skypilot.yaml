@@ -1,4 +1,4 @@
 # @package _global_
-# Hosts from a cloud, by SkyPilot.
+# Cloud hosts from SkyPilot.
 monarch:
   scheduler: skypilot

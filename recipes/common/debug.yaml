@@ -1,10 +1,10 @@
 # @package _global_
-# Small enough for two CPU cores, and nothing to download.
+# Settings for two CPU cores, without downloads.
 hf_assets_path: byte_tokenizer
 training:
-  steps: 60  # three outer steps, so that a replica that is lost in the middle is back before the end
+  steps: 60  # three outer steps, so that a failed replica can return before the end
   seq_len: 128
   local_batch_size: 2
-  disable_cuda_graphs: true  # there are none on a CPU, and expert parallelism refuses to go with them
+  disable_cuda_graphs: true  # CPUs have no CUDA graphs, and expert parallelism requires them to be off
 comm:
-  trace_buf_size: 0  # the flight recorder's buffer, for each of many processes on one machine
+  trace_buf_size: 0  # no flight recorder: each of the many processes would keep a buffer

@@ -1,4 +1,4 @@
 # @package _global_
-# English web text, streamed over the network while it trains.
+# English web text, streamed from the internet during training.
 dataloader:
   dataset: c4

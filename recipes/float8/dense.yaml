@@ -1,5 +1,5 @@
 # @package _global_
-# Matrix products of linear layers in FP8 in a model without experts: needs what float8/linear.yaml needs.
+# FP8 linear layers for a model without experts. See linear.yaml for the requirements.
 torchtitan:
   converters:
     float8_linear:

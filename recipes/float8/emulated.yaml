@@ -1,5 +1,5 @@
 # @package _global_
-# Linear layers round to FP8 and multiply in float32: slower than without, but on any machine. Needs torchao.
+# Linear layers round to FP8 and multiply in float32. This is slow, but needs only torchao and no GPU.
 torchtitan:
   converters:
     float8_linear:

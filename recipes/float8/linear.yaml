@@ -1,7 +1,7 @@
 # @package _global_
-# Matrix products of linear layers in FP8: NVIDIA from Ada and Hopper on, AMD from MI300 on, and torchao.
+# FP8 linear layers. They need torchao and at least NVIDIA Ada or Hopper, or AMD MI300.
 torchtitan:
   converters:
     float8_linear:
-      # The head and the routers stay in bfloat16: errors there choose other tokens and other experts.
+      # The head and the routers stay in bfloat16: rounding there would change the choice of tokens and experts.
       filter_fqns: [lm_head, router.gate]

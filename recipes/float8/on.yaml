@@ -1,5 +1,5 @@
 # @package _global_
-# Matrix products of linear layers and of experts in FP8: needs what float8/linear.yaml needs.
+# FP8 linear layers and experts. See linear.yaml for the requirements.
 defaults:
   - linear
 torchtitan:

@@ -1,2 +1,2 @@
 # @package _global_
-# Messages in the dtype of what they carry.
+# Tensors are sent in their own dtype.

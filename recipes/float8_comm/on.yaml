@@ -1,5 +1,5 @@
 # @package _global_
-# All that a mixture of experts sends in FP8: FSDP's messages, tokens to their experts, and what replicas exchange.
+# FP8 for FSDP, expert dispatch and the exchange between replicas.
 defaults:
   - sharded
 float8_comm:

@@ -1,5 +1,5 @@
 # @package _global_
-# What FSDP exchanges inside a replica in FP8; norms, routers, embeddings and the head as they are.
+# FP8 for FSDP's all-gather and reduce-scatter, except for norms, routers, embeddings and the head.
 float8_comm:
   all_gather: true
   reduce_scatter: true

@@ -1,8 +1,8 @@
 # @package _global_
 # Llama 3.1 405B, with the options of TorchTitan's llama3_405b.
 #
-# That function itself makes the model in FP8 while it is read, for which torchao and a GPU must be there. So the model
-# goes into the function of the next smaller one, and FP8 is left to the group float8.
+# That function converts the model to FP8 when it is called, which needs torchao and a GPU. This file therefore uses
+# the 70B function with the 405B model, and leaves FP8 to the group float8.
 torchtitan:
   module: llama3
   config: llama3_70b
@@ -19,4 +19,4 @@ training:
   steps: 3000
   local_batch_size: 2
 compile:
-  enable: true  # without asynchronous tensor parallelism, which TorchTitan adds: untried here
+  enable: true  # TorchTitan also sets enable_async_tensor_parallel, which is untested with replicas

@@ -1,5 +1,5 @@
 # @package _global_
-# 4 replicas of 8 ranks on one host: 32 ranks.
+# 4 replicas of 8 ranks, each replica on one host: 32 ranks.
 monarch:
   num_replicas: 4
   hosts_per_replica: 1

@@ -18,7 +18,7 @@ from monarch_titan.control.events import OuterStep, RunFinished, Step
 from tests.bench.common import Tables, events, monarch
 from tests.bench.curves import draw, smoothed
 
-PICTURES = Path(__file__).parents[2] / "recipes"
+PICTURES = Path(__file__).parents[2] / ".assets"
 SHARED = [
     "monarch.num_replicas=2",
     "monarch.procs_per_host=2",

@@ -95,7 +95,7 @@ def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
 def test_loss_of_two_replicas_falls_on_real_text(tmp_path: Path) -> None:
     replicas = ("monarch.num_replicas=2", "training.steps=40", "training.seq_len=64", "training.local_batch_size=2")
     validates = ["validator.enable=true", "validator.freq=20", "validator.steps=2"]
-    validates += ["validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={ROOT / 'recipes'}"]
+    validates += ["validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={ROOT / 'docs'}"]
     with TrainingRun(tmp_path, *replicas, *validates) as run:
         assert run.finish() == 0, run.terminal()
         for replica in (0, 1):

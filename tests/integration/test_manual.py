@@ -45,7 +45,7 @@ def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
         "checkpoint.enable=true",
         "checkpoint.last_save_model_only=true",
         *("validator.enable=true", "validator.freq=2", "validator.steps=1", "validator.dataloader.dataset=local_text"),
-        f"validator.dataloader.dataset_path={ROOT / 'recipes'}",
+        f"validator.dataloader.dataset_path={ROOT / 'docs'}",
         "monarch.shard_validation=true",
     )
     with TrainingRun(tmp_path, *options, *SMALL, config=tmp_path / "my.toml") as run:

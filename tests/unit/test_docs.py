@@ -6,9 +6,11 @@ import tomllib
 
 import pytest
 
+from tests import messages
 from tests.pages import PAGES, ROOT
 
 MANUAL = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").glob("*.md")])
+MANUAL += [ROOT / "recipes" / "README.md", ROOT / "kernels" / "README.md"]
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -41,6 +43,23 @@ def test_whole_files_in_it_save_checkpoints(page):
         if file.keys() & {"model", "torchtitan"} and "monarch" in file:
             by_default = file["monarch"].get("scheduler", "local") != "local" or "model" in file.get("torchtitan", {})
             assert file.get("checkpoint", {}).get("enable", by_default)
+
+
+def test_every_failure_message_has_advice():
+    rows = [row for row in PAGES["errors.md"]().splitlines() if re.search(r"\| *\|$", row)]
+    assert rows == [], "run python -m tests.pages, and write the advice in docs/errors.md"
+    assert "the lighthouse cannot be started: ..." in messages.unlisted("")
+
+
+def test_quoted_messages_are_in_the_code():
+    page = (ROOT / "docs" / "errors.md").read_text()
+    assert messages.outdated(page + "| `a removed message` | advice |") == ["a removed message"]
+
+
+def test_failure_messages_are_told_apart_from_other_strings():
+    source = """'docstring'; print('note'); self._fail(f'rank {n} broke'); Failure(cause='full'); x = 'it hung: a'"""
+    failures = {"rank ... broke", "full", "it hung: a"}
+    assert messages.scan(source) == (failures | {"note"}, failures)
 
 
 def test_readme_stays_short():

@@ -18,7 +18,7 @@ from monarch_titan.errors import ConfigError
 
 ROOT = Path(__file__).parents[2]
 PUBLISHED = sorted(path.stem for path in (ROOT / "recipes").glob("*.yaml"))
-PAGES = sorted((ROOT / "recipes").glob("*.md"))
+PAGE = ROOT / "recipes" / "README.md"
 GLOBAL = "# @package _global_\n"
 
 
@@ -120,28 +120,27 @@ def test_replicas_are_what_the_option_says(option):
 
 
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_page_has_the_command(name):
-    page = (ROOT / "recipes" / f"{name}.md").read_text()
-    assert re.search(rf"^monarch-titan train {name}( |$)", page, re.M)
-    assert "## Measured, and not" in page
+def test_page_has_the_layout(name):
+    layout = re.search(rf"^\| `{name}` .*?\| (\d+) x (?:(\d+) x )?(\d+) \|", PAGE.read_text(), re.M).groups("1")
+    monarch = published(name)["monarch"]
+    assert layout == tuple(str(monarch[key]) for key in ("num_replicas", "hosts_per_replica", "procs_per_host"))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_page_names_no_option_that_does_not_exist(page):
+def test_page_names_no_option_that_does_not_exist():
     known = {path.parent.name: set() for path in (ROOT / "recipes").glob("*/*.yaml")}
     for group, options in known.items():
         options.update(path.stem for path in (ROOT / "recipes" / group).glob("*.yaml"))
-    named = re.findall(rf"(?<![\w.])({'|'.join(known)})=(\w+)", page.read_text())
+    named = re.findall(rf"(?<![\w.])({'|'.join(known)})=(\w+)", PAGE.read_text())
     assert [(group, option) for group, option in named if option not in known[group] | {"ours"}] == []
 
 
 def test_index_has_every_recipe():
-    rows = re.findall(r"^\| \[(\w+)\]\(\1\.md\)", (ROOT / "recipes/README.md").read_text(), re.M)
+    rows = re.findall(r"^\| `(\w+)` \| \d", PAGE.read_text(), re.M)
     assert sorted(rows) == PUBLISHED
 
 
 def test_example_of_the_index_composes(write):
-    (example,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "recipes/README.md").read_text(), re.S)
+    (example,) = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(), re.S)
     write("mine.yaml", example)
     tree = compose("mine", {"cluster": "local"})
     assert (tree["torchtitan"]["config"], tree["dump_folder"]) == ("llama3_8b", "outputs/mine")
@@ -161,11 +160,10 @@ def test_everything_comes_inside_the_wheel():
     assert (package / "recipes").resolve() == ROOT / "recipes"
 
 
-def test_list_has_names_pages_and_summaries():
+def test_list_has_names_and_summaries():
     found = available()
     assert [recipe.name for recipe in found] == PUBLISHED
-    assert all(recipe.page == recipe.path.with_suffix(".md") and recipe.summary for recipe in found)
-    assert not any(recipe.summary.startswith("#") for recipe in found)
+    assert all(recipe.path.read_text().startswith(f"# {recipe.summary}\n") for recipe in found)
 
 
 # Composition ---------------------------------------------------------------------------------------------------------
@@ -270,6 +268,12 @@ def test_own_option_for_a_published_recipe_and_published_options_for_an_own_one(
         "monarch": {"num_replicas": 4, "hosts_per_replica": 1, "procs_per_host": 8},
         "dump_folder": "/scratch",
     }
+
+
+def test_heading_of_an_own_page_is_the_summary(write):
+    write("mine.yaml", "# The comment.\nx: 1\n")
+    page = write("mine.md", "# The heading\n\nText.\n")
+    assert [(each.page, each.summary) for each in available() if each.name == "mine"] == [(page, "The heading")]
 
 
 def test_own_recipe_without_a_page(write):
