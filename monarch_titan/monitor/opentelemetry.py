@@ -82,6 +82,8 @@ class Spans:
                 self._start(event)
             case events.OuterStep():
                 self._add_outer_step(event)
+            case events.ReplicaRejoined():
+                self._add_recoveries(event)
             case events.RunFinished():
                 self._end(event)
 
@@ -112,8 +114,12 @@ class Spans:
         }
         error = None if event.committed else event.error or "not committed"
         self._add("outer step", event.time - event.seconds, event.time, attributes, error)
+        if event.committed:
+            self._add_recoveries(event)
+
+    def _add_recoveries(self, event: events.OuterStep | events.ReplicaRejoined) -> None:
         for failure in self._summary.replicas[event.replica].failures:
-            if event.committed and failure.back == event.time:
+            if failure.back == event.time:
                 self._add_recovery(failure, event.time)
 
     def _add_recovery(self, failure: Failure, end: float, error: str | None = None) -> None:

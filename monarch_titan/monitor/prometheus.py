@@ -144,13 +144,18 @@ class RunMetrics:
                 if event.committed:
                     self._last_commit = event.time
                     self._outer_steps.add(event.seconds)
-                    for failure in self._run.replicas[event.replica].failures:
-                        if failure.back == event.time:
-                            self._recoveries.add(failure.recovery_seconds or 0.0)
+                    self._count_recoveries(event)
+            case events.ReplicaRejoined():
+                self._count_recoveries(event)
             case events.ReplicaSlow():
                 self._slow[event.replica] += 1
             case events.RunEnding():
                 self._ending = True
+
+    def _count_recoveries(self, event: events.OuterStep | events.ReplicaRejoined) -> None:
+        for failure in self._run.replicas[event.replica].failures:
+            if failure.back == event.time:
+                self._recoveries.add(failure.recovery_seconds or 0.0)
 
     def _scale(self, replicas: int) -> None:
         """Update the counts. Events give only the initial minimum; if it was a majority, assume it stays one."""

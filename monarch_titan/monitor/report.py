@@ -127,7 +127,7 @@ def _cause_cell(count: int, cause: str) -> str:
 
 
 def _recovery(failures: list[Failure], summary: RunSummary) -> str:
-    """Seconds from fault to the next committed outer step, as a range for several failures of one cause."""
+    """Seconds from fault to recovery, as a range for several failures of one cause."""
     seconds = [failure.recovery_seconds for failure in failures if failure.recovery_seconds is not None]
     if not seconds:
         return "not yet" if summary.finished is None else "never"

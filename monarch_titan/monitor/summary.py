@@ -88,7 +88,7 @@ class Failure:
 
     @property
     def recovery_seconds(self) -> float | None:
-        """Seconds from the fault to the replica's next committed outer step; None while it has not come back."""
+        """Seconds from the fault until the replica has rejoined its peers; None while it has not come back."""
         return None if self.back is None else max(0.0, self.back - self.since)
 
 

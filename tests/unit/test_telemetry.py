@@ -25,7 +25,9 @@ from monarch_titan.config.notes import trace_protocol_notes
 from monarch_titan.control.events import (
     OuterStep,
     ReplicaFailed,
+    ReplicaRejoined,
     ReplicaSlow,
+    ReplicaStarted,
     RunEnding,
     RunFinished,
     RunStarted,
@@ -389,6 +391,17 @@ def test_a_run_is_one_trace():
     assert recovery.attributes["monarch_titan.cause"] == "killed by SIGKILL"
     assert recovery.attributes["monarch_titan.replica"] == 1
     assert seconds(recovery) == pytest.approx(5.9)
+
+
+def test_recovery_within_a_window_has_one_sample_and_one_span(after):
+    def change(event):
+        yield event
+        if isinstance(event, ReplicaStarted) and event.attempt == 1:
+            yield ReplicaRejoined(time=START + 20, replica=1, outer_step=1, step=36, source=0)
+
+    values = after(with_changes(change))
+    assert (values["recovery_seconds_count",], values["recovery_seconds_sum",]) == (1, pytest.approx(3))
+    assert [seconds(span) for span in spans_of(with_changes(change)) if span.name == "recovery"] == [pytest.approx(3)]
 
 
 def test_what_went_wrong_is_an_error():
