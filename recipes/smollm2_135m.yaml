@@ -15,3 +15,5 @@ fault_tolerance:
   sync_steps: 20
 monarch:
   min_replicas: 1  # one replica continues while the other restarts
+  recovery:
+    copy_interval: 0  # a laptop has no memory for copies of the state

@@ -114,6 +114,7 @@ def compare(options: argparse.Namespace, folder: Path) -> None:
         *(f"torchtitan.model={options.model}", f"dataloader.dataset_path={folder}/train.jsonl", f"dump_folder={run}"),
         *(f"training.steps={steps}", f"training.seq_len={SEQ_LEN}", "training.local_batch_size=1"),
         *("monarch.num_replicas=2", f"monarch.faults.schedule={kills}"),
+        *options.set,
     ]
     config = load_given(find(None, overrides)).config
     source, held_out = config.hf_assets_path, batches(config, folder / "held_out.jsonl", HELD_OUT_BATCHES, 1)
@@ -149,6 +150,7 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M")
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--threads", type=int, default=2, help="threads of the Trainer; each replica has one")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="option of the run")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="empty folder in which the runs are kept")
     parser.add_argument("--job", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()

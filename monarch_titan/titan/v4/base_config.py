@@ -153,7 +153,8 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     """Return a configuration with the model and the tokenizer of ``torchtitan.model``, for local text."""
     file = Architecture(folder := model_folder(base))
     attention = "varlen" if file.module == "gpt_oss" else "flex"
-    choices = {"seq_len": Function().seq_len, "parallelism": ParallelismConfig(), "attn_backend": attention} | choices
+    own: dict[str, Any] = {"seq_len": Function().seq_len, "parallelism": ParallelismConfig(), "attn_backend": attention}
+    choices = own | choices
     template = _model(f"torchtitan.models.{file.module}", "debugmodel", {"parallelism": choices["parallelism"]})
     try:
         model = published.model_config(template, file, **choices)
