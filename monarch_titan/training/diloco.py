@@ -306,7 +306,10 @@ class OuterSync:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state to checkpoint: position in the window, global parameters and outer optimizer."""
-        state = {"steps": self._steps, "contributes": [fragment.contributes for fragment in self.fragments]}
+        state: dict[str, Any] = {
+            "steps": self._steps,
+            "contributes": [fragment.contributes for fragment in self.fragments],
+        }
         state["fragment_steps"] = [fragment.steps for fragment in self.fragments]
         state["skipped_steps"] = [fragment.skipped for fragment in self.fragments]
         for fragment in self.fragments:

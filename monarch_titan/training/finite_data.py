@@ -10,12 +10,12 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-import warnings
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.training.gradients import GradientSync, NoGradients
+from monarch_titan.training.healing import advance_schedule
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
@@ -45,12 +45,12 @@ class FiniteData:
                     context.idle = True
             self._empty_step(train)
         except NoGradients:
-            self._advance_schedule()
+            advance_schedule(self._trainer)
 
     def _empty_step(self, train: Callable[[Iterator[Any]], None]) -> None:
         if not isinstance(sync := self._membership.sync, GradientSync):
             self._membership.context.progress.ignore_step()
-            self._advance_schedule()
+            advance_schedule(self._trainer)
             return
         # Applying the peers' gradients takes a whole step of TorchTitan's, so any batch is trained with weight 0.
         weight, sync.weight = sync.weight, 0.0
@@ -78,8 +78,3 @@ class FiniteData:
             if not on_all_ranks(batch is not None, self._trainer.device):
                 raise self._trainer.DataExhausted
             yield batch
-
-    def _advance_schedule(self) -> None:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
-            self._trainer.lr_schedulers.step()

@@ -6,6 +6,7 @@ the replica. A saved state shares the trainer's memory: the transport copies it.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -131,3 +132,11 @@ def optimizer_tensors(trainer: titan.Trainer) -> list[torch.Tensor]:
         for _, value in sorted(optimizer.state.get(parameter, {}).items())
         if isinstance(value, torch.Tensor)
     ]
+
+
+def advance_schedule(trainer: titan.Trainer, steps: int = 1) -> None:
+    """Move the learning-rate schedule past steps that this replica has not trained."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+        for _ in range(steps):
+            trainer.lr_schedulers.step()

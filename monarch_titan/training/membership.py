@@ -104,7 +104,7 @@ class Membership:
         trainer = self.trainer
         for _ in range(min(self._steps_cut - self.seen.agreed.steps_cut, self._facts.steps - trainer.step)):
             trainer.step += 1
-            trainer.lr_schedulers.step()
+            healing.advance_schedule(trainer)
 
     def catch_up(self) -> None:
         """Heal from a peer if this replica has no state: within the peers' window, or else in their next quorum.

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import time
-import warnings
 from collections.abc import Callable
 from http.client import HTTPException
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -220,10 +219,7 @@ class Rejoin:
             return
         self._sync.count_steps(steps, trained=False)
         self._trainer.step = step
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
-            for _ in range(steps):
-                self._trainer.lr_schedulers.step()
+        healing.advance_schedule(self._trainer, steps)
 
 
 def _has_left(peer: PeerStatus | None, outer_step: int) -> bool:

@@ -9,8 +9,7 @@ import pytest
 from tests import messages
 from tests.pages import PAGES, ROOT
 
-MANUAL = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").glob("*.md")])
-MANUAL += [ROOT / "recipes" / "README.md", ROOT / "kernels" / "README.md"]
+MANUAL = sorted(page for folder in (".", "docs", "recipes", "kernels") for page in (ROOT / folder).glob("*.md"))
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -68,3 +67,13 @@ def test_readme_stays_short():
 
 def test_every_option_is_described():
     assert [row for row in PAGES["options.md"]().splitlines() if row.endswith("|  |")] == []
+
+
+def test_manual_stays_short():
+    assert sum(len(page.read_text().splitlines()) for page in MANUAL) <= 2500
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_page_avoids_vague_phrases(page):
+    phrases = r"\b(?:whoever|somebody|nobody|of which|is begun|anew|goes on|go on|those that)\b"
+    assert re.findall(phrases, " ".join(page.read_text().split()), re.IGNORECASE) == []
