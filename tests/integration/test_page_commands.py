@@ -1,0 +1,84 @@
+"""Runs the shell blocks of each page in bash, in order, with smaller runs. ``test_first_job.py`` covers its page."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.harness import TrainingRun
+from tests.integration.warm import warmed
+from tests.shell_blocks import FIRST_JOB, PAGES, ROOT, Block, write_inputs, write_program, write_toml
+
+pytestmark = pytest.mark.integration
+
+PROGRAMS = {"monarch-titan", "torchrun", "source"}
+"""Programs that stay on this host, besides ``make demo``. A block with another one needs a reason."""
+
+SMALL = "training.seq_len=32 training.local_batch_size=1"
+LAYOUT = "monarch.procs_per_host=1 monarch.recovery.hang_timeout_seconds=180"
+SHORT = "training.steps=4 fault_tolerance.sync_steps=2"
+CHAOS = "--minutes 0.02 monarch.faults.seed=2 checkpoint.enable=true"
+"""With checkpoints, the stop commits an outer step, which the verdict requires, however slow the host is."""
+OVERRIDES = {
+    "README.md": "training.steps=30 fault_tolerance.sync_steps=10",
+    "docs/checkpoints.md": "monarch.num_replicas=1",
+}
+"""Replaces ``SHORT`` on pages whose step numbers matter."""
+
+
+def write_programs(folder: Path, overrides: str) -> None:
+    """Write an environment whose programs start warm and append the overrides."""
+    program = shlex.join(warmed([sys.executable, "-m", "monarch_titan"]))
+    script = f"""case $1 in
+        train | demo) exec {program} "$@" {SMALL} {LAYOUT} {overrides};;
+        chaos) exec {program} "$@" {SMALL} {LAYOUT} {overrides} {CHAOS};;
+        *) exec {program} "$@";;
+    esac"""
+    write_program(folder / "monarch-titan", script)
+    write_program(folder / "torchrun", f'exec {shlex.quote(sys.executable)} -m torch.distributed.run "$@" {SMALL}')
+    make = shlex.join([str(shutil.which("make")), f"--file={ROOT / 'Makefile'}", "VENV=.venv", "READY="])
+    write_program(folder / "make", f'MAKEFLAGS= exec {make} "$@"')  # without READY, it installs nothing
+    (folder / "activate").touch()
+
+
+def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
+    for words in block.commands():
+        starts_jobs = {"train", "chaos", "check"} & set(words) and "--dry-run" not in words
+        remote = starts_jobs and re.search(r"\b(scheduler|cluster) ?=", block.toml + " ".join(words))
+        local = (words[0] in PROGRAMS or words == ["make", "demo"]) and not remote
+        assert local, f"start the block of `{shlex.join(words)}` with '# Not run in CI: needs ... .'"
+    write_toml(folder, block)
+    write_programs(folder / ".venv/bin", overrides)
+    proxies = dict.fromkeys(("https_proxy", "HTTPS_PROXY"), "http://127.0.0.1:1")  # so that a download fails
+    environment = {"PATH": f"{folder}/.venv/bin:{os.environ['PATH']}", **proxies}
+    with TrainingRun(folder, command=["bash", "-euxo", "pipefail", "-c", block.text], environment=environment) as run:
+        assert run.finish() == 0, run.terminal()
+
+
+@pytest.mark.parametrize(
+    "page", [page for page, blocks in PAGES.items() if page != FIRST_JOB and not all(each.excused for each in blocks)]
+)
+def test_blocks_run(page: str, tmp_path: Path) -> None:
+    write_inputs(tmp_path)
+    for block in PAGES[page]:
+        if not block.excused:
+            run_block(block, tmp_path, OVERRIDES.get(page, SHORT))
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("monarch-titan report missing; monarch-titan --version", "error: .*missing"),
+        ("unknown-program", "Not run in CI"),
+        ("monarch-titan train missing.toml monarch.scheduler=slurm", "Not run in CI"),
+    ],
+)
+def test_block_that_cannot_run_fails(text: str, message: str, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=message):
+        run_block(Block(text), tmp_path)
