@@ -212,6 +212,9 @@ class Controller:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""
         if self._released or self._fatal is not None or self._barrier.early:
             raise Refused("the run is already ending.")
+        if replicas > 1 and not self._has_state and all(record.replica is None for record in self._records):
+            # With peers it would wait to heal from them instead of loading its checkpoint.
+            raise Refused("the only replica is restarting; scale again when it has started.")
         answer = self._scaling.to(replicas, reason)
         if replicas > 1:
             self._launcher.find_checkpoint = None

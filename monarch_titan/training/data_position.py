@@ -221,6 +221,7 @@ class Batches:
             known: returns positions that arrive during a long replay, as from a controller that was away.
         """
         if count == self.drawn:
+            self.began = count
             return
         self._marks = {mark: state for mark, state in self._marks.items() if mark <= count}
         if not self._marks:

@@ -224,6 +224,15 @@ def test_death_of_all_replicas_is_survived_while_a_copy_exists(memory, status):
 # Found by the test above ----------------------------------------------------------------------------------------------
 
 
+def test_single_replica_that_is_scaled_up_between_two_attempts_still_restarts():
+    faults = Outage(at=5.0, replicas=(0,)), Outage(at=6.5, replicas=(0,)), Scale(at=10.0, replicas=2)
+    survives(*faults, num_replicas=1, min_replicas=1, checkpoint_every=1, backoff_seconds=20.0)
+
+
+def test_window_starts_at_the_committed_sample_if_only_a_peer_committed_the_last_one():
+    assert broken(schedule := Schedule.draw(1343)) == [], told(1343, schedule)
+
+
 def test_replica_that_dies_with_an_outer_step_of_its_own_does_not_fail_the_run():
     """Replica 0 alone commits outer step 2, because replica 1 dies in it, and dies in the next window."""
     dies_in_it = Death(replica=1, moment=Moment.OUTER_STEP, nth=1)
