@@ -11,7 +11,6 @@ import json
 import logging
 import re
 import secrets
-import socket
 import threading
 import time
 import weakref
@@ -27,10 +26,10 @@ from typing import Any, NamedTuple
 import xxhash
 from torchft.checkpointing.transport import CheckpointTransport
 
-from monarch_titan import upstream
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.control.timeouts import PEER_STATUS_SECONDS
+from monarch_titan.training.copy_store import listening_socket
 from monarch_titan.training.peer_status import Activity, PeerStatus
 from monarch_titan.training.state_bytes import StateBytes, TensorBytes, allocate
 from monarch_titan.training.state_source import Snapshot, StateSource
@@ -189,12 +188,7 @@ class _Server(ThreadingHTTPServer):
     def __init__(self, hostname: str, handler: type[BaseHTTPRequestHandler]) -> None:
         super().__init__(("", 0), handler, bind_and_activate=False)
         self.socket.close()
-        if hostname == upstream.LOOPBACK:
-            self.socket = socket.create_server((hostname, 0))
-        elif socket.has_dualstack_ipv6():
-            self.socket = socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
-        else:
-            self.socket = socket.create_server(("", 0))
+        self.socket = listening_socket(hostname)
         self.server_port = self.socket.getsockname()[1]
 
     def handle_error(self, request: object, client_address: object) -> None:
