@@ -83,7 +83,6 @@ class MonarchTrainer(titan.Trainer):
         if facts.validates and facts.validation_steps == -1:
             self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
         self.callbacks = Callbacks(self)
-        self._save_vote = StepVote(upstream.replica_store(), dist.get_rank())
         metrics = self.metrics_processor
         if self.context is not None and self.reports_loss():
             metrics.logger = StepReporter(metrics.logger, self.context, self.logged_window)
@@ -212,6 +211,10 @@ class MonarchTrainer(titan.Trainer):
             self._stepped = True
             # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
             self.use_training_timeouts()
+
+    @functools.cached_property
+    def _save_vote(self) -> StepVote:
+        return StepVote(upstream.replica_store(), dist.get_rank())
 
     def must_save_now(self) -> bool:
         """Return whether a checkpoint is requested after this step. All ranks call this and get the same answer."""

@@ -171,7 +171,7 @@ def test_trainer_says_that_it_lives_while_it_lets_go_of_a_peer():
     actor: Any = SimpleNamespace(
         context=SimpleNamespace(members=SimpleNamespace(gone=gone)), assignment=place, log=None
     )
-
+    actor._execute = lambda order: TrainerActor._execute(actor, order)
     tell, heartbeat = (inspect.unwrap(endpoint._method) for endpoint in (TrainerActor.tell, TrainerActor.heartbeat))
 
     async def ask_meanwhile() -> None:

@@ -310,7 +310,7 @@ def test_old_flags_of_torchtitan():
     ],
 )
 def test_old_command_is_the_new_one(old, new, monkeypatch):
-    monkeypatch.setattr(cli, "guarded", lambda verb, options: options)
+    monkeypatch.setattr(cli, "guarded", lambda verb, options: vars(options) | {"command_parser": None})
     assert cli.main(old.split()) == cli.main(new.split())
 
 
