@@ -245,7 +245,8 @@ class TrainerActor(Actor):
 
     def _build(self, folder: Path) -> Any:
         import monarch_titan.actors.preload  # noqa: F401
-        from monarch_titan.training.context import Assignment, Progress
+        from monarch_titan.training.context import Assignment
+        from monarch_titan.training.progress import Progress
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
             upstream.bind_to_loopback()

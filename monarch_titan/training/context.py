@@ -5,16 +5,12 @@ None of it exists under plain torchrun.
 
 from __future__ import annotations
 
-import contextlib
 import queue
 import threading
-import time
-from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from enum import Enum, auto
-from typing import Any, TypeVar
+from typing import Any
 
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.data_positions import KnownPositions
@@ -22,15 +18,7 @@ from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.training.process_groups import QuorumPeers
-
-T = TypeVar("T")
-
-# Number of recent steps that determine the time limit. Validation or a cold cache may have slowed older ones.
-RECENT_STEPS = 100
-
-# Heartbeat timeout without a measured step time, in multiples of hang_timeout_seconds. A process that has loaded its
-# libraries answers however long its current work takes.
-SILENCE_FACTOR = 3
+from monarch_titan.training.progress import Progress
 
 
 @dataclass(kw_only=True, slots=True)
@@ -106,132 +94,3 @@ class Assignment:
         self.awaited.set()
         with self.progress.waiting():
             return self._context.result()
-
-
-class Phase(Enum):
-    """The activity of a training thread."""
-
-    PAUSE = auto()
-    """Between steps: validating or writing a checkpoint."""
-    STEP = auto()
-    DATA = auto()
-    """In a step, loading the next batch."""
-    PEERS = auto()
-    """Waiting for other replicas. A long wait is not this rank's fault."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Heartbeat:
-    """A rank's answer to the periodic check for hangs."""
-
-    seconds: float
-    """Time spent in the current phase."""
-    phase: Phase
-    limit: float
-    """Seconds after which the current phase counts as hung."""
-    silence: float
-    """Seconds without another heartbeat after which the rank counts as hung."""
-    longest: float | None
-    """Duration of the longest recent step in seconds. None until the second step has ended."""
-
-    @property
-    def late(self) -> bool:
-        """Whether the current phase has exceeded its limit."""
-        return self.seconds > self.limit and self.phase is not Phase.PEERS
-
-    @property
-    def may_take_long(self) -> bool:
-        """Whether this phase may legitimately keep the replica's other ranks waiting in a step."""
-        return self.phase in (Phase.PAUSE, Phase.DATA)
-
-
-class Progress:
-    """Tracks the phase of the training thread and its time limit. That thread writes, another one reads.
-
-    A step may take ``hang_timeout_factor`` times as long as the longest recent one, and at least
-    ``hang_timeout_seconds``. ``stall_timeout_seconds`` applies until the second step has ended, while loading data and
-    between steps, but a rank without a heartbeat counts as hung sooner. The first step is not measured, because it sets
-    up allocators, kernels and connections.
-    """
-
-    def __init__(self, policy: RecoveryPolicy) -> None:
-        self._policy = policy
-        self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
-        # Start time and phase share a tuple, so that readers see both change atomically.
-        self._phase = (time.monotonic(), Phase.PAUSE)
-        self._waited = 0.0
-        self._warm = False
-        self.trained = 0.0
-        """Total seconds in steps, excluding waits for peers."""
-
-    @contextlib.contextmanager
-    def step(self) -> Generator[None]:
-        """Mark an inner step, including its waits for peers. A step that raises is not measured."""
-        self._waited = 0.0
-        begin = self._begin(Phase.STEP)
-        yield
-        duration, limit = self._begin(Phase.PAUSE) - begin - self._waited, self._step_limit()
-        if self._warm and (limit is None or duration <= limit):  # a stalled step must not raise the limit
-            self._recent.append(duration)
-        self._warm = True
-
-    @contextlib.contextmanager
-    def waiting(self, phase: Phase = Phase.PEERS) -> Generator[None]:
-        """Mark a wait, by default for peers, inside or outside a step."""
-        before = self._phase[1]
-        begin = self._begin(phase)
-        try:
-            yield
-        finally:
-            self._waited += self._begin(before) - begin
-
-    def ignore_step(self) -> None:
-        """Keep the current step, which computes nothing, from lowering the time limit."""
-        self._warm = False
-
-    def loading(self, batches: Iterable[T]) -> Iterator[T]:
-        """Yield the batches, marking each fetch so that slow data does not count as a hung step."""
-        iterator = iter(batches)
-        while True:
-            before = self._phase[1]
-            self._begin(Phase.DATA)
-            try:
-                batch = next(iterator)
-            except StopIteration:
-                return
-            finally:
-                self._begin(before)
-            yield batch
-
-    def _begin(self, phase: Phase) -> float:
-        now = time.monotonic()
-        since, before = self._phase
-        if before in (Phase.STEP, Phase.DATA):
-            self.trained += now - since
-        self._phase = (now, phase)
-        return now
-
-    def _step_limit(self) -> float | None:
-        """Return the time limit of a step in seconds, or None if no step has been measured."""
-        if not self._recent:
-            return None
-        longest = self._policy.hang_timeout_factor * max(self._recent)
-        return min(self._policy.stall_timeout_seconds, max(self._policy.hang_timeout_seconds, longest))
-
-    def heartbeat(self) -> Heartbeat:
-        """Return a heartbeat with the current phase and limits."""
-        since, phase = self._phase
-        longest, pause, measured = (
-            max(self._recent, default=None),
-            self._policy.stall_timeout_seconds,
-            self._step_limit(),
-        )
-        silence = min(pause, SILENCE_FACTOR * self._policy.hang_timeout_seconds)
-        if measured is None:
-            limit = pause
-        else:
-            limit = pause if phase in (Phase.PAUSE, Phase.DATA) else measured
-            # A step may be about to start, so a pause does not get the full stall timeout.
-            silence = max(silence, measured) if phase is Phase.PAUSE else measured
-        seconds = time.monotonic() - since
-        return Heartbeat(seconds=seconds, phase=phase, limit=limit, silence=silence, longest=longest)

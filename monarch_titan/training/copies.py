@@ -28,10 +28,11 @@ from monarch_titan.control.data_interface import data_address
 from monarch_titan.control.events import CopiesOff, CopyKept, CopyRestored, ReplicaRejoined
 from monarch_titan.errors import one_line
 from monarch_titan.training import copy_state
-from monarch_titan.training.context import Phase, ReplicaContext
+from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.copy_slots import RankSlots, Snapshot
 from monarch_titan.training.copy_store import Label, NoRoom, socket_path
 from monarch_titan.training.diloco import OuterSync
+from monarch_titan.training.progress import Phase
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -22,7 +22,8 @@ FLAGS = {
     "fault_tolerance.sync_steps": "4",
 }
 OVERRIDES = [f"{key}={value}" for key, value in FLAGS.items()]
-SPAWNED = ["monarch.fork_server=false", "debug.seed=null"]
+SPAWNED = ["monarch.fork_server=false", "debug.seed=null", "monarch.recovery.copy_interval=0"]
+SPAWNED += ["monarch.recovery.heal_within_window=false"]
 SPAWNED += ["monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"]
 TITAN = ["--module", "monarch_titan", "--config", "llama3_debug_diloco"]
 TITAN += [word for key, value in FLAGS.items() for word in (f"--{key}", value)]

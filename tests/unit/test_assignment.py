@@ -23,9 +23,10 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.titan.trainer import sharded_loader
-from monarch_titan.training.context import Assignment, Phase, Progress, ReplicaContext
+from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_shards import QuorumShardedConfig
 from monarch_titan.training.metrics import StepReporter, wandb_names
+from monarch_titan.training.progress import Phase, Progress
 
 
 def context(replica: int) -> ReplicaContext:

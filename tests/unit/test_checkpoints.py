@@ -32,7 +32,7 @@ from monarch_titan.control.checkpoints import (
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.training import checkpoints as training_checkpoints
 from monarch_titan.training.checkpoints import ReplicaCheckpoints, random_state, set_random_state
-from monarch_titan.training.context import Progress
+from monarch_titan.training.progress import Progress
 
 
 @pytest.fixture

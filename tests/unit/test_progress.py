@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
+import subprocess
+import sys
 import time
 from types import SimpleNamespace
 
@@ -11,8 +14,7 @@ import pytest
 from monarch_titan.actors import hangs
 from monarch_titan.actors.hangs import hung_rank
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.training import context
-from monarch_titan.training.context import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, Phase, Progress
+from monarch_titan.training.progress import RECENT_STEPS, SILENCE_FACTOR, Heartbeat, Phase, Progress
 
 POLICY = RecoveryPolicy(hang_timeout_seconds=10, hang_timeout_factor=20, stall_timeout_seconds=600)
 
@@ -28,7 +30,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    monkeypatch.setattr(context, "time", clock)
+    monkeypatch.setattr("monarch_titan.training.progress.time", clock)
     return clock
 
 
@@ -268,3 +270,11 @@ def test_time_trained_counts_up_to_a_wait(clock):
         clock.now += 2
         with made.waiting():
             assert made.trained == 2
+
+
+def test_replica_actor_reads_a_heartbeat_without_loading_torch():
+    code = (
+        "import monarch_titan.actors.replica, pickle, sys; pickle.load(sys.stdin.buffer); print('torch' in sys.modules)"
+    )
+    heartbeat = pickle.dumps(Progress(POLICY).heartbeat())
+    assert subprocess.check_output([sys.executable, "-c", code], input=heartbeat, timeout=120).split()[-1] == b"False"
