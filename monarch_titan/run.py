@@ -50,7 +50,7 @@ from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
 
-TIME_LIMIT = "the job's time limit"
+TIME_LIMIT, STOP_COMMAND = "the job's time limit", "monarch-titan stop"
 
 
 @upstream.quiet_libraries()
@@ -299,12 +299,17 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
         try:
             run = alongside(controller.run(), cluster.forward_reports(controller.receive))
             # With checkpoints enabled, the first signal saves one before training ends.
-            await interruptible(run, lambda number: checkpoints and controller.end(number.name))
+            await interruptible(
+                run,
+                lambda number: checkpoints and controller.end(STOP_COMMAND if stop_command.is_set() else number.name),
+            )
             if time_limit.done() and time_limit.result():
                 raise Interrupted(signal.SIGTERM, TIME_LIMIT)
         except Interrupted as interrupted:
-            if stop_command.is_set() and own_job.is_kubernetes_job():
-                interrupted.exit_code = 0  # after any other code, the Job would restart the run
+            if stop_command.is_set():
+                interrupted.args = (STOP_COMMAND,)
+                if own_job.is_kubernetes_job():
+                    interrupted.exit_code = 0  # after any other code, the Job would restart the run
             raise
         finally:
             for task in background:

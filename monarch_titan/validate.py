@@ -74,10 +74,17 @@ def validate_options(given: SourcedValue) -> Validation:
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
     config, notes, rows = loaded.config, loaded.notes, loaded.rows + loaded.settings
     estimate, errors = _check_and_measure(config, rows, given.source)
+    rows = [_refused_by(row, errors) for row in rows]
     host_error = "" if errors else _host_error(config)
     return Validation(
         dialect=dialect, config=config, rows=rows, errors=errors, notes=notes, estimate=estimate, host_error=host_error
     )
+
+
+def _refused_by(row: OptionStatus, errors: list[str]) -> OptionStatus:
+    """Mark an option as refused if one of the checks has rejected its value."""
+    rejected = any(error.startswith(f"{row.where}: {row.old} must ") for error in errors)
+    return dataclasses.replace(row, status="refused") if rejected else row
 
 
 def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[OptionStatus]:

@@ -22,6 +22,7 @@ from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, n
 FILES = {
     "config.toml": "the configuration it ran with",
     "events.jsonl": "all events, one per line",
+    "hosts": "output of the hosts' jobs",
     "replica_<i>/rank_<r>.log": "output of rank r of replica i",
     "replica_<i>/checkpoint": "checkpoints, one folder per step",
     "replica_<i>/model": "the final weights",
@@ -179,11 +180,13 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
         else:
             console.print(f"Saved at step {saved}. To continue:")
             console.print(Text(command, style="bold"), soft_wrap=True)
+            if (run_dir / "hosts").is_dir():
+                console.print("If the controller ran in a job, submit that job again instead.")
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")
     else:
         console.print(
-            "No checkpoint was saved: training must start from scratch (see checkpoint.enable and checkpoint.interval)"
+            "No checkpoint was saved, so the model is not kept (see checkpoint.enable and checkpoint.interval)"
         )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
+import re
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -338,7 +339,14 @@ class RunSummary:
                 self._note(event, "bad", f"spare {event.spare} failed: {first_line(event.cause)}; {action}{log}")
             case events.HostsAwaited():
                 job = f" (job {event.number})" if event.number else ""
-                self._note(event, "info", f"{event.job} waits for hosts{job}: {event.reason}")
+                self._note(event, "info", f"{_spaced(event.job)} waits for hosts{job}: {event.reason}")
+            case events.HostsLent():
+                gpus = ", ".join(dict.fromkeys(filter(None, event.devices))) or "no GPU reported"
+                hosts = event.hosts[0] if len(event.hosts) == 1 else plural(len(event.hosts), "host")
+                job = f" (job {event.number})" if event.number else ""
+                self._note(event, "info", f"{_spaced(event.job)} runs on {hosts}{job}: {gpus}")
+            case events.CopyRestored():
+                self._note(event, "info", f"replica {event.replica} loaded its copy of step {event.step}")
             case events.ControllerCutOff():
                 action = f"replicas keep training without the controller for up to {event.timeout_seconds:g} s"
                 self._note(event, "warning", f"{event.silent} of {plural(event.hosts, 'host')} unreachable: {action}")
@@ -364,7 +372,7 @@ class RunSummary:
                 replica.state, replica.step, replica.outer_step = State.WAITING, event.step, event.outer_step
                 self.step = max(self.step, event.step)
                 where = f"replica {event.replica} finished at step {event.step}"
-                self._note(event, "info", f"{where}, waiting for its peers")
+                self._note(event, "info", f"{where}, waiting for its peers" if len(self.replicas) > 1 else where)
             case events.FaultInjected():
                 target = f"the lighthouse (pid {event.pid})"
                 if event.replica is not None:
@@ -576,3 +584,8 @@ def loss_at(loss_step: int, loss: float, step: int) -> str:
 
 def plural(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def _spaced(job: str) -> str:
+    """Turn a job's name, such as ``replica2``, into ``replica 2``."""
+    return re.sub(r"(?<=[a-z])(?=\d+$)", " ", job)

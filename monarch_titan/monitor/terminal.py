@@ -46,6 +46,9 @@ REFRESHES_PER_SECOND = 4
 
 PAST_NOTES = 10
 
+MAX_SILENCE_SECONDS = 30
+"""Time without a plain line after which a step is printed, so that a long window does not look like a hang."""
+
 FRAME_LINES = 7
 """Lines of the live view other than the replica rows."""
 
@@ -96,6 +99,7 @@ class TerminalView:
         self._notes_shown = 0
         self._stepped = False
         """Whether the first step has been printed."""
+        self._last_line_seconds = 0.0
         self._windows: dict[int, int] = {}
         self._live = Live(
             console=console,
@@ -148,10 +152,11 @@ class TerminalView:
             self._console.print(note_line(note))
 
     def _write(self, seconds: float, text: str) -> None:
+        self._last_line_seconds = seconds
         self._console.out(f"{stamp(seconds)} {text}", highlight=False)
 
     def _progress(self, event: events.Event) -> str | None:
-        """Return the plain progress line for an event: at most one per replica and outer step."""
+        """Return the plain progress line for an event: one per replica and outer step, or after a silence."""
         match event:
             case events.RunStarted():
                 return f"{headline(event)}, {event.steps} steps, files in {event.dump_folder}"
@@ -171,6 +176,8 @@ class TerminalView:
                 return f"{self._position(event.replica, event.step)}, {outer}"
             case events.Step() if not self._stepped:
                 self._stepped = True  # otherwise there would be no output for the whole first window
+                return self._position(event.replica, event.step)
+            case events.Step() if self.summary.seconds_at(event.time) > self._last_line_seconds + MAX_SILENCE_SECONDS:
                 return self._position(event.replica, event.step)
             case events.Step() if self.summary.method == "none":
                 # Without outer steps, print at the same rate: every sync_steps steps.

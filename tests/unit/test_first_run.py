@@ -72,3 +72,8 @@ def test_help_lists_each_command_once_and_its_examples_parse():
     assert sorted(re.findall(r"^  ([a-z]+)  ", parser.format_help(), re.MULTILINE)) == sorted(parser.commands)
     for names, example in GROUPS.values():
         assert parser.parse_args(shlex.split(example)).command.__name__ in names.split()
+
+
+def test_validate_counts_a_missing_dataset_as_refused(capsys, tmp_path):
+    assert cli.main(["validate", "llama3_debug", f"dataloader.dataset_path={tmp_path}/missing"]) == 2
+    assert "1 refused." in capsys.readouterr().out

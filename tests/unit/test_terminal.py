@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
@@ -15,6 +16,7 @@ from rich.console import Console
 from monarch_titan.control.events import (
     Event,
     FaultInjected,
+    HostsLent,
     OuterStep,
     Quorum,
     ReplicaFailed,
@@ -297,3 +299,18 @@ def test_a_run_goes_on_where_nothing_can_be_written_any_more():
         with terminal(descriptor) as output, TerminalView(Console(file=output)) as view:
             for event in run_with_a_fault():
                 view(event)
+
+
+def test_long_window_prints_a_step_after_a_silence():
+    events = list(run_with_a_fault())
+    lines = plain_lines(replace(event, time=10 * event.time) for event in events)
+    assert [line.split()[6] for line in lines[4:7]] == ["1/40,", "8/40,", "15/40,"]
+
+
+def test_allocated_hosts_are_shown_with_their_gpus():
+    started = next(iter(run_with_a_fault()))
+    lent = HostsLent(job="replica2", number="7", hosts=["a", "b"], devices=["8 x H200"] * 2, time=started.time)
+    assert plain_lines([started, lent, replace(lent, hosts=["a"], devices=[""])])[1:] == [
+        "[    0.0 s] replica 2 runs on 2 hosts (job 7): 8 x H200",
+        "[    0.0 s] replica 2 runs on a (job 7): no GPU reported",
+    ]
