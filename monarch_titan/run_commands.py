@@ -193,6 +193,7 @@ def export(options: argparse.Namespace) -> int:
     model = Export.of(titan.MetaModel(config).config, part, folder, dtype=options.dtype)
     if not _write_model(model, console):
         print(f"{PROGRAM}: transformers has no such model: {folder} has no config.json", file=sys.stderr)
+    print(f"{PROGRAM}: exported {part.relative_to(run)}", file=sys.stderr)
     print(folder)
     return 0
 

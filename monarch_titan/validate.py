@@ -159,15 +159,16 @@ def _host_error(config: MonarchTrainer.Config) -> str:
 
 
 def print_validation(result: Validation, source: str, console: Console) -> None:
-    """Print the status of each key, the notes, the estimate and a summary line."""
+    """Print the status of each key, with problems last, then the estimate, the notes and a summary line."""
     model = ""
     if result.config is not None and (name := titan.facts(result.config).model_name):
         model = f", {name}"
     console.print(Text(f"{source}: {result.dialect}{model}", style="bold"), soft_wrap=True)
-    for row in result.rows:
+    for row in sorted(result.rows, key=lambda row: row.status in ("not applied", "refused")):
         console.print(_format_row(row), soft_wrap=True)
-    for note in result.notes:
-        console.print(Text.assemble(("note        ", "yellow"), note), soft_wrap=True)
+    if result.config is not None and (sync := result.config.fault_tolerance).enable:
+        method = f"{sync.semi_sync_method} every {sync.sync_steps} steps"
+        console.print(f"replicas sync with {'gradients in every step' if sync.semi_sync_method == 'none' else method}")
     if result.estimate is not None:
         from monarch_titan.estimate.job import render
         from monarch_titan.estimate.throughput import GPUS
@@ -175,6 +176,8 @@ def print_validation(result: Validation, source: str, console: Console) -> None:
         console.print(render(result.estimate))
         if result.estimate.gpu is None:
             console.print(f"To see whether it fits, add monarch.target_gpu={'|'.join(GPUS)}", soft_wrap=True)
+    for note in result.notes:
+        console.print(Text.assemble(("note        ", "yellow"), note), soft_wrap=True)
     count = {status: sum(row.status == status for row in result.rows) for status in STYLES}
     console.print(Text(", ".join(f"{number} {status}" for status, number in count.items()) + "."), soft_wrap=True)
 

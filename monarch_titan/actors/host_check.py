@@ -14,7 +14,7 @@ from typing import Any
 from monarch_titan.actors.forkserver import MODULE_VARIABLE
 from monarch_titan.actors.process_exit import describe_exit
 from monarch_titan.control.timeouts import GPU_CHECK_SECONDS
-from monarch_titan.launch.contracts import HOST_NAME
+from monarch_titan.launch.contracts import host_name
 
 INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
 """Environment variables in which schedulers give the index of a host within its job."""
@@ -27,8 +27,7 @@ GPU_NAMES = "monarch_titan.gpu_check.names"
 def identity(job: str | None) -> dict[str, Any]:
     """Return the fields with which this host introduces itself to the controller."""
     index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
-    hostname = socket.gethostname()
-    name = os.environ.get(HOST_NAME) or os.environ.get("SLURMD_NODENAME") or hostname
+    name, hostname = host_name(), socket.gethostname()
     # The index of a host that joins manually belongs to the user's allocation, not to a job of this run.
     return {"job": job, "place": None if job is None else index, "host": name, "hostname": hostname}
 

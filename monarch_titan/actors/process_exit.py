@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 import ctypes
 import os
+import re
 import signal
-import socket
 import sys
 import threading
 import time
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from monarch_titan import upstream
 from monarch_titan.control.files import COLOURS
 from monarch_titan.control.timeouts import REPORT_SECONDS, STOP_SECONDS
+from monarch_titan.launch.contracts import host_name
 
 if TYPE_CHECKING:
     from monarch.actor import MeshFailure
@@ -37,6 +38,9 @@ PR_SET_PDEATHSIG = 1
 
 LAST_LINES, LAST_BYTES = 4, 4096
 """Size of the log tail in a failure report."""
+
+ROUTINE = re.compile(r" - torchft[\w.]* - INFO -|Unable to reset NCCL flight recorder")
+"""Lines that TorchFT logs in every quorum, which a report would show in place of useful ones."""
 
 MEMORY_SECONDS = 10.0
 """Age beyond which an out-of-memory kill is considered unrelated to a failure."""
@@ -166,12 +170,12 @@ def describe_exit(code: int) -> str:
 
 
 def pid_namespace() -> str:
-    """Return the hostname, boot id and PID namespace. Processes with the same result share their process ids."""
+    """Return the host's name, boot id and PID namespace. Processes with the same result share process ids."""
     boot = Path("/proc/sys/kernel/random/boot_id")
     try:
-        return f"{socket.gethostname()} {boot.read_text(encoding='utf-8').strip()} {os.readlink('/proc/self/ns/pid')}"
+        return f"{host_name()} {boot.read_text(encoding='utf-8').strip()} {os.readlink('/proc/self/ns/pid')}"
     except OSError:
-        return socket.gethostname()
+        return host_name()
 
 
 def end_with_parent() -> None:
@@ -239,7 +243,7 @@ def last_lines(log: Path) -> list[str]:
     except OSError:
         return []
     plain = COLOURS.sub("", text)
-    return [line.rstrip() for line in plain.splitlines() if line.strip()][-LAST_LINES:]
+    return [line.rstrip() for line in plain.splitlines() if line.strip() and not ROUTINE.search(line)][-LAST_LINES:]
 
 
 class MemoryKills:

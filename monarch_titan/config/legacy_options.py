@@ -235,7 +235,7 @@ TABLE: dict[str, Rule] = {
     "activation_checkpoint.selective_ac_option": Rule(
         types=(str, int),
         when=(MODE, ("selective",)),
-        reason='0.3.0 selects by operator, as "op" did, and no longer whole layers',
+        reason='TorchTitan now always selects by operator, like "op"; remove this key',
     ),
     "activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns": to(
         "activation_checkpoint.force_recompute_mm_shapes_by_fqns", when=(MODE, ("selective",))

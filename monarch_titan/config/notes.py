@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
@@ -37,7 +38,9 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *titan.notes(config),
         *titan.published_notes(config),
         *download_notes(config),
+        *dataset_notes(config),
         *unread_file_notes(config),
+        *mixture_notes(config),
         *oversubscription_notes(config),
         *gloo_notes(config),
         *scheduler_notes(config),
@@ -87,6 +90,14 @@ def unread_file_notes(config: MonarchTrainer.Config) -> list[str]:
         return []  # the checks report it
 
 
+def mixture_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note with each source's share of the tokens, if the data is an endless mixture."""
+    data = titan.facts(config).data
+    if len(data.sources) < 2 or not data.infinite or not (total := sum(source.weight for source in data.sources)):
+        return []
+    return [f"data: {', '.join(f'{source.weight / total:.1%} from {source.path}' for source in data.sources)}"]
+
+
 def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if replicas with GPUs use gloo because torch's new NCCL backend is untested with failures."""
     section, remote = config.fault_tolerance, config.monarch.scheduler != "local"
@@ -132,6 +143,14 @@ def oversubscription_notes(config: MonarchTrainer.Config) -> list[str]:
         f"monarch.num_replicas = {monarch.num_replicas}, monarch.procs_per_host = {monarch.procs_per_host}: {ranks} "
         f"ranks share {cores} CPU cores and {memory:.0f} GiB of memory on this host"
     ]
+
+
+def dataset_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if one of TorchTitan's C4 datasets is pointed at a folder of plain text."""
+    data = titan.facts(config).data
+    if not (data.name.startswith("c4") and data.path and any(Path(data.path).glob("*.txt"))):
+        return []
+    return [f'dataloader.dataset = "{data.name}" expects the files of C4; for your text, set it to "local_text"']
 
 
 def download_notes(config: MonarchTrainer.Config) -> list[str]:

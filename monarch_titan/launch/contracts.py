@@ -6,6 +6,7 @@ A scheduler only runs one command, the host agent, on each host of a job. The ag
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -173,3 +174,8 @@ def reserved_port(address: str = "") -> tuple[int, socket.socket]:
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind((address, 0))
     return holder.getsockname()[1], holder
+
+
+def host_name() -> str:
+    """Return the scheduler's name for this host, which can differ from its hostname."""
+    return os.environ.get(HOST_NAME) or os.environ.get("SLURMD_NODENAME") or socket.gethostname()

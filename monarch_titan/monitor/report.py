@@ -25,7 +25,7 @@ FILES = {
     "hosts": "output of the hosts' jobs",
     "replica_<i>/rank_<r>.log": "output of rank r of replica i",
     "replica_<i>/checkpoint": "checkpoints, one folder per step",
-    "replica_<i>/model": "the final weights",
+    "replica_<i>/model": "the weights at each stop and at the end",
     "tb": "for TensorBoard",
     "wandb": "for W&B",
     "controller.log": "output of the controller",
@@ -181,7 +181,8 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
             console.print(f"Saved at step {saved}. To continue:")
             console.print(Text(command, style="bold"), soft_wrap=True)
             if (run_dir / "hosts").is_dir():
-                console.print("If the controller ran in a job, submit that job again instead.")
+                console.print("If the controller ran in a job, put any such options in your file and resubmit the job.")
+            console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")
     else:

@@ -371,7 +371,9 @@ class RunSummary:
                 replica = self._replica(event.replica)
                 replica.state, replica.step, replica.outer_step = State.WAITING, event.step, event.outer_step
                 self.step = max(self.step, event.step)
-                where = f"replica {event.replica} finished at step {event.step}"
+                where = (
+                    f"replica {event.replica} {'ended' if event.step < self.steps else 'finished'} at step {event.step}"
+                )
                 self._note(event, "info", f"{where}, waiting for its peers" if len(self.replicas) > 1 else where)
             case events.FaultInjected():
                 target = f"the lighthouse (pid {event.pid})"
@@ -400,7 +402,7 @@ class RunSummary:
             case events.ObserverFailed():
                 self._note(event, "bad", f"{event.observer} receives no more events: {event.error}; training continues")
             case events.RunEnding():
-                action = "all replicas save and end after their current step; a second signal stops them now"
+                action = "all replicas save and end after their current step; repeat it to stop without saving"
                 self._note(event, "warning", f"{event.reason}: {action}")
             case events.RunFinished():
                 self._end(event)
@@ -417,7 +419,7 @@ class RunSummary:
             return
         slow = self.started.device == "cpu" and tokens >= SLOW_CPU_TOKENS
         hint = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
-        self._note(event, "info", f"the first step begins, with {tokens:,} tokens for each rank{hint}")
+        self._note(event, "info", f"training begins, with {tokens:,} tokens for each rank{hint}")
 
     def _scale(self, event: events.Scaled) -> None:
         change = f"from {event.from_replicas} to {event.to_replicas} replicas"

@@ -81,6 +81,7 @@ def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tm
         recovered = re.compile("replica 1 (healed from its peers|continues from its copy in memory)")
         run.wait_until(lambda: recovered.search(run.terminal()) is not None)
         assert len(run.events(HostsLent)) == 3
+        assert {event.hosts[0] for event in run.events(ReplicaStarted)} == {"node-0", "node-1", "node-2"}
 
         assert "SIGKILL" in type_in(stop.text)
         resumed = run.wait_for(Resumed)

@@ -11,7 +11,7 @@ from monarch_titan import cli, titan
 from monarch_titan.arguments import GROUPS
 from monarch_titan.config.checks import check_here
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import survivor_notes
+from monarch_titan.config.notes import mixture_notes, survivor_notes
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import local_gpu
 
@@ -77,3 +77,15 @@ def test_help_lists_each_command_once_and_its_examples_parse():
 def test_validate_counts_a_missing_dataset_as_refused(capsys, tmp_path):
     assert cli.main(["validate", "llama3_debug", f"dataloader.dataset_path={tmp_path}/missing"]) == 2
     assert "1 refused." in capsys.readouterr().out
+
+
+def test_validate_names_the_sync_method_and_suggests_local_text(capsys, tmp_path):
+    (tmp_path / "a.txt").write_text("text")
+    cli.main(["validate", "llama3_debug", "dataloader.dataset=c4_test", f"dataloader.dataset_path={tmp_path}"])
+    output = capsys.readouterr().out
+    assert "replicas sync with diloco every 20 steps" in output and 'set it to "local_text"' in output
+
+
+def test_mixture_is_announced_with_its_shares():
+    config = load("llama3_debug", "data.sources=[{path:a,weight:3},{path:b,weight:1}]")
+    assert mixture_notes(config) == ["data: 75.0% from a, 25.0% from b"]

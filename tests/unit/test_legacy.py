@@ -414,7 +414,7 @@ def test_refused(write, text, line, message):
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = true\n", "there is no per-tensor scale"),
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = false\n", ASKS_NOTHING),
         ("[parallelism]\ndisable_loss_parallel = true\n", "TorchTitan 0.3.0 decides this automatically"),
-        ("[activation_checkpoint]\nselective_ac_option = '2'\n", "no longer whole layers"),
+        ("[activation_checkpoint]\nselective_ac_option = '2'\n", "always selects by operator"),
         ("[activation_checkpoint]\nmode = 'none'\npreserve_rng_state = true\n", "it has no effect with activation_"),
         ("[validation]\nseq_len = 64\n", "0.3.0 validates with training.seq_len"),
         ("[memory_estimation]\nenable = true\n", "monarch-titan validate estimates memory"),

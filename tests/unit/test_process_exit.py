@@ -107,3 +107,9 @@ def test_cause_comes_from_the_best_source(monkeypatch, facts, server, hosts, rep
         return await exits.describe(DeadProcess(**{"pid": 7, **facts}), hosts)
 
     assert asyncio.run(describe()) == cause
+
+
+def test_last_lines_omit_routine_lines_of_torchft(tmp_path):
+    lines = ["step: 3", "0 - torchft.manager - INFO - should_commit=True", "0 - torchft.manager - ERROR - timed out"]
+    (tmp_path / "log").write_text("\n".join(lines))
+    assert process_exit.last_lines(tmp_path / "log") == [lines[0], lines[2]]

@@ -146,7 +146,7 @@ def test_first_step_is_announced_with_its_size():
     large = plain_lines(iter(begun(rank_tokens=16_384)))
     assert large[1].endswith("replica 0 started")
     assert large[2].endswith(
-        "the first step begins, with 16,384 tokens for each rank; on a CPU, a smaller training.local_batch_size or "
+        "training begins, with 16,384 tokens for each rank; on a CPU, a smaller training.local_batch_size or "
         "training.seq_len makes it faster"
     )
     for options in ({"rank_tokens": 256}, {"rank_tokens": 16_384, "device": "cuda"}):
