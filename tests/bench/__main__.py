@@ -29,6 +29,7 @@ BENCHES = [
     "observing",
     "case_study",
     "parity",
+    "loss",
     "published_model",
     "rejoin",
     "soak",

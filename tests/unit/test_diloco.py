@@ -101,12 +101,12 @@ class Manager:
 class Replica:
     """A model, its manager and its OuterSync."""
 
-    def __init__(self, manager, model, method="diloco", sync_steps=1, float8=None, **options):
+    def __init__(self, manager, model, method="diloco", sync_steps=1, float8=None, num_shards=3, **options):
         config = FaultTolerance(semi_sync_method=method, sync_steps=sync_steps, **options)
         self.manager, self.model = manager, model
         self.outcomes = []
         self.rank = getattr(manager, "rank", 0)
-        self.seen = CommittedBatches(3, self.rank)
+        self.seen = CommittedBatches(num_shards, self.rank)
         self.batches = shards(self.seen, self.rank)
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         self.seen_then = []
