@@ -37,7 +37,7 @@ from typing import Any
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from monarch_titan.control.events import FaultInjected, OuterStep, Step
-from tests.bench.common import ENVIRONMENT, Tables, events, monarch, run, spread
+from tests.bench.common import ENVIRONMENT, HEAL_AT_OUTER_STEPS, Tables, events, monarch, run, spread
 
 LOCAL = Path(__file__).parents[2] / "configs" / "local.toml"
 ROUNDS = 3
@@ -176,7 +176,7 @@ SMALL = {"training.steps": str(RECOVERY_STEPS), "training.seq_len": "64", "train
 
 def recover_monarch(folder: Path) -> float:
     """Seconds from SIGKILL to the healed replica's next committed outer step."""
-    monarch(LOCAL, folder, flags(SMALL), verb="demo")
+    monarch(LOCAL, folder, [*flags(SMALL), *HEAL_AT_OUTER_STEPS], verb="demo")
     fault = events(folder, FaultInjected)[0]
     assert fault.step == KILL_STEP
     outer = events(folder, OuterStep)

@@ -32,7 +32,7 @@ from monarch_titan.control.events import (
     WriteFailed,
 )
 from monarch_titan.monitor.chaos_verdict import Soak
-from tests.bench.common import DEBUG, Tables, spread
+from tests.bench.common import DEBUG, HEAL_AT_OUTER_STEPS, Tables, spread
 from tests.integration.harness import TrainingRun
 
 VICTIM, SURVIVORS = 1, (0, 2)
@@ -40,6 +40,7 @@ SYNC_STEPS = 5
 OVERRIDES = (
     f"fault_tolerance.sync_steps={SYNC_STEPS}",
     "fault_tolerance.process_group_timeout_ms=120000",
+    *HEAL_AT_OUTER_STEPS,
     "monarch.recovery.backoff_seconds=0",
     "monarch.recovery.max_failures=100",
     "monarch.recovery.respawns=100",

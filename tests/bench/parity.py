@@ -20,7 +20,7 @@ import numpy
 
 from monarch_titan.control.events import FaultInjected, OuterStep, Validation
 from monarch_titan.monitor.chaos_verdict import Soak
-from tests.bench.common import Tables, events, monarch, spread
+from tests.bench.common import HEAL_AT_OUTER_STEPS, Tables, events, monarch, spread
 from tests.bench.curves import draw
 
 ROOT = Path(__file__).parents[2]
@@ -38,8 +38,7 @@ OVERRIDES = (
     "training.seq_len=64",
     "training.local_batch_size=2",
     "monarch.compare_replicas=outer_step",
-    "monarch.recovery.copy_interval=0",  # with the next option, each failure costs a whole window
-    "monarch.recovery.heal_within_window=false",
+    *HEAL_AT_OUTER_STEPS,
     "validator.enable=true",
     "validator.freq=20",
     "validator.steps=16",
