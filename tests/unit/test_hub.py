@@ -113,7 +113,7 @@ def test_cluster_reads_one_download_from_the_dump_folder(server, monkeypatch, fi
 
 def test_continued_run_keeps_its_commit(server):
     Path("outputs/tiny").mkdir(parents=True)
-    Path("outputs/tiny/config.toml").write_text(to_toml(configured()))
+    Path("outputs/tiny/config.toml").write_text(to_toml(configured()), encoding="utf-8")
     server.newest = SECOND
     assert Path(titan.first_weights(started())).name == FIRST
     assert Path(titan.first_weights(started("dump_folder=other"))).name == SECOND

@@ -106,7 +106,7 @@ def test_controller_gets_the_pod_template(options):
     pod = run["Job"]["spec"]["template"]["spec"]
     assert pod["containers"][0]["command"][-1] == "monarch.kubernetes.template=/config/pod.yaml"
     assert pod["volumes"][-1]["configMap"]["name"] == run["ConfigMap"]["metadata"]["name"]
-    assert run["ConfigMap"]["data"]["pod.yaml"] == Path(options.template).read_text()
+    assert run["ConfigMap"]["data"]["pod.yaml"] == Path(options.template).read_text(encoding="utf-8")
 
 
 def test_changed_configuration_is_a_new_job_and_another_folder_is_another_run(options):

@@ -22,7 +22,7 @@ from tests.published import edit_config, save_model
 def tiny(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)  # restores sys.path, which main changes
-    Path("it's a=b, c.txt").write_text("Some text. " * 100)
+    Path("it's a=b, c.txt").write_text("Some text. " * 100, encoding="utf-8")
     return save_model(Path("tiny"), "llama_tied")
 
 
@@ -118,7 +118,7 @@ def test_least_recomputation_that_fits_is_chosen(tiny, monkeypatch, mode):
 def test_copied_file_holds_all_settings(tiny, recipe):
     data = ["--data", "it's a=b, c.txt"]
     assert main(["recipes", "copy", *recipe, "--model", "tiny", "my.toml", *data, "monarch.num_replicas=3"]) == 0
-    assert "keep_latest_k = 2 # per replica" in Path("my.toml").read_text()
+    assert "keep_latest_k = 2 # per replica" in Path("my.toml").read_text(encoding="utf-8")
     copied = load_given(find("my.toml"))
     assert copied.settings == [] and titan.facts(copied.config).data.path == data[1]
     check(copied.config)
@@ -128,7 +128,7 @@ def test_config_of_a_run_loads_from_another_folder_and_chooses_nothing(tiny, mon
     text = to_toml(loaded("monarch.num_replicas=2").config)
     assert "hf_assets_path" not in tomllib.loads(text) and "#" not in text
     monkeypatch.chdir(tiny)
-    Path("config.toml").write_text(text)
+    Path("config.toml").write_text(text, encoding="utf-8")
     assert load_given(find("config.toml")).settings == [] and to_toml(load("config.toml")) == text
 
 

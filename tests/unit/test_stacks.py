@@ -35,7 +35,10 @@ _train()
 @contextlib.contextmanager
 def rank(log: Path, depth: int = 0) -> Generator[int]:
     command = [sys.executable, "-c", f"exec(compile({RANK!r}, 'actors/trainer.py', 'exec'))", str(depth)]
-    with log.open("a") as file, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=file) as process:
+    with (
+        log.open("a", encoding="utf-8") as file,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=file) as process,
+    ):
         try:
             assert process.stdout is not None and process.stdout.readline()
             yield process.pid
