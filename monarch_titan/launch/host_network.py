@@ -44,7 +44,7 @@ class HostNetwork:
         return [host for job in self._jobs.values() for host in job.hosts.values() if host is not None]
 
     async def admit(self) -> None:
-        """Choose the data network anew if hosts have joined."""
+        """If hosts have joined, choose the data network again."""
         if self.option is None:
             await self.choice.choose(lambda: probes(self.hosts))
 

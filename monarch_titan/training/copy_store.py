@@ -24,10 +24,10 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from monarch_titan import upstream
 from monarch_titan.control.copies import MEMORY_SHARE, StoreAddress
 from monarch_titan.control.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
 from monarch_titan.training.host_memory import available_bytes
+from monarch_titan.training.sockets import listening_socket
 
 PIECE_BYTES = 2**20
 """Size of one read or write, and the maximum size of a request."""
@@ -251,12 +251,3 @@ def closing_descriptor(descriptor: int) -> Generator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
-
-
-def listening_socket(hostname: str) -> socket.socket:
-    """Listen on a free port of all interfaces, or only of the loopback interface if ``hostname`` is its address."""
-    if hostname == upstream.LOOPBACK:
-        return socket.create_server((hostname, 0))
-    if socket.has_dualstack_ipv6():
-        return socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True)
-    return socket.create_server(("", 0))

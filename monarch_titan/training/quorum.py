@@ -94,7 +94,7 @@ class ReplicaManager(torchft.Manager):
         self.rank_and_size = (context.replica, monarch.num_replicas)
         """Our rank in the last quorum and its size. Before the first quorum, the configured values."""
         self._replicas_needed = monarch.replicas_needed(1)
-        self._quorum_timeout_seconds = monarch.max_quorum_wait_seconds
+        self._max_quorum_wait_seconds = monarch.max_quorum_wait_seconds
         self._commit_retries = monarch.recovery.commit_retries
         self._failed_in_a_row = 0
         self._cause: Exception | None = None
@@ -137,7 +137,7 @@ class ReplicaManager(torchft.Manager):
 
         A transfer may take any time while it makes progress, so the timeout of an exchange does not apply.
         """
-        timeout = timedelta(seconds=self._quorum_timeout_seconds)
+        timeout = timedelta(seconds=self._max_quorum_wait_seconds)
         return self.client.should_commit(self.context.rank, self.current_step(), healed, timeout=timeout)
 
     def _on_formed(self, members: list[str]) -> None:
@@ -159,7 +159,7 @@ class ReplicaManager(torchft.Manager):
             TimeoutError: no peer had a state within ``monarch.max_quorum_wait_seconds``.
             RuntimeError: the peer's state could not be loaded.
         """
-        deadline = time.monotonic() + self._quorum_timeout_seconds
+        deadline = time.monotonic() + self._max_quorum_wait_seconds
         while True:
             self._quorum_once(allow_heal, shrink_only, timeout)
             if not self.must_heal or self.healed:
@@ -167,7 +167,7 @@ class ReplicaManager(torchft.Manager):
             if time.monotonic() > deadline:
                 raise TimeoutError(
                     f"no peer had a state to heal from within monarch.max_quorum_wait_seconds "
-                    f"({self._quorum_timeout_seconds})."
+                    f"({self._max_quorum_wait_seconds})."
                 )
             time.sleep(ASK_AGAIN_SECONDS)
         self.must_heal = False

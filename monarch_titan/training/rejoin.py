@@ -166,7 +166,7 @@ class Rejoin:
         return peer.activity is Activity.EXCHANGING and self._sync.interval * peer.step_seconds > MIN_REMAINING_SECONDS
 
     def _load_from(self, source: int, step: int) -> bool:
-        """Fetch a peer's snapshot, and load it if all our ranks have it and its window is still open."""
+        """Fetch a peer's snapshot. If every rank received its part within the same window, load the snapshot."""
         state = None
         with self._manager.waiting():
             try:

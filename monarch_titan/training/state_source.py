@@ -28,7 +28,7 @@ TIMED_STEPS = 5
 
 
 @dataclass
-class Snapshot:
+class ServedState:
     """A state that peers may read. It lives as long as one of their connections refers to it."""
 
     step: int
@@ -46,7 +46,7 @@ class StateSource:
         """Returns whether the last step of the run has started."""
         self._lock = threading.RLock()
         self._status: PeerStatus | None = None
-        self._snapshot: Callable[[], Snapshot | None] = lambda: None
+        self._snapshot: Callable[[], ServedState | None] = lambda: None
         self._step_started: float | None = None
         self._durations: deque[float] = deque(maxlen=TIMED_STEPS + 1)
         self._copying: Future[None] | None = None
@@ -70,7 +70,7 @@ class StateSource:
                 snapshot=None if snapshot is None else snapshot.step,
             )
 
-    def reserve(self, step: int) -> Snapshot | None:
+    def reserve(self, step: int) -> ServedState | None:
         """Return the snapshot before an inner step, or None if refused. A rank keeps one snapshot at a time."""
         with self._lock:
             snapshot, status = self._snapshot(), self.status()
@@ -78,7 +78,7 @@ class StateSource:
                 return snapshot if snapshot.step == step else None
             if status is None or status.activity is not Activity.TRAINING or status.step >= step:
                 return None
-            snapshot = Snapshot(step)
+            snapshot = ServedState(step)
             self._snapshot = weakref.ref(snapshot)
             return snapshot
 
@@ -95,7 +95,7 @@ class StateSource:
             if self._status is not None:
                 self._status = replace(self._status, **fields)
 
-    def begin_step(self, step: int) -> Snapshot | None:
+    def begin_step(self, step: int) -> ServedState | None:
         """Publish the start of an inner step, and return the snapshot to take before it, if any."""
         with self._lock:
             now = time.monotonic()
@@ -109,7 +109,7 @@ class StateSource:
             snapshot.started = True
             return snapshot
 
-    def take(self, snapshot: Snapshot, state: object, inner: list[torch.Tensor], outer: list[torch.Tensor]) -> None:
+    def take(self, snapshot: ServedState, state: object, inner: list[torch.Tensor], outer: list[torch.Tensor]) -> None:
         """Fill a snapshot. Only the tensors that are in neither list are copied before this returns.
 
         Args:

@@ -29,10 +29,10 @@ from torchft.checkpointing.transport import CheckpointTransport
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.control.timeouts import PEER_STATUS_SECONDS
-from monarch_titan.training.copy_store import listening_socket
 from monarch_titan.training.peer_status import Activity, PeerStatus
+from monarch_titan.training.sockets import listening_socket
 from monarch_titan.training.state_bytes import StateBytes, TensorBytes, allocate
-from monarch_titan.training.state_source import Snapshot, StateSource
+from monarch_titan.training.state_source import ServedState, StateSource
 
 logger = logging.getLogger(__name__)
 
@@ -73,11 +73,11 @@ class StateServer(CheckpointTransport[Any]):
     def __init__(self, hostname: str, timeout: timedelta) -> None:
         self._hostname, self._timeout = hostname, timeout
         self.source = StateSource()
-        self._served: Snapshot | None = None
+        self._served: ServedState | None = None
         self._newest = -1
         """The last outer step whose state was served."""
         # A connection keeps the state that it reads alive, even after training has continued.
-        self._held: weakref.WeakValueDictionary[_Key, Snapshot] = weakref.WeakValueDictionary()
+        self._held: weakref.WeakValueDictionary[_Key, ServedState] = weakref.WeakValueDictionary()
         self._server = _Server(hostname, self._handler(timeout))
         # After a restart, another rank may listen on the same port.
         self._status_path = f"/status/{secrets.token_hex(8)}"
@@ -93,7 +93,7 @@ class StateServer(CheckpointTransport[Any]):
         """Copy a state to CPU memory, and serve it until :meth:`disallow_checkpoint`."""
         state = StateBytes(state_dict)
         state.copy_tensors()
-        self._served = self._held[_Key("outer", step)] = Snapshot(step, state)
+        self._served = self._held[_Key("outer", step)] = ServedState(step, state)
         self._newest = step
 
     def disallow_checkpoint(self) -> None:
@@ -125,14 +125,14 @@ class StateServer(CheckpointTransport[Any]):
         status = self.source.status()
         return json.dumps(status and dataclasses.asdict(status) | {"address": self.metadata()}).encode()
 
-    def _find(self, key: _Key) -> Snapshot | None:
+    def _find(self, key: _Key) -> ServedState | None:
         if (snapshot := self._held.get(key)) is not None or key.kind == "outer":
             return snapshot
         if (snapshot := self.source.reserve(key.step)) is not None:
             self._held[key] = snapshot
         return snapshot
 
-    def _is_gone(self, key: _Key, snapshot: Snapshot | None) -> bool:
+    def _is_gone(self, key: _Key, snapshot: ServedState | None) -> bool:
         """Return whether a state that is not ready will never be."""
         if key.kind == "outer":
             return key.step <= self._newest and key not in self._held
@@ -144,7 +144,7 @@ class StateServer(CheckpointTransport[Any]):
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
             timeout = limit.total_seconds()
-            served: Snapshot | None = None
+            served: ServedState | None = None
 
             def do_GET(self) -> None:
                 if self.path == server._status_path:
