@@ -144,6 +144,9 @@ class MonarchCluster:
         self._stopping.add(stopping)
         stopping.add_done_callback(self._stopping.discard)
 
+    def free_copies(self, replica: int) -> None:
+        self._copies.free(replica)
+
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
         launch = functools.partial(self._launch_lighthouse, attempt, replicas_needed)
         if self._hosted is None:

@@ -33,6 +33,7 @@ from monarch_titan.actors.relay import Relay
 from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
+from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
 from monarch_titan.control.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
@@ -52,6 +53,7 @@ class RootCause:
     last_lines: list[str]
     trained: bool
     """Whether the replica had finished its first steps, by which time all its groups are formed."""
+    state_fault: StateFault | None = None
 
 
 class ReplicaActor(Actor):
@@ -220,7 +222,7 @@ class ReplicaActor(Actor):
             if not (silent and has_remote and await self._process_dies(REMOTE_CAUSE_SECONDS)):
                 if silent and error.timed_out:
                     return await self._kill_hung(silent[0], HUNG)
-                return self._root_cause(rank, error.text)
+                return dataclasses.replace(self._root_cause(rank, error.text), state_fault=error.state_fault)
         reports = [upstream.read_process_report(report) for report in self.reports]
         dead = next(iter([*self.dead_ranks, *(rank for rank, _ in reports if rank is not None)]), None)
         code = next((code for _, code in reports if code is not None), None)

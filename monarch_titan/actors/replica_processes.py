@@ -86,7 +86,9 @@ class ReplicaProcesses:
         cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
         if not root.trained:
             cause = await self._hosts.diagnose_links(cause)
-        return Failure(cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines)
+        return Failure(
+            cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines, state_fault=root.state_fault
+        )
 
     async def _forward_remote_exits(self) -> None:
         """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""

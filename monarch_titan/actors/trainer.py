@@ -12,7 +12,7 @@ import sys
 import tempfile
 import threading
 import traceback
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,17 +25,8 @@ from monarch_titan.actors.hangs import save_flight_record
 from monarch_titan.actors.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.actors.process_exit import pid_namespace
 from monarch_titan.actors.stacks import enable_dumps
-from monarch_titan.control.contracts import (
-    DataPositions,
-    EndEarly,
-    JoinQuorum,
-    Launch,
-    Leave,
-    LighthouseRestarts,
-    Order,
-    PeerGone,
-    SaveNow,
-)
+from monarch_titan.control.contracts import DataPositions, EndEarly, Launch, LighthouseRestarts, Order
+from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.event_backlog import EventBacklog
@@ -81,6 +72,7 @@ class Cause:
     """A one-line description."""
     timed_out: bool = False
     """Whether the error was a timeout, which another rank may have caused."""
+    state_fault: StateFault | None = None
 
 
 def log_path(folder: Path, rank: int) -> Path:
@@ -176,21 +168,8 @@ class TrainerActor(Actor):
                     self.context.lighthouse_attempt = attempt
             case DataPositions(positions):
                 self.positions.learn(of_rank(positions, self.rank))
-            case PeerGone(replica, attempt) if self.context is not None:
-                from monarch_titan.training.process_groups import member_name
-
-                # Aborting takes NCCL seconds, during which this thread must keep answering heartbeats.
-                await asyncio.to_thread(self.context.members.gone, member_name(replica, attempt))
-            case EndEarly() if self.context is not None:
-                self.context.end_requested = self.context.save_now = True
-            case SaveNow() if self.context is not None:
-                self.context.save_now = True
-            case JoinQuorum():
-                joined: Future[None] = Future()
-                self.context.commands.put(joined)
-                await asyncio.wrap_future(joined)
-            case Leave():
-                self.context.commands.put(None)
+            case _ if self.context is not None:
+                await self.context.obey(order)
 
     @concurrent_endpoint
     async def heartbeat(self) -> Any:
@@ -231,10 +210,10 @@ class TrainerActor(Actor):
         except BaseException as error:
             if trainer.manager is not None:
                 trainer.manager.shutdown(wait=False)  # a failed replica must not look alive to the lighthouse
-            return _cause(error)
+            return _cause(error, trainer.state_fault(error))
         trainer.close()
         for worker in multiprocessing.active_children():  # dataloader workers, which nothing else stops
-            worker.terminate()
+            worker.kill()
         return None
 
     def _redirect_output(self, folder: Path) -> None:
@@ -276,29 +255,23 @@ class TrainerActor(Actor):
             launch, folder = self.launch, self.setup.folder(self.launch)
             setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
             self._redirect_output(folder)
-            self.context = ReplicaContext(
-                replica=launch.replica,
-                attempt=launch.attempt,
-                rank=self.rank,
+            self.context = ReplicaContext.of(
+                launch,
+                self.rank,
                 lighthouse=self.setup.lighthouse,
                 lighthouse_attempt=self.lighthouse_attempt,
                 hostname=os.environ[ADDRESS],
                 dump_folder=str(folder),
                 report=self._report,
-                load_step=launch.load_step,
-                heals=launch.heals,
-                copy=launch.copy,
-                needs_copy=launch.needs_copy,
-                peers={peer: addresses[self.rank] for peer, addresses in launch.peers.items()},
                 positions=self.positions,
                 progress=self.assignment.progress,
             )
             self.assignment.give(self.context)
 
 
-def _cause(error: BaseException) -> Cause:
+def _cause(error: BaseException, state_fault: StateFault | None = None) -> Cause:
     """Log the traceback and return a one-line cause for the user."""
     with contextlib.suppress(OSError):  # a full disk must not mask the original error
         traceback.print_exception(error)
     cause = upstream.root_cause(error)
-    return Cause(text=one_line(cause), timed_out=isinstance(cause, TimeoutError))
+    return Cause(text=one_line(cause), timed_out=isinstance(cause, TimeoutError), state_fault=state_fault)

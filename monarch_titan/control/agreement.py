@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from monarch_titan.control.contracts import Failure
+from monarch_titan.control.copies import StateFault
 from monarch_titan.control.events import Event, OuterStepCommitted, ReplicasDiffer, ReplicaState, StateAdopted
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.tasks import ConditionSignal
@@ -64,7 +65,9 @@ class Agreement:
         others = f"replica{'s' if len(differ.right) > 1 else ''} {', '.join(map(str, differ.right))}"
         for wrong in differ.wrong:
             cause = f"its state {after} differs from that of {others}"
-            self._records[wrong].attempt.forced_failure = Failure(cause=cause, rank=differ.rank)
+            self._records[wrong].attempt.forced_failure = Failure(
+                cause=cause, rank=differ.rank, state_fault=StateFault.DIFFERS
+            )
         self._changes.notify()
 
 

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
-from monarch_titan.control.copies import CopyLocation
+from monarch_titan.control.copies import CopyLocation, StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.tasks import cancel
@@ -28,6 +28,9 @@ class Allocation(Protocol):
 
     async def near_time_limit(self) -> float:
         """Wait until new hosts are needed, and return the seconds left. Never returns for the local host."""
+
+    async def stopping(self) -> None:
+        """Wait until a host gets SIGTERM, which starts its grace time. Never returns for the local host."""
 
     async def release(self, *, bad: bool = False) -> None:
         """Release the hosts; ``bad`` ones are never allocated again. Safe to call twice, and for lost hosts."""
@@ -81,6 +84,7 @@ class Failure:
     """Last lines of that log."""
     hopeless: bool = False
     """Whether a retry would fail the same way, because hosts can never be allocated."""
+    state_fault: StateFault | None = None
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -191,6 +195,9 @@ class Cluster(Launcher, Protocol):
 
     async def launch_spare(self, number: int, hosts: Allocation) -> Replica:
         """Start a hot spare's processes."""
+
+    def free_copies(self, replica: int) -> None:
+        """Free the copies in host memory of a replica that does not restart, where its hosts outlive it."""
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
         """Start the quorum server where replicas find it. A quorum requires ``replicas_needed`` replicas."""

@@ -340,8 +340,8 @@ class Controller:
         """Record a failure and return the next action. May fail the whole run."""
         attempt, cause = record.attempt.number, failure.cause
         record.failures += 1
-        forced, copies = record.attempt.forced_failure is not None, record.copies
-        copies.note_failure(cause, record.step, state_is_wrong=forced, host_lost=record.hosts is None)
+        copies, unusable = record.copies, (record.attempt.forced_failure or failure).state_fault is not None
+        copies.note_failure(record.step, unusable=unusable, host_lost=record.hosts is None)
         self._end_attempt(record)
         action = Action.GIVE_UP
         if record.wanted and not failure.hopeless:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import NamedTuple
 
 SLOTS = 2
@@ -18,8 +19,23 @@ TIME_SHARE = 0.007
 RESTORES = 2
 """Consecutive restarts from copies. If none gets past the step of the failure, the state itself may be the cause."""
 
-NO_COPY = "its copy in host memory is lost"
-"""Cause of the failure of a replica that has no other state to continue from."""
+
+class StateFault(Enum):
+    """A fault of a failed replica's state, which rules out a restart from its copies."""
+
+    DIVERGED = auto()
+    """Its loss, gradients or parameters are not finite. An earlier copy can be finite and still lead there."""
+    DIFFERS = auto()
+    """Its global state is not that of its peers."""
+    COPY_LOST = auto()
+    """It was to continue from a copy that not all of its ranks can read."""
+
+
+class CopyLost(RuntimeError):
+    """A replica cannot read its copy, and has no other state to continue from."""
+
+    def __init__(self) -> None:
+        super().__init__("its copy in host memory is lost")
 
 
 def automatic_interval(copy_seconds: float, step_seconds: float) -> int:
@@ -66,9 +82,9 @@ class CopyRecord:
         if step > self.failed_at:
             self.failures = 0
 
-    def note_failure(self, cause: str, step: int, *, state_is_wrong: bool, host_lost: bool) -> None:
+    def note_failure(self, step: int, *, unusable: bool, host_lost: bool) -> None:
         """Record a failure, and forget the copies if they are incomplete or cannot be trusted any more."""
         self.failures, self.failed_at = self.failures + 1, step
-        incomplete = NO_COPY in cause or (host_lost and self.location is not None and not self.location.copies)
-        if incomplete or state_is_wrong or self.failures > RESTORES:
+        incomplete = host_lost and self.location is not None and not self.location.copies
+        if incomplete or unusable or self.failures > RESTORES:
             self.location = None

@@ -265,6 +265,10 @@ class JobHosts:
         assert self._job is not None
         return await self._launcher.queue.near_time_limit(self._job)
 
+    async def stopping(self) -> None:
+        """Never returns: the controller gets this host's signals itself."""
+        await asyncio.get_running_loop().create_future()
+
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None
         if job is not None:

@@ -129,6 +129,10 @@ class LocalHost:
         """Never returns: this host has no time limit."""
         return await asyncio.get_running_loop().create_future()
 
+    async def stopping(self) -> None:
+        """Never returns: the controller gets this host's signals itself."""
+        await asyncio.get_running_loop().create_future()
+
     async def release(self, *, bad: bool = False) -> None:
         devices, self._devices = self._devices, ()
         if devices:

@@ -40,6 +40,10 @@ class ReplicaServices:
         dims, rank = self.parallel_dims, torch.distributed.get_rank()
         return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
 
+    def diverged(self, error: BaseException) -> bool:
+        """Return whether an error of training means that the loss, a gradient or a parameter is not finite."""
+        return isinstance(error, FloatingPointError)
+
     def other_tensor_states(self) -> dict[str, Any]:
         """Return the stateful objects besides model and optimizers whose tensors a healing replica needs, by name."""
         return {}

@@ -5,6 +5,7 @@ None of it exists under plain torchrun.
 
 from __future__ import annotations
 
+import asyncio
 import queue
 import threading
 from collections.abc import Callable
@@ -12,12 +13,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
+from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.training.process_groups import QuorumPeers
+from monarch_titan.training.process_groups import QuorumPeers, member_name
 from monarch_titan.training.progress import Progress
 
 
@@ -66,6 +68,38 @@ class ReplicaContext:
     """Whether to end the window after the current inner step and save a checkpoint. Set it in all replicas."""
     commands: queue.SimpleQueue[Future[None] | None] = field(default_factory=queue.SimpleQueue)
     """Commands after the last step. A future: join one more quorum, then resolve it. None: exit."""
+
+    @classmethod
+    def of(cls, launch: Launch, rank: int, **fields: Any) -> ReplicaContext:
+        """Return a rank's context in a launch. ``fields`` are those that depend on its process."""
+        return cls(
+            replica=launch.replica,
+            attempt=launch.attempt,
+            rank=rank,
+            load_step=launch.load_step,
+            heals=launch.heals,
+            copy=launch.copy,
+            needs_copy=launch.needs_copy,
+            peers={peer: addresses[rank] for peer, addresses in launch.peers.items()},
+            **fields,
+        )
+
+    async def obey(self, order: Order) -> None:
+        """Pass an order of the controller to the training thread. Orders for the actor are ignored."""
+        match order:
+            case PeerGone(replica, attempt):
+                # Aborting takes NCCL seconds, during which this thread must keep sending heartbeats.
+                await asyncio.to_thread(self.members.gone, member_name(replica, attempt))
+            case EndEarly():
+                self.end_requested = self.save_now = True
+            case SaveNow():
+                self.save_now = True
+            case JoinQuorum():
+                joined: Future[None] = Future()
+                self.commands.put(joined)
+                await asyncio.wrap_future(joined)
+            case Leave():
+                self.commands.put(None)
 
     def ids(self) -> dict[str, int]:
         """Return the fields that identify the sender of a Report."""

@@ -23,7 +23,7 @@ import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.control import tasks
-from monarch_titan.control.copies import NO_COPY, SLOTS, CopyLocation, StoreAddress, automatic_interval
+from monarch_titan.control.copies import SLOTS, CopyLocation, CopyLost, StoreAddress, automatic_interval
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.control.events import CopiesOff, CopyKept, CopyRestored, ReplicaRejoined
 from monarch_titan.errors import one_line
@@ -82,7 +82,7 @@ class Copies:
             trainer.manager.register_state_dict_fn("copies", lambda _: self.wait(), lambda: None)
 
     def restore(self) -> None:
-        """Load the newest usable copy that all ranks have, if any. Raises RuntimeError if there is no other state."""
+        """Load the newest usable copy that all ranks have, if any. Raises CopyLost if there is no other state."""
         trainer, context = self._trainer, self._context
         if context.copy is None:
             return
@@ -104,7 +104,7 @@ class Copies:
             elif context.rank == 0:
                 context.report(ReplicaRejoined(**where, source=None))
         elif context.needs_copy:
-            raise RuntimeError(NO_COPY)
+            raise CopyLost
 
     def _load(self, label: Label, store: StoreAddress | str) -> bool:
         """Load a copy if all ranks can read theirs."""

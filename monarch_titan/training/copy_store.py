@@ -157,6 +157,12 @@ class CopyStore:
                 os.close(self._slots.popitem()[1].descriptor)
         Path(self.path).unlink(missing_ok=True)
 
+    def free(self, replica: int) -> None:
+        """Free all copies of a replica."""
+        with self._lock:
+            for key in [key for key in self._slots if key[0] == replica]:
+                os.close(self._slots.pop(key).descriptor)
+
     def _listen(self, listener: socket.socket) -> None:
         def accept() -> None:
             while listener in self._listeners:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Self
 import torch.distributed as dist
 
 from monarch_titan import titan, upstream
+from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import DataEnded, RowsLeftOut, TrainerFinished, WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
@@ -293,6 +294,15 @@ class MonarchTrainer(titan.Trainer):
             if context.rank == 0 and all(self.membership.seen.ended):
                 context.report(DataEnded(replica=context.replica, step=self.step))
         context.report(TrainerFinished(**context.ids(), step=self.step, outer_step=outer_step, state=state))
+
+    def state_fault(self, error: BaseException) -> StateFault | None:
+        """Return the fault of the state that an error of ``train`` shows, if any."""
+        cause: BaseException | None = error
+        while cause is not None:  # a callback's error is wrapped
+            if self.diverged(cause):
+                return StateFault.DIVERGED
+            cause = cause.__cause__
+        return StateFault.COPY_LOST if isinstance(error, CopyLost) else None
 
     def close(self) -> None:
         super().close()

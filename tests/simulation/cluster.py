@@ -41,6 +41,9 @@ class Here:
     async def near_time_limit(self) -> float:
         return await asyncio.Future()
 
+    async def stopping(self) -> None:
+        await asyncio.Future()
+
     async def release(self, *, bad: bool = False) -> None:
         """Nobody misses them."""
 

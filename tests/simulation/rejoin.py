@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from monarch_titan.control.copies import NO_COPY, CopyLocation
+from monarch_titan.control.copies import CopyLocation, CopyLost
 from monarch_titan.control.events import CopyKept, StateAdopted
 from monarch_titan.training.data_position import Shards
 from monarch_titan.training.peer_status import (
@@ -19,7 +19,7 @@ from monarch_titan.training.peer_status import (
 )
 from tests.simulation.reports import SAMPLES
 from tests.simulation.schedule import Moment
-from tests.simulation.world import Broken, Copy
+from tests.simulation.world import Copy
 
 if TYPE_CHECKING:
     from tests.simulation.replica import SimulatedReplica
@@ -157,7 +157,7 @@ class SimulatedRejoin:
         copy = self._cluster.copies.get(launch.replica)
         if copy is None or launch.copy is None or copy.writer != launch.copy.writer or copy.step <= replica.step:
             if launch.needs_copy:
-                raise Broken(NO_COPY)
+                raise CopyLost
             return
         if launch.heals:
             peer = slowest((await self._settled_statuses()).values())

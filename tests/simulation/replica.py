@@ -17,6 +17,7 @@ from monarch_titan.control.contracts import (
     Order,
     PeerGone,
 )
+from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import QuorumFormed, QuorumRequested, StateServed
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
@@ -65,6 +66,7 @@ class SimulatedReplica:
         self.held = self.stopped = self.released = self._stepped = False
         self.died_at: float | None = None
         self.cause = ""
+        self._state_fault: StateFault | None = None
         self._quorum: Quorum | None = None
         self._failed_in_a_row = 0
         self.reports = Reports(self)
@@ -207,7 +209,7 @@ class SimulatedReplica:
 
     def _notice(self) -> None:
         if not self._ended.done():
-            self._ended.set_result(Failure(cause=self.cause))
+            self._ended.set_result(Failure(cause=self.cause, state_fault=self._state_fault))
 
     @contextlib.contextmanager
     def moment(self, moment: Moment) -> Generator[None]:
@@ -225,6 +227,9 @@ class SimulatedReplica:
     async def _live(self) -> None:
         try:
             await self._train()
+        except CopyLost as error:
+            self._state_fault = StateFault.COPY_LOST
+            self.die(str(error))
         except (Broken, TimeoutError) as error:
             self.die(str(error))
         except (AssertionError, RuntimeError) as error:  # what must not happen, of ours and of Batches

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from monarch_titan.control import events
-from monarch_titan.control.copies import NO_COPY, automatic_interval
+from monarch_titan.control.copies import CopyLost, automatic_interval
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
@@ -196,7 +196,7 @@ def test_copy_is_restored_only_at_the_outer_step_of_the_peers(host, outer_step, 
 def test_replica_never_starts_from_scratch_instead_of_its_copy(host):
     rank = Rank().train(3)
     RankSlots(socket_path(os.environ["XDG_RUNTIME_DIR"]), 0, 0).keep_only([], LOOPBACK)
-    with pytest.raises(RuntimeError, match=NO_COPY):
+    with pytest.raises(CopyLost):
         rank.restarted(needs_copy=True)
 
 

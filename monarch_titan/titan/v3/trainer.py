@@ -89,6 +89,10 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         seconds = metrics["time_metrics/end_to_end(s)"] * facts(self.config).log_interval
         return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
 
+    def diverged(self, error: BaseException) -> bool:
+        """Also recognize TorchTitan's error for the loss, which has no class of its own."""
+        return super().diverged(error) or str(error).startswith("Loss is not finite")
+
     def use_training_timeouts(self) -> None:
         """Replace the long startup timeout of the replica's process groups."""
         timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)

@@ -114,8 +114,8 @@ class FakeReplica:
 
     # What the test has it do
 
-    def fail(self, cause: str = "it broke", rank: int | None = None) -> None:
-        self._ended.set_result(Failure(cause=cause, rank=rank, log="a.log"))
+    def fail(self, cause: str = "it broke", rank: int | None = None, **fields: Any) -> None:
+        self._ended.set_result(Failure(cause=cause, rank=rank, log="a.log", **fields))
 
     def crash(self, error: Exception) -> None:
         self._ended.set_exception(error)
@@ -202,7 +202,7 @@ class FakeHosts:
     def __init__(self, name: str) -> None:
         self.name = name
         self.gone: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self.old = asyncio.Event()
+        self.old, self.signalled = asyncio.Event(), asyncio.Event()
         self.released = self.bad = False
 
     async def lost(self) -> str:
@@ -213,6 +213,9 @@ class FakeHosts:
     async def near_time_limit(self) -> float:
         await self.old.wait()
         return self.seconds_left
+
+    async def stopping(self) -> None:
+        await self.signalled.wait()
 
     async def release(self, *, bad: bool = False) -> None:
         self.released, self.bad = True, bad

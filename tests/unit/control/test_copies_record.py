@@ -2,7 +2,7 @@
 
 import pytest
 
-from monarch_titan.control.copies import NO_COPY, RESTORES, CopyLocation
+from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff, CopyKept
 from tests.unit.control.harness import fail, found, policy, settle, state, train
@@ -49,7 +49,7 @@ def test_single_replica_without_a_usable_copy_fails_the_run(case):
         copy(run[0], 5)
         if case == "off":
             run.controller.receive(CopiesOff(replica=0, reason="no memory"))
-        run[0].fail(f"RuntimeError: {NO_COPY}" if case == "lost" else "it broke")
+        run[0].fail(state_fault=StateFault.COPY_LOST if case == "lost" else None)
 
     run = train(scenario, policy=policy(respawns=1 if case == "new hosts" else 4), **ALONE)
     assert "there is no other replica left to heal from" in run.reason
