@@ -19,19 +19,19 @@ from rich.console import Console
 from monarch_titan import titan, upstream
 from monarch_titan.config.checks import check, check_here, check_kubernetes
 from monarch_titan.config.notes import notes
-from monarch_titan.config.resume import checkpoint_folders, checkpoint_to_resume, resume_point
+from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control import requests
-from monarch_titan.control.checkpoints import ResumePoint, ledger, step_folder
+from monarch_titan.control.checkpoints import ResumePoint, step_folder
+from monarch_titan.control.contracts import Cluster
 from monarch_titan.control.controller import Controller
-from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.event_backlog import merge_backlogs
 from monarch_titan.control.event_log import EventLog
 from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
 from monarch_titan.control.faults import Injector
 from monarch_titan.control.files import output_to, write_atomically
 from monarch_titan.control.requests import Interrupted, interruptible, terminable
-from monarch_titan.control.tasks import alongside, run_in_thread, suspend_running_loop
+from monarch_titan.control.tasks import alongside, suspend_running_loop
 from monarch_titan.control.time_limit import time_to_save
 from monarch_titan.control.timeouts import LOCK_SECONDS
 from monarch_titan.errors import ConfigError, RunFailed
@@ -265,30 +265,13 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
     os.environ.update(tls_environment(monarch))
     from monarch_titan.actors.cluster import MonarchCluster
 
-    alone = monarch.num_replicas == 1 and checkpoints
-    began = (folder / "config.toml").stat().st_mtime  # by the clock of the checkpoints' file system
     async with (
         launcher(monarch, folder, _host_requirements(config), events) as hosts,
         MonarchCluster(config, folder, hosts, events, forks=forks) as cluster,
     ):
         injector = Injector(monarch.faults, events, hosts.signal)
         events.react(injector)
-        controller = Controller(
-            cluster,
-            num_replicas=monarch.num_replicas,
-            replicas_needed=monarch.replicas_needed,
-            ranks_per_replica=monarch.ranks_per_replica,
-            policy=monarch.recovery.load_policy(),
-            log=events,
-            outer_steps=config.fault_tolerance.enable,
-            load_step=checkpoint.step or None,
-            find_checkpoint=functools.partial(_newest_checkpoint, config, folder, began) if alone else None,
-            without_state=set(range(monarch.shards)) - set(checkpoint.replicas) if checkpoint.step else (),
-            spares=monarch.spares,
-            hosted_lighthouse=monarch.scheduler != "local",
-            max_replicas=monarch.shards,
-            ledger=_ledger(config, folder, checkpoint),
-        )
+        controller = build_controller(cluster, config, RunCheckpoints(config, folder, checkpoint), events)
         stop_command = asyncio.Event()
         time_limit = asyncio.create_task(_end_before_time_limit(config, controller))
         background = [
@@ -314,6 +297,29 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
         finally:
             for task in background:
                 task.cancel()
+
+
+def build_controller(
+    cluster: Cluster, config: MonarchTrainer.Config, checkpoints: RunCheckpoints, log: Callable[[Event], None]
+) -> Controller:
+    """Return the controller of a run that starts from ``checkpoints.first``."""
+    monarch, first = config.monarch, checkpoints.first
+    return Controller(
+        cluster,
+        num_replicas=monarch.num_replicas,
+        replicas_needed=monarch.replicas_needed,
+        ranks_per_replica=monarch.ranks_per_replica,
+        policy=monarch.recovery.load_policy(),
+        log=log,
+        outer_steps=config.fault_tolerance.enable,
+        load_step=first.step or None,
+        checkpoints=checkpoints if titan.facts(config).checkpoints else None,
+        without_state=set(range(monarch.shards)) - set(first.replicas) if first.step else (),
+        spares=monarch.spares,
+        hosted_lighthouse=monarch.scheduler != "local",
+        max_replicas=monarch.shards,
+        ledger=checkpoints.ledger(first.step),
+    )
 
 
 async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Controller) -> bool:
@@ -343,19 +349,6 @@ def _handle_request(controller: Controller, stop_command: asyncio.Event, request
         os.kill(os.getpid(), signal.SIGTERM)
         return "the run is stopping; repeat the command to stop it immediately"
     return controller.scale(request["replicas"], reason="monarch-titan scale")
-
-
-async def _newest_checkpoint(config: MonarchTrainer.Config, folder: Path, began: float) -> int | None:
-    """Return the step of the newest valid checkpoint, if any. This reads all of its files."""
-    checkpoint = await run_in_thread(functools.partial(checkpoint_to_resume, config, folder, began))
-    return checkpoint.step or None
-
-
-def _ledger(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint) -> DataLedger:
-    """Return the data positions of the checkpoint that the run continues from, or an empty ledger."""
-    if not checkpoint.step or not titan.facts(config).loads_data_position:
-        return DataLedger()
-    return ledger(checkpoint_folders(config, folder), checkpoint.step)
 
 
 __all__ = ["ConfigError", "Interrupted", "RunFailed", "train"]

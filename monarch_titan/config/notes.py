@@ -33,7 +33,6 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
     return [
         *unused,
         *no_checkpoint_notes(config),
-        *survivor_notes(config),
         *loss_notes(config),
         *checkpoint_delay_notes(config),
         *titan.notes(config),
@@ -47,16 +46,6 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *scheduler_notes(config),
         *trace_protocol_notes(config),
         *contradictions(config),
-    ]
-
-
-def survivor_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if the default majority of two replicas makes each wait for the other."""
-    if config.monarch.num_replicas != 2 or config.monarch.min_replicas is not None:
-        return []
-    return [
-        "monarch.num_replicas = 2: if one replica fails, the other waits for it at the next outer step; "
-        "use 3 replicas or monarch.min_replicas = 1"
     ]
 
 

@@ -9,12 +9,17 @@ from typing import TYPE_CHECKING
 from monarch_titan import titan
 from monarch_titan.control.checkpoints import (
     ResumePoint,
+    checkpoint_steps,
     is_model,
+    ledger,
     newest,
     newest_worth_keeping,
     set_aside,
     step_folder,
 )
+from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.restart import Checkpoint
+from monarch_titan.control.tasks import run_in_thread
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -69,11 +74,8 @@ def _with_changes(
     return dataclasses.replace(point, notes=notes, replicas=replicas)
 
 
-def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path, began: float | None = None) -> ResumePoint:
+def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:
     """Return the checkpoint in the dump folder to continue from. Its step is 0 if there is none.
-
-    ``checkpoint.load_step`` applies only to the start of a run. If the run has written checkpoints since ``began``
-    (seconds since the epoch), it continues from the newest one.
 
     Raises ConfigError if ``checkpoint.load_step`` cannot be loaded, or if the data positions were saved by a different
     number of replicas or ranks.
@@ -83,8 +85,7 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path, began: flo
         return ResumePoint()
     step = None if facts.load_step == -1 else facts.load_step
     folders = checkpoint_folders(config, folder)[: monarch.num_replicas]
-    recent = ResumePoint() if step is None or began is None else newest(folders, since=began)
-    point = recent if recent.step else newest(folders, step)
+    point = newest(folders, step)
     if step is not None and not point.step:
         raise ConfigError(f"checkpoint.load_step must be a step with a complete checkpoint, got {step}.")
     if point.saved_ranks == monarch.ranks_per_replica and point.saved_replicas > monarch.shards:
@@ -104,3 +105,38 @@ def checkpoint_folders(config: MonarchTrainer.Config, folder: Path) -> list[Path
     """Return the checkpoint folder of every possible replica."""
     name = titan.facts(config).checkpoint_folder
     return [folder / f"replica_{replica}" / name for replica in range(config.monarch.shards)]
+
+
+class RunCheckpoints:
+    """The checkpoints of a run that has written its ``config.toml``; implements ``control.restart.Checkpoints``.
+
+    Args:
+        first: the checkpoint that the run started from.
+    """
+
+    def __init__(self, config: MonarchTrainer.Config, folder: Path, first: ResumePoint) -> None:
+        self._config, self._folders, self.first = config, checkpoint_folders(config, folder), first
+        self._began = (folder / "config.toml").stat().st_mtime  # by the clock of the checkpoints' file system
+
+    async def last_step(self) -> int:
+        steps = await run_in_thread(lambda: checkpoint_steps(self._folders, since=self._began))
+        return max([self.first.step, *steps])
+
+    async def newest(self) -> Checkpoint:
+        return await run_in_thread(self._newest)
+
+    def _newest(self) -> Checkpoint:
+        """Return the newest checkpoint of this run, or else its first: ``checkpoint.load_step`` may name an old one."""
+        point = newest(self._folders, since=self._began)
+        point = point if point.step else self.first
+        ledger = self.ledger(point.step)
+        return Checkpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas, ledger=ledger)
+
+    def ledger(self, step: int) -> DataLedger:
+        """Return the data positions of a checkpoint, or none if the run starts at the beginning of its data."""
+        own = step != self.first.step
+        return (
+            ledger(self._folders, step)
+            if step and (own or titan.facts(self._config).loads_data_position)
+            else DataLedger()
+        )

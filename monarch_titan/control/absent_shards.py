@@ -1,6 +1,7 @@
-"""Data positions of replicas that run but miss outer steps, for example behind a network partition.
+"""Data positions of shards that change their reader while it runs.
 
-Their peers continue reading their shards. A replica that returns continues where its peers stopped.
+A replica may miss outer steps, for example behind a network partition. Its peers then continue reading its shards, and
+it continues where they stopped when it returns. With data that ends, a shard also passes to a replica without data.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from collections.abc import Sequence
 
 from monarch_titan.control.contracts import DataPositions
 from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.events import ShardOpened
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.tasks import ConditionSignal, broadcast
 
@@ -23,11 +25,22 @@ class AbsentShards:
         self._records, self._ledger, self._changes = records, ledger, changes
         self._announced: dict[int, int] = {}
         """Replica -> batches drawn from its shard, as last broadcast."""
+        self._opened: list[ShardOpened] = []
+
+    def note(self, report: ShardOpened) -> None:
+        """Record that a replica needs the positions of a shard."""
+        self._opened.append(report)
 
     async def keep(self) -> None:
         """Broadcast new positions. Never returns."""
         while True:
-            await self._changes.until(lambda: bool(self._unannounced()))
+            await self._changes.until(lambda: bool(self._opened or self._unannounced()))
+            opened, self._opened = self._opened, []
+            await broadcast(
+                replica.tell(DataPositions(self._ledger.of([each.shard])))
+                for each in opened
+                if (replica := self._records[each.replica].replica) is not None
+            )
             for absent in self._unannounced():
                 self._announced[absent] = self._ledger.drawn(absent)
                 positions = self._ledger.left_by(absent)
@@ -42,5 +55,5 @@ class AbsentShards:
             if record.replica is not None
             and record.attempt.has_state
             and newest - record.outer_step >= ABSENT_LAG
-            and self._ledger.drawn(record.replica_id) > self._announced.get(record.replica_id, 0)
+            and self._ledger.drawn(record.replica_id) != self._announced.get(record.replica_id, 0)
         ]

@@ -3,7 +3,8 @@
 If only one survivor received the result of a broken all-reduce, or a replica kept training while cut off from the
 lighthouse, two states of the same outer step have different histories: their lineages differ. Both states are valid, so
 either may continue. The choice is made at once, before a third replica can heal from both. If hardware miscomputes, the
-lineages are equal but the states are not, and only a majority can identify the correct state.
+lineages are equal but the states are not, and only a majority can identify the correct state. The members of
+each exchange compare their fingerprints for that, and report a difference before they commit.
 """
 
 from __future__ import annotations
@@ -12,7 +13,15 @@ from collections.abc import Callable, Collection, Sequence
 
 from monarch_titan.control.contracts import Failure
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.events import Event, OuterStepCommitted, ReplicasDiffer, ReplicaState, StateAdopted
+from monarch_titan.control.events import (
+    Event,
+    MembersDiffer,
+    OuterStepCommitted,
+    ReplicasDiffer,
+    ReplicaState,
+    StateAdopted,
+)
+from monarch_titan.control.fingerprint import difference, right_members
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.tasks import ConditionSignal
 
@@ -37,6 +46,7 @@ class Agreement:
     ) -> None:
         self._records, self._changes, self._log, self._fail = records, changes, log, fail
         self._lineages, self._states = Lineages(), States()
+        self._failed = False
 
     def forget(self, replica: int) -> None:
         """Drop the reports of an ended attempt. If no peer committed its last outer step, the peers repeat it."""
@@ -56,10 +66,20 @@ class Agreement:
         if differ is not None:
             self._stop(differ)
 
+    def judge(self, report: MembersDiffer) -> None:
+        """Choose among the members of an exchange. Each of them reports, and repeats it until one has left."""
+        attempts = [(self._records[replica].attempt, each.attempt) for replica, each in report.members.items()]
+        if self._failed or any(now.number != number or now.forced_failure is not None for now, number in attempts):
+            return
+        right, what = right_members(report.members), difference(report.members)
+        wrong = sorted(report.members.keys() - right)
+        self._stop(ReplicasDiffer(outer_step=report.outer_step, rank=report.rank, right=right, wrong=wrong, what=what))
+
     def _stop(self, differ: ReplicasDiffer) -> None:
         self._log(differ)
         after = f"after outer step {differ.outer_step}"
         if not differ.right:
+            self._failed = True
             self._fail(f"replicas {differ.wrong[0]} and {differ.wrong[-1]} differ {after}, on rank {differ.rank}")
             return
         others = f"replica{'s' if len(differ.right) > 1 else ''} {', '.join(map(str, differ.right))}"
@@ -108,7 +128,9 @@ class Lineages:
         wrong = set().union(*replicas) - right
         if not wrong:
             return None
-        return ReplicasDiffer(outer_step=outer_step, rank=rank, right=sorted(right), wrong=sorted(wrong))
+        return ReplicasDiffer(
+            outer_step=outer_step, rank=rank, right=sorted(right), wrong=sorted(wrong), what="history"
+        )
 
 
 class States:
@@ -141,4 +163,4 @@ class States:
                 return None
             right = []
         wrong = sorted(each for group in groups.values() if group is not right for each in group)
-        return ReplicasDiffer(outer_step=outer_step, rank=rank, right=right, wrong=wrong)
+        return ReplicasDiffer(outer_step=outer_step, rank=rank, right=right, wrong=wrong, what="global parameters")

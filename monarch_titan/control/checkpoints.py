@@ -308,9 +308,11 @@ def saved_step(run: Path) -> int:
     return max((int(match[1]) for step in steps if (match := STEP.fullmatch(step.name))), default=0)
 
 
-def checkpoint_steps(folders: Iterable[Path]) -> list[int]:
-    """Return all steps for which any replica has saved a full checkpoint, without verifying them."""
-    return sorted({step for folder in folders for step in _steps(folder) if _sealed_at(step_folder(folder, step))})
+def checkpoint_steps(folders: Iterable[Path], since: float = 0.0) -> list[int]:
+    """Return all steps for which any replica has saved a full checkpoint ``since`` then, without verifying them."""
+    return sorted(
+        {step for folder in folders for step in _steps(folder, since) if _sealed_at(step_folder(folder, step))}
+    )
 
 
 def ledger(folders: Sequence[Path], step: int) -> DataLedger:

@@ -105,8 +105,12 @@ class Launch:
     """Copies of an earlier attempt in host memory, from which the replica continues if they are still usable."""
     needs_copy: bool = False
     """Whether the replica has no other state: it neither heals nor loads a checkpoint."""
+    min_copy_step: int = 0
+    """Step of the oldest copy that it may use. A checkpoint is newer than earlier ones."""
     peers: dict[int, dict[int, str]] = field(default_factory=dict)
     """Replica -> rank -> address of its state server, for the peers to heal from in order of preference."""
+    gone: frozenset[PeerGone] = frozenset()
+    """The last attempt of each replica that has ended. The lighthouse may still put it into this replica's quorum."""
 
 
 @dataclass(frozen=True, slots=True)

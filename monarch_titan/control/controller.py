@@ -23,12 +23,14 @@ from monarch_titan.control.contracts import (
     PeerGone,
     Pool,
 )
+from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
     CopiesOff,
     CopyKept,
     Event,
+    MembersDiffer,
     OuterStep,
     OuterStepCommitted,
     ReplicaBehind,
@@ -40,6 +42,7 @@ from monarch_titan.control.events import (
     ReplicaState,
     Report,
     RunEnding,
+    ShardOpened,
     SpareReady,
     StateAdopted,
     Step,
@@ -48,8 +51,9 @@ from monarch_titan.control.events import (
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.replica_launcher import ReplicaLauncher
-from monarch_titan.control.replica_record import Attempt, ReplicaRecord
+from monarch_titan.control.replica_record import Origin, ReplicaRecord
 from monarch_titan.control.requests import Refused
+from monarch_titan.control.restart import Checkpoints, Restart
 from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.stragglers import Stragglers
@@ -70,8 +74,7 @@ class Controller:
         log: receives every event, in order.
         outer_steps: whether replicas take outer steps. If not, reaching a new inner step resets the failure count.
         load_step: step of the checkpoint that the run continues from, if any.
-        find_checkpoint: finds the newest checkpoint when a replica without peers restarts. None if there are no
-            checkpoints, or there are peers to heal from.
+        checkpoints: the checkpoints to restart from if no replica has a state; None if the run writes none.
         without_state: replicas that have no part in the checkpoint at ``load_step``.
         spares: number of hot spares.
         hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them.
@@ -89,7 +92,7 @@ class Controller:
         log: Callable[[Event], None],
         outer_steps: bool = True,
         load_step: int | None = None,
-        find_checkpoint: Callable[[], Awaitable[int | None]] | None = None,
+        checkpoints: Checkpoints | None = None,
         without_state: Collection[int] = (),
         spares: int = 0,
         hosted_lighthouse: bool = False,
@@ -106,10 +109,12 @@ class Controller:
                 outer_steps,
                 wanted=replica_id < num_replicas,
                 joined=replica_id < num_replicas,
-                attempt=Attempt(has_state=replica_id < num_replicas and replica_id not in without_state),
             )
             for replica_id in range(max_replicas or num_replicas)
         ]
+        for record in self._records:
+            if record.wanted and record.replica_id not in without_state:
+                record.attempt.begin_with(Origin(step=load_step or 0))
         self._changes = ConditionSignal()
         self._barrier = EndBarrier(self._records, self._changes)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
@@ -126,7 +131,11 @@ class Controller:
         self._launcher = ReplicaLauncher(
             cluster, hosts, self._spares, self._lighthouse, self._records, self._ledger, self._changes
         )
-        self._launcher.load_step, self._launcher.find_checkpoint = load_step, find_checkpoint
+        self._restart = Restart(self._records, checkpoints, self._ledger, self._changes, log)
+        self._saves, self._free_copies = checkpoints is not None, cluster.free_copies
+        self._last_failure = ""
+        self._failing: str | None = None
+        """Why the run fails once its healthy replicas have saved."""
         self._released = False
         self._fatal: str | None = None
 
@@ -138,6 +147,7 @@ class Controller:
             asyncio.create_task(task)
             for task in (
                 self._fail(),
+                self._keep_state(),
                 _or_run_fails(self._lighthouse.keep(server)),
                 self._absent_shards.keep(),
                 self._barrier.announce_early_end(),
@@ -193,7 +203,7 @@ class Controller:
             self._ledger.record(report.shard, report.rank, report.batches, report.data, reader=report.replica)
         if isinstance(report, CopyKept):
             self._ledger.pin(report.replica)
-        if report.attempt != record.attempt.number:
+        if report.attempt != record.attempt.number or record.attempt.recalled:
             return
         behind = record.attempt.behind
         record.take(report)
@@ -201,9 +211,13 @@ class Controller:
             self._log(ReplicaBehind(replica=report.replica))
         if isinstance(report, OuterStepCommitted):
             for late in (each for each in self._records if each.queued):
-                late.attempt.has_state = False
+                late.attempt.begin_with(None)
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
+        if isinstance(report, MembersDiffer):
+            self._agreement.judge(report)
+        if isinstance(report, ShardOpened):
+            self._absent_shards.note(report)
         if isinstance(report, TrainerFinished) and record.held and len(record.outer_steps) == 1:
             self._log(ReplicaFinished(replica=report.replica, step=report.step, outer_step=report.outer_step))
         self._changes.notify()
@@ -212,13 +226,7 @@ class Controller:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""
         if self._released or self._fatal is not None or self._barrier.early:
             raise Refused("the run is already ending.")
-        if replicas > 1 and not self._has_state and all(record.replica is None for record in self._records):
-            # With peers it would wait to heal from them instead of loading its checkpoint.
-            raise Refused("the only replica is restarting; scale again when it has started.")
-        answer = self._scaling.to(replicas, reason)
-        if replicas > 1:
-            self._launcher.find_checkpoint = None
-        return answer
+        return self._scaling.to(replicas, reason)
 
     def end(self, reason: str) -> bool:
         """Request a final checkpoint after the current inner step. Returns False if nothing trains."""
@@ -235,6 +243,23 @@ class Controller:
         await self._changes.until(lambda: self._fatal is not None)
         raise RunFailed(self._fatal)
 
+    def _save_and_fail(self, reason: str) -> None:
+        """Fail the run after a final checkpoint of its healthy replicas, or at once if there can be none."""
+        self._failing = self._failing or reason
+        if not (self._saves and self._barrier.request_early_end()):
+            self._fail_with(self._failing)
+        elif self._failing is reason:
+            self._log(RunEnding(reason="too few replicas"))
+
+    async def _keep_state(self) -> None:
+        await self._restart.keep()
+        self._fail_without_state()
+
+    def _fail_without_state(self) -> None:
+        peers = "no other replica is" if sum(each.joined for each in self._records) > 1 else "there is no other replica"
+        where, _, cause = self._last_failure.partition(": ")
+        self._fail_with(self._failing or f"{where} failed and {peers} left to heal from: {cause}")
+
     # Replicas ------------------------------------------------------------------------------------------------------
 
     async def _supervise(self, record: ReplicaRecord) -> None:
@@ -243,13 +268,16 @@ class Controller:
         while True:
             if not record.wanted or action is Action.START:
                 await self._launcher.release_hosts(record)
+            if not record.wanted or record.lost:
+                record.copies.location = None
+                self._free_copies(record.replica_id)
             await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
             if self._released:
                 return
             if action is Action.GIVE_UP:
                 action = Action.RESPAWN  # scaling gives it another chance
             if (delay := self._policy.delay(record.failures)) > 0:
-                await self._changes.until(lambda: not record.wanted, within=delay)
+                await self._changes.until(lambda: not record.wanted or self._barrier.early, within=delay)
             if record.wanted:
                 action = await self._attempt(record, action)
 
@@ -273,6 +301,9 @@ class Controller:
                 return Action.GIVE_UP
             if failure is None:
                 assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
+                if record.attempt.recalled and record.wanted:
+                    self._end_attempt(record)
+                    return Action.RESPAWN
                 return self._record_departure(record)
             return self._record_failure(record, failure)
         finally:
@@ -290,8 +321,9 @@ class Controller:
     async def _wait_for_end(
         self, record: ReplicaRecord, training: asyncio.Future[Failure | None], hosts: Allocation
     ) -> Failure | None:
-        """Wait until a replica ends or must be stopped. Returns its failure, or None if released or dismissed."""
-        over = lambda: record.attempt.forced_failure is not None or record.attempt.dismissed  # noqa: E731
+        """Wait until a replica ends or must be stopped. Returns its failure, or None if it has not failed."""
+        attempt = record.attempt
+        over = lambda: attempt.forced_failure is not None or attempt.dismissed or attempt.recalled  # noqa: E731
         stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
         longest_save = self._policy.stall_timeout_seconds
         moves = asyncio.create_task(move_or_save(record, hosts, self._changes, self._tell_all, longest_save))
@@ -331,30 +363,19 @@ class Controller:
         self._agreement.forget(record.replica_id)
         self._changes.notify()
 
-    @property
-    def _has_state(self) -> bool:
-        """Whether any replica has a state that the others can heal from."""
-        return any(record.attempt.has_state for record in self._records)
-
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
         """Record a failure and return the next action. May fail the whole run."""
-        attempt, cause = record.attempt.number, failure.cause
+        attempt, fault = record.attempt.number, (record.attempt.forced_failure or failure).state_fault
         record.failures += 1
-        copies, unusable = record.copies, (record.attempt.forced_failure or failure).state_fault is not None
-        copies.note_failure(record.step, unusable=unusable, host_lost=record.hosts is None)
         self._end_attempt(record)
-        action = Action.GIVE_UP
-        if record.wanted and not failure.hopeless:
-            try:
-                action = self._policy.next(record.failures, cause)
-            except Exception as error:
-                action = RecoveryPolicy.next(self._policy, record.failures)
-                cause += f" ({type(self._policy).__name__}.next raised {one_line(error)})"
+        action, cause = self._next_action(record, failure)
+        # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
+        harmless = fault is StateFault.DIVERGED and sum(each.wanted for each in self._records) == 1
+        record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=record.hosts is None)
         if action is not Action.RESPAWN:
-            copies.location = None  # its hosts are released, and may be faulty
-        if copies.location is not None and not self._has_state:
-            record.attempt.has_state = record.attempt.from_copy = True
-        if alone := self._launcher.find_checkpoint is None and not self._has_state:
+            record.copies.location = None  # its hosts are released, and may be faulty
+        self._restart.note_failure(fault, host_lost=record.hosts is None, ending=self._barrier.early)
+        if stateless := self._restart.needed and (self._failing is not None or not self._restart.possible):
             action = Action.GIVE_UP
         self._log(
             ReplicaFailed(
@@ -369,23 +390,37 @@ class Controller:
             )
         )
         where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
+        self._last_failure = f"{where}: {cause}"
         if action is Action.GIVE_UP and record.wanted:
             record.lost = True
             self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
-        joined = [peer for peer in self._records if peer.joined]
-        left, needed = sum(not peer.lost for peer in joined), self._needed
-        if alone:
-            peers = "no other replica is" if len(joined) > 1 else "there is no other replica"
-            self._fail_with(f"{where} failed and {peers} left to heal from: {cause}")
-        elif left < needed:
-            self._fail_with(
-                f"{left} of {len(joined)} replicas left, monarch.min_replicas is {needed}; "
-                f"the last failure: {where}: {cause}"
-            )
+        if stateless:
+            self._fail_without_state()
+        else:
+            self._require_replicas()
         if not record.wanted:
             self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt))
             return Action.START
         return action
+
+    def _next_action(self, record: ReplicaRecord, failure: Failure) -> tuple[Action, str]:
+        """Return the policy's action after a failure, and the cause to log."""
+        if not record.wanted or failure.hopeless or self._failing is not None:
+            return Action.GIVE_UP, failure.cause
+        try:
+            return self._policy.next(record.failures, failure.cause), failure.cause
+        except Exception as error:
+            cause = f"{failure.cause} ({type(self._policy).__name__}.next raised {one_line(error)})"
+            return RecoveryPolicy.next(self._policy, record.failures), cause
+
+    def _require_replicas(self) -> None:
+        """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
+        joined = [peer for peer in self._records if peer.joined]
+        left, minimum = sum(not peer.lost for peer in joined), self._replicas_needed(1)
+        if left >= minimum:
+            return
+        count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")
+        (self._save_and_fail if left else self._fail_with)(f"{count}; the last failure: {self._last_failure}")
 
     # End of the run ------------------------------------------------------------------------------------------------
 
@@ -393,19 +428,27 @@ class Controller:
         """Let all replicas leave once they have finished and agree."""
         if (difference := await self._barrier.reached()) is not None:
             raise RunFailed(difference)
+        ends = [report for record in self._records for report in record.attempt.finished.values()]
+        if self._failing is not None:
+            raise RunFailed(f"{self._failing}; the others have saved step {ends[0].step}")
+        if any(end.interrupted for end in ends) and not self._barrier.early:
+            raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
         self._released = self._launcher.over = True
         self._changes.notify()
         await self._barrier.release()
 
     # The lighthouse ------------------------------------------------------------------------------------------------
 
-    @property
-    def _needed(self) -> int:
-        """Minimum number of live replicas, which is also the minimum size of a quorum."""
-        return self._replicas_needed(sum(record.joined for record in self._records))
-
     def _quorum_size(self) -> int:
-        return self._barrier.quorum_size(self._needed, minimum=self._replicas_needed(1))
+        """Return the smallest quorum: a majority, so that a minority that is cut off never trains a separate model.
+
+        An attempt that has ended cannot train one either: its processes are dead, or the lighthouse has shut them out.
+        So a quorum needs no more members than there are replicas with a state.
+        """
+        minimum = 1 if self._failing is not None else self._replicas_needed(1)
+        majority = self._replicas_needed(sum(record.joined for record in self._records))
+        with_state = sum(record.has_state for record in self._records)
+        return self._barrier.quorum_size(min(majority, max(minimum, with_state)), minimum)
 
     async def _announce_lighthouse(self) -> None:
         await self._tell_all(LighthouseRestarts(self._lighthouse.attempt))

@@ -72,13 +72,22 @@ class CopyRecord:
     """The copies from which a replica may restart."""
 
     location: CopyLocation | None = None
+    step: int = 0
+    """Step of the newest copy."""
+    outer_step: int = 0
+    lineage: str = ""
     failures: int = 0
     """Consecutive failures without a copy from beyond the step of the failure before."""
     failed_at: int = 0
 
-    def note_copy(self, location: CopyLocation | None, step: int) -> None:
-        """Record that all ranks have a copy of this step."""
-        self.location = location
+    @property
+    def history(self) -> tuple[int, str]:
+        """The identity of the newest copy's global state."""
+        return self.outer_step, self.lineage
+
+    def note_copy(self, location: CopyLocation | None, step: int, outer_step: int, lineage: str) -> None:
+        """Record a new copy."""
+        self.location, self.step, self.outer_step, self.lineage = location, step, outer_step, lineage
         if step > self.failed_at:
             self.failures = 0
 

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 KEPT = 3
 
 # Older positions kept per shard, one for each of its reader's last copies in host memory. If all replicas fail, the run
-# returns to one replica's copy, and without a position before it the others would read their shards from the start.
+# returns to the newest copy, and without a position before it the others would read their shards from the start.
 PINNED = 4
 
 Positions: TypeAlias = dict[int, dict[int, dict[int, Any]]]
@@ -56,6 +56,13 @@ class DataLedger:
         for oldest in list(positions)[:-KEPT]:
             del positions[oldest]
 
+    def add(self, other: DataLedger) -> None:
+        """Make the positions of another ledger the most recent ones, because the run returns to them."""
+        for shard, ranks in other._positions.items():
+            for rank, positions in ranks.items():
+                for batches, position in positions.items():
+                    self.record(shard, rank, batches, position, reader=other._readers[shard])
+
     def pin(self, replica: int) -> None:
         """Keep the oldest known positions of the shards that a replica reads, until PINNED newer pins replace them."""
         for shard in (shard for shard, reader in self._readers.items() if reader == replica):
@@ -68,14 +75,15 @@ class DataLedger:
 
     def left_by(self, replica: int) -> Positions:
         """Return the positions of a replica's own shard and of the shards that it read last."""
-        return self._copy_shards({replica, *(shard for shard, reader in self._readers.items() if reader == replica)})
+        return self.of({replica, *(shard for shard, reader in self._readers.items() if reader == replica)})
 
     def for_launch(self, replica: int, running: Collection[int]) -> Positions:
         """Return the positions of all shards that a replica may have to read while the ``running`` ones stay up."""
         unread = {shard for shard, reader in self._readers.items() if reader not in running}
-        return self.left_by(replica) | self._copy_shards(unread)
+        return self.left_by(replica) | self.of(unread)
 
-    def _copy_shards(self, shards: Collection[int]) -> Positions:
+    def of(self, shards: Collection[int]) -> Positions:
+        """Return the positions of these shards, if any are known."""
         return {
             shard: {
                 rank: dict(pin[rank] for pin in self._pinned.get(shard, ()) if rank in pin) | positions

@@ -28,8 +28,11 @@ class EndBarrier:
         """Whether an early end was requested."""
 
     def request_early_end(self) -> bool:
-        """Request an end after the current inner step. Returns False if no replica is training."""
-        self.early = any(record.step and record.replica is not None for record in self._records)
+        """Request an end after the current inner step. Returns False if no replica has work to save."""
+        self.early |= any(
+            record.step and (record.replica is not None or record.copies.location is not None)
+            for record in self._records
+        )
         self._changes.notify()
         return self.early
 
@@ -92,7 +95,8 @@ class EndBarrier:
         await asyncio.gather(*(replica.tell(Leave()) for replica in held), return_exceptions=True)
 
     def _all_held(self) -> bool:
-        return all(record.held for record in self._records if record.present)
+        present = [record for record in self._records if record.present]
+        return bool(present) and all(record.held for record in present)
 
     def _aligned(self) -> bool:
         outer_steps = set().union(*(record.outer_steps for record in self._records))

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from monarch_titan.control.copies import CopyLocation
+from monarch_titan.control.fingerprint import Fingerprint
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -97,6 +98,21 @@ class Resumed(Event):
     """Newer checkpoints that were skipped, with the reason, one line each."""
     notes: list[str] = field(default_factory=list)
     """Effects of options changed since the checkpoint was written, one line each."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Restarted(Event):
+    """No replica had a state any more, so the run continues from the newest saved one."""
+
+    source: str
+    """``copies`` in host memory, or a ``checkpoint``, whose ``step`` is 0 if none had been written yet."""
+    step: int
+    outer_step: int
+    replicas: list[int]
+    """Replicas that load this state. The others heal from them."""
+    stopped: list[int]
+    """Replicas that were waiting to heal, and start again without having failed."""
 
 
 @_kind
@@ -378,13 +394,15 @@ class ReplicaState(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicasDiffer(Event):
-    """Replicas have committed different states in one outer step."""
+    """Replicas have different states after an outer step."""
 
     outer_step: int
     rank: int
     right: list[int]
     """Replicas that continue; the others heal from them. Empty if that cannot be decided, and the run fails."""
     wrong: list[int]
+    what: str = ""
+    """``history``, ``step``, ``outer settings`` or ``global parameters``; empty in older files."""
 
 
 @_kind
@@ -575,20 +593,40 @@ class OuterStepCommitted(Report):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CopyKept(Report):
-    """All ranks of the replica have a copy of this step in host memory."""
+    """Rank 0 has a copy of this step in host memory, and all ranks have this copy or the one before."""
 
     step: int
     location: CopyLocation | None
+    outer_step: int = 0
+    lineage: str = ""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class MembersDiffer(Report):
+    """The members of a quorum have entered an exchange with different states. It does not commit."""
+
+    outer_step: int
+    """The last outer step that has committed."""
+    members: dict[int, Fingerprint]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ShardOpened(Report):
+    """This replica has taken over a shard, and needs its newest data positions."""
+
+    shard: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TrainerFinished(Report):
-    """This rank has trained all its steps and is held until the others have too."""
+    """This rank has ended its training, and is held until the others have too."""
 
     step: int
     outer_step: int
     state: str
     """Hash of the rank's global parameters."""
+    interrupted: bool = False
+    """Whether an order or a lack of replicas ended it before its last step, rather than user code or the data."""
 
 
 @functools.cache

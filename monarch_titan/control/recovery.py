@@ -43,7 +43,8 @@ class RecoveryPolicy(metaclass=OldNames):
     step."""
 
     commit_retries: int = 3
-    """Consecutive outer steps that may fail to commit before the trainer stops and reports the cause."""
+    """Consecutive outer steps that may fail to commit before the trainer stops and reports the cause. Attempts in
+    which a peer failed do not count."""
 
     hang_timeout_seconds: float = 10.0
     """Minimum time without a heartbeat or a finished step after which a rank counts as hung."""

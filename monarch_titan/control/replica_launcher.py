@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 
 from monarch_titan.control.contracts import (
     Allocation,
@@ -13,6 +13,7 @@ from monarch_titan.control.contracts import (
     Launch,
     LighthouseRestarts,
     Order,
+    PeerGone,
     Pool,
     Replica,
     lost_already,
@@ -20,7 +21,7 @@ from monarch_titan.control.contracts import (
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action
-from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.replica_record import Origin, ReplicaRecord
 from monarch_titan.control.spares import Launched, Spares
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.control.timeouts import QUEUE_SECONDS
@@ -30,7 +31,7 @@ MAX_PEERS = 4
 
 
 class ReplicaLauncher:
-    """Launches replicas with the current data positions, checkpoint step and lighthouse attempt."""
+    """Launches replicas with the current data positions, source of their state and lighthouse attempt."""
 
     def __init__(
         self,
@@ -44,10 +45,6 @@ class ReplicaLauncher:
     ) -> None:
         self._cluster, self._hosts, self._spares, self._lighthouse = cluster, hosts, spares, lighthouse
         self._records, self._ledger, self._changes = records, ledger, changes
-        self.load_step: int | None = None
-        """Step of the checkpoint that replicas load unless they heal."""
-        self.find_checkpoint: Callable[[], Awaitable[int | None]] | None = None
-        """Finds the newest checkpoint when a replica without peers restarts."""
         self.over = False
         """Whether the run has finished and needs no more hosts."""
 
@@ -56,12 +53,6 @@ class ReplicaLauncher:
 
         Returns None if the replica is no longer wanted before it gets hosts.
         """
-        if record.attempt.from_copy and self.find_checkpoint is not None:
-            # After the loss of a host the copy may be gone too, so the replica first loads its checkpoint.
-            intact = record.hosts is not None and not await lost_already(record.hosts)
-            record.attempt.from_copy = record.attempt.has_state = intact
-        if record.attempt.number and self.find_checkpoint is not None and not record.attempt.from_copy:
-            self.load_step = await self.find_checkpoint()
         if action is Action.REALLOCATE:
             await self.release_hosts(record, bad=True)
         if record.hosts is not None and await lost_already(record.hosts):
@@ -72,7 +63,7 @@ class ReplicaLauncher:
             record.hosts = await self._new_hosts(record)
         if record.hosts is None:
             return None
-        launch, record.launched = self._describe_launch(record, action), True
+        launch = await self._begin_launch(record, action)
         replica = await self._start_processes(launch, record)
         return Launched(replica, record.hosts, launch)
 
@@ -96,18 +87,20 @@ class ReplicaLauncher:
 
     async def _assign_spare(self, record: ReplicaRecord, action: Action) -> Launched | None:
         """Assign a spare to this replica. It keeps its hosts, and the replica's old hosts go to the next spare."""
-        launch = self._describe_launch(record, action)
+        launch = await self._begin_launch(record, action)
 
         def settled() -> bool:
             attempt = record.attempt
             return bool(attempt.asking) or attempt.has_state or attempt.number != launch.attempt
 
         spare = await self._spares.take(launch, settled)
-        if spare is not None:
-            record.launched = True
-            if record.hosts is not None:
-                self._hosts.leave(record.hosts)
-            record.hosts = spare.hosts
+        if spare is None:
+            record.attempt.launched = record.attempt.recalled = False
+            self._changes.notify()
+            return None
+        if record.hosts is not None:
+            self._hosts.leave(record.hosts)
+        record.hosts, record.queued = spare.hosts, False
         return spare
 
     async def _new_hosts(self, record: ReplicaRecord) -> Allocation | None:
@@ -132,21 +125,29 @@ class ReplicaLauncher:
         if hosts is not None:
             await hosts.release(bad=bad)
 
-    def _describe_launch(self, record: ReplicaRecord, action: Action) -> Launch:
+    async def _begin_launch(self, record: ReplicaRecord, action: Action) -> Launch:
+        """Describe a launch, once it is known where its state comes from: see ``control.restart``."""
+        await self._changes.until(lambda: any(each.has_state for each in self._records))
         attempt = record.attempt
-        heals = (record.launched or not attempt.has_state) and self.find_checkpoint is None and not attempt.from_copy
+        attempt.launched, origin = True, attempt.origin or Origin()
         return Launch(
             replica=record.replica_id,
             attempt=attempt.number,
             action=action,
             positions=self._ledger.for_launch(record.replica_id, self._running()),
             lighthouse_attempt=self._lighthouse.attempt,
-            heals=heals,
-            load_step=None if heals or attempt.from_copy else self.load_step,
+            heals=attempt.origin is None,
+            load_step=None if origin.from_copy else origin.step or None,
             copy=record.copies.location,
-            needs_copy=attempt.from_copy,
+            needs_copy=origin.from_copy,
+            min_copy_step=origin.step,
             peers=self._peers_of(record),
+            gone=self._gone(),
         )
+
+    def _gone(self) -> frozenset[PeerGone]:
+        restarted = (record for record in self._records if record.attempt.number)
+        return frozenset(PeerGone(record.replica_id, record.attempt.number - 1) for record in restarted)
 
     def _peers_of(self, record: ReplicaRecord) -> dict[int, dict[int, str]]:
         """Return the addresses of the next replicas by number, so that simultaneous restarts use different peers."""
@@ -157,7 +158,7 @@ class ReplicaLauncher:
 
     def missed_orders(self, launch: Launch) -> list[Order]:
         """Return the orders that a replica missed while its processes were starting."""
-        orders: list[Order] = []
+        orders: list[Order] = [*(self._gone() - launch.gone)]
         if launch.lighthouse_attempt != self._lighthouse.attempt:
             orders.append(LighthouseRestarts(self._lighthouse.attempt))
         positions = self._ledger.for_launch(launch.replica, self._running())

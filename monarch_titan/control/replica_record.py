@@ -18,6 +18,15 @@ from monarch_titan.control.events import (
 )
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Origin:
+    """The saved state that a replica starts with, instead of healing."""
+
+    step: int = 0
+    """Step of the checkpoint, or 0 for the initial state. With ``from_copy``, the copy must be at least as new."""
+    from_copy: bool = False
+
+
 @dataclass(slots=True)
 class Attempt:
     """One launch of a replica. Reports that arrive after it has ended are stale."""
@@ -25,8 +34,12 @@ class Attempt:
     number: int = 0
     has_state: bool = False
     """Whether a peer can heal from it: true at the start of the run, and after healing."""
-    from_copy: bool = False
-    """Whether it continues the run from its copy in host memory, because no other replica has a state."""
+    origin: Origin | None = None
+    """None if it heals."""
+    launched: bool = False
+    """Whether its processes have been told where their state comes from."""
+    recalled: bool = False
+    """Whether it has to start again, because no replica is left that it could heal from."""
     forced_failure: Failure | None = None
     """Reason for the controller to stop the attempt although it still runs."""
     dismissed: bool = False
@@ -46,13 +59,17 @@ class Attempt:
     finished: dict[int, TrainerFinished] = field(default_factory=dict)
     """Ranks that have trained all steps and are held."""
 
+    def begin_with(self, origin: Origin | None) -> None:
+        """Choose the state that it starts with; None makes it heal."""
+        self.origin, self.has_state = origin, origin is not None
+
     @property
     def votes(self) -> bool:
         """Whether its reports count when states are compared."""
         return self.has_state and self.forced_failure is None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class ReplicaRecord:
     """The status of a replica across all its attempts."""
 
@@ -63,8 +80,6 @@ class ReplicaRecord:
     """The replica's hosts, which a respawn reuses."""
     queued: bool = False
     """Whether it is queued for hosts. The run does not wait for a queued replica."""
-    launched: bool = False
-    """Whether any of its attempts has had hosts, and may have trained."""
     replica: Replica | None = None
     """The running processes, if any."""
     attempt: Attempt = field(default_factory=Attempt)
@@ -88,6 +103,11 @@ class ReplicaRecord:
     """Ranks that have taken an outer step since this was last cleared."""
     stepped_since_commit: bool = False
     """Whether it has continued since its last outer step, which implies that any checkpoint due there was saved."""
+
+    @property
+    def has_state(self) -> bool:
+        """Whether it has a state that peers can heal from, or starts with one."""
+        return self.attempt.has_state and not self.lost
 
     @property
     def healthy(self) -> bool:
@@ -115,7 +135,6 @@ class ReplicaRecord:
         self.step, self.stepped_since_commit = step, True
         if self.takes_outer_steps:
             return
-        self.attempt.has_state = True
         self.note_progress(step)
 
     def note_progress(self, step: int) -> None:
@@ -150,7 +169,7 @@ class ReplicaRecord:
                 self.stepped_since_commit = False
                 self.outer_step = report.outer_step
             case CopyKept():
-                self.copies.note_copy(report.location, report.step)
+                self.copies.note_copy(report.location, report.step, report.outer_step, report.lineage)
             case TrainerFinished():
                 attempt.has_state = True
                 attempt.finished[report.rank] = report
@@ -158,5 +177,6 @@ class ReplicaRecord:
 
     def end_attempt(self) -> None:
         """Advance to the next attempt. An attempt that never had hosts has lost no state."""
-        self.attempt = Attempt(number=self.attempt.number + 1, has_state=self.queued and self.attempt.has_state)
+        ended, self.attempt = self.attempt, Attempt(number=self.attempt.number + 1)
+        self.attempt.begin_with(ended.origin if self.queued else None)
         self.joined = self.joined and self.wanted

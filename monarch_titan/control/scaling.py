@@ -40,6 +40,8 @@ class Scaling:
             )
         if replicas > maximum:
             raise Refused(f"the number of replicas must be at most {maximum} (monarch.max_replicas), got {replicas}.")
+        if not any(each.has_state and (each.replica_id < replicas or each.replica) for each in self._records):
+            raise Refused("the replicas that have the training state are restarting; scale again when they train.")
         before = sum(record.wanted for record in self._records)
         if before == replicas and not any(record.lost for record in self._records[:replicas]):
             return f"it has {replicas} replicas"
@@ -53,7 +55,8 @@ class Scaling:
         self._log(Scaled(from_replicas=before, to_replicas=replicas, reason=reason))
         for record in self._records:
             if not record.wanted and record.replica is None:
-                record.joined = record.attempt.has_state = False  # even if it was never launched
+                record.joined = False
+                record.attempt.begin_with(None)  # even if it was never launched
         self._changes.notify()
         return f"from {before} to {replicas} replicas"
 

@@ -213,7 +213,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         copy_interval=automatic_interval(delay, step_seconds) if interval is None else interval,
         copy_delay=0.0 if assumed.speed else delay,  # a measured speed includes it
         mirrored=0 < monarch.recovery.copies < monarch.hosts_per_replica,
-        others_wait=replicas - 1 < monarch.live_replicas_needed,
+        others_wait=replicas - 1 < monarch.replicas_needed(1),
         network=network(gpu),
         sensitivities=sensitivity(seconds, gpu),
         assumed=assumed,

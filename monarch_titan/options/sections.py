@@ -236,8 +236,9 @@ class Monarch(metaclass=OldNames):
     """Number of model replicas, each with its own processes."""
 
     min_replicas: int | None = None
-    """Minimum number of live replicas for a quorum and for the run to continue. Default: a majority of
-    ``num_replicas``, or of the current number after scaling, so that a minority never trains a separate model."""
+    """Minimum number of live replicas for an outer step and for the run to continue. Default: one replica is enough
+    while the others have failed. Replicas that run but cannot reach each other need a majority, so that a minority
+    never trains a separate model."""
 
     global_batch: Literal["elastic", "fixed"] = "elastic"
     """Global batch while replicas are down. ``elastic``: it shrinks. ``fixed``: the others run extra micro-batches from
@@ -276,7 +277,8 @@ class Monarch(metaclass=OldNames):
     survive a fork; ``controller.log`` reports this."""
 
     compare_replicas: Literal["end", "outer_step"] = "end"
-    """Compare the replicas bit for bit only at the ``end`` of the run, or also after every ``outer_step``."""
+    """Compare the replicas bit for bit only at the ``end`` of the run, or also after every ``outer_step``. Either way,
+    each outer step compares quick checksums."""
 
     log_megabytes: int = 100
     """Rotate the log of a rank at this size, in MB. Two older files are kept: ``rank_0.log.1`` and ``.2``."""
@@ -312,7 +314,7 @@ class Monarch(metaclass=OldNames):
         return self.replicas_needed(self.num_replicas)
 
     def replicas_needed(self, replicas: int) -> int:
-        """Return the minimum number of live replicas in a run of this size."""
+        """Return the size of a quorum among this many replicas that have a state."""
         return replicas // 2 + 1 if self.min_replicas is None else self.min_replicas
 
     @property

@@ -217,8 +217,9 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
         The checkpoint is already complete, so ``monarch-titan export`` can finish the job after an interruption.
         """
-        if not self.last_save_model_only:
-            return
+        membership = self.trainer.membership
+        if not self.last_save_model_only or (membership is not None and membership.sync.has_local_steps):
+            return  # within a window, the parameters are this replica's own
         models = Path(self._context.dump_folder) / MODELS
         if self.last_save_in_hf:
             trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)

@@ -49,6 +49,8 @@ class ReplicaContext:
     """Copies of an earlier attempt in host memory, from which the replica continues if they are still usable."""
     needs_copy: bool = False
     """Whether the replica has no other state: it neither heals nor loads a checkpoint."""
+    min_copy_step: int = 0
+    """Step of the oldest copy that it may use."""
     positions: KnownPositions = field(default_factory=KnownPositions)
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     load_shard: Callable[[int], Any] | None = None
@@ -63,7 +65,7 @@ class ReplicaContext:
     leave_quorum: Callable[[], None] | None = None
     """Stops the heartbeats of a failed replica. Called from another thread; None until the manager exists."""
     end_requested: bool = False
-    """Whether all replicas should end after their next outer step."""
+    """Whether the controller, or a host without one, asks all replicas to end after their next outer step."""
     save_now: bool = False
     """Whether to end the window after the current inner step and save a checkpoint. Set it in all replicas."""
     commands: queue.SimpleQueue[Future[None] | None] = field(default_factory=queue.SimpleQueue)
@@ -72,7 +74,11 @@ class ReplicaContext:
     @classmethod
     def of(cls, launch: Launch, rank: int, **fields: Any) -> ReplicaContext:
         """Return a rank's context in a launch. ``fields`` are those that depend on its process."""
+        members = QuorumPeers()
+        for peer in launch.gone:
+            members.gone(member_name(peer.replica, peer.attempt))
         return cls(
+            members=members,
             replica=launch.replica,
             attempt=launch.attempt,
             rank=rank,
@@ -80,6 +86,7 @@ class ReplicaContext:
             heals=launch.heals,
             copy=launch.copy,
             needs_copy=launch.needs_copy,
+            min_copy_step=launch.min_copy_step,
             peers={peer: addresses[rank] for peer, addresses in launch.peers.items()},
             **fields,
         )

@@ -25,7 +25,7 @@ from monarch_titan import upstream
 from monarch_titan.control import tasks
 from monarch_titan.control.copies import SLOTS, CopyLocation, CopyLost, StoreAddress, automatic_interval
 from monarch_titan.control.data_interface import data_address
-from monarch_titan.control.events import CopiesOff, CopyKept, CopyRestored, ReplicaRejoined
+from monarch_titan.control.events import CopiesOff, CopyKept, CopyRestored, ReplicaRejoined, StateAdopted
 from monarch_titan.errors import one_line
 from monarch_titan.training import copy_state
 from monarch_titan.training.context import ReplicaContext
@@ -66,6 +66,8 @@ class Copies:
         self._location: CopyLocation | None = None
         self._label: Label | None = None
         """The copy that was started last, until the ranks have agreed on its outcome."""
+        self._reported: Label | None = None
+        """The last copy that the controller knows of. It learns of the first only once all ranks have it."""
         self._work: list[Future[None]] = []
         """The write of that copy on this host, followed by its transfers to other hosts."""
         self._slot = self._failures = 0
@@ -90,8 +92,7 @@ class Copies:
         if context.heals and rejoin is None:
             return  # the peers commit every step, so the copy is out of date
         found = self._slots.find(context.copy.writer, context.copy.holders(self._host))
-        # A checkpoint that was loaded in case the copy is lost may be newer.
-        labels = [each for each in set.intersection(*_from_all_ranks(set(found))) if each.step > trainer.step]
+        labels = [each for each in set.intersection(*_from_all_ranks(set(found))) if each.step >= context.min_copy_step]
         if labels and context.heals and rejoin is not None:
             current = (peers := rejoin.peers()) and (peers.outer_step, peers.lineage)
             labels = [each for each in labels if (each.outer_step, each.lineage) == current]
@@ -101,7 +102,10 @@ class Copies:
                 context.report(CopyRestored(**where))
             if context.heals and rejoin is not None:
                 rejoin.enter()
-            elif context.rank == 0:
+                return
+            if trainer.membership is not None:
+                context.report(StateAdopted(**context.ids(), outer_step=label.outer_step, lineage=label.lineage))
+            if context.rank == 0:
                 context.report(ReplicaRejoined(**where, source=None))
         elif context.needs_copy:
             raise CopyLost
@@ -131,12 +135,14 @@ class Copies:
             with self._context.progress.waiting(Phase.PAUSE):
                 wait(self._work[:1])
             self._costs.append(time.monotonic() - began)
+        # The ranks agree on this copy only before the next one, too late for the controller's choice of the newest.
+        if self._reported is not None and self._label is not None and self._work[0].exception() is None:
+            self._report(self._label)
 
     def between_steps(self) -> None:
         """Count a step, and start a copy if one is due."""
         self._steps += 1
-        sync = getattr(self._trainer.membership, "sync", None)
-        if self._off or self._steps < self._interval or (isinstance(sync, OuterSync) and sync.exchanging):
+        if self._off or not self._is_due():
             return
         self.wait()
         if upstream.accelerator() is not None:
@@ -146,6 +152,17 @@ class Copies:
         self._costs.append(time.monotonic() - began)
         if self._agree(finite):
             self._start()
+
+    def _is_due(self) -> bool:
+        """Return whether the interval has passed. An automatic one of at most a window also restarts with the window.
+
+        A copy from before the last outer step is of no use beside the peers, and undoes that step if all replicas fail.
+        """
+        membership = self._trainer.membership
+        if membership is None or not isinstance(sync := membership.sync, OuterSync):
+            return self._steps >= self._interval
+        automatic = self._monarch.recovery.copy_interval is None and self._interval <= sync.interval
+        return not sync.exchanging and (self._steps >= self._interval or (automatic and membership.committed))
 
     def _agree(self, finite: bool) -> bool:
         """Agree on the outcome of the last copy and on the interval. Returns whether the next copy may start."""
@@ -217,8 +234,10 @@ class Copies:
         self._slots.send(label, store)
 
     def _report(self, label: Label) -> None:
-        if self._context.rank == 0:
-            self._context.report(CopyKept(**self._context.ids(), step=label.step, location=self._location))
+        before, self._reported = self._reported, label
+        if self._context.rank == 0 and label != before:
+            history = {"step": label.step, "outer_step": label.outer_step, "lineage": label.lineage}
+            self._context.report(CopyKept(**self._context.ids(), **history, location=self._location))
 
     def _note_failure(self, error: BaseException | None) -> None:
         """Count a failed copy. Turn copies off and free them if memory is short or copies keep failing."""

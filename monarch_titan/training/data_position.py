@@ -61,15 +61,27 @@ class ShardOwners:
         """Return the shards that a replica reads. A long-absent replica has none until its next outer step."""
         return [shard for shard, reader in enumerate(self.readers) if reader == replica]
 
-    def note(self, present: Sequence[bool], patience: int) -> None:
-        """Reassign the shards after an outer step in which the ``present`` replicas took part."""
+    def note(self, present: Sequence[bool], patience: int, ended: Sequence[bool] = ()) -> None:
+        """Reassign the shards after an outer step in which the ``present`` replicas took part.
+
+        The shard of an absent replica goes to the replica with the fewest shards that have not ``ended``. It moves
+        again if its reader has other data while a replica has none.
+        """
         self.missed = [0 if active else missed + 1 for active, missed in zip(present, self.missed, strict=True)]
+        active = [replica for replica, missed in enumerate(self.missed) if not missed]
+        unread = [shard for shard in range(len(self.readers)) if not (ended and ended[shard])]
+
+        def load(replica: int) -> int:
+            return sum(self.readers[shard] == replica for shard in unread)
+
         for shard, reader in enumerate(self.readers):
             if present[shard]:
                 self.readers[shard] = shard
             elif self.missed[reader] >= patience:
-                active = [replica for replica, missed in enumerate(self.missed) if not missed]
-                self.readers[shard] = min(active, key=lambda replica: (self.readers.count(replica), replica))
+                self.readers[shard] = min(active, key=load)
+        for shard in unread:
+            if not present[shard] and present[reader := self.readers[shard]] and load(reader) > 1:
+                self.readers[shard] = next((replica for replica in active if not load(replica)), reader)
 
 
 class CommittedBatches:
@@ -95,7 +107,7 @@ class CommittedBatches:
         """Returns this replica's request for the next outer step."""
         self.agreed = GlobalRequest()
         """The merged request of the last outer step."""
-        self._replica, self._patience = replica, patience
+        self.replica, self._patience = replica, patience
         self.size = (COLUMNS + finite) * replicas
         """Number of float32 elements in the all-reduce buffer."""
 
@@ -106,12 +118,12 @@ class CommittedBatches:
 
     def reads(self, shard: int) -> bool:
         """Return whether this replica owns a shard."""
-        return self.readers.readers[shard] == self._replica
+        return self.readers.readers[shard] == self.replica
 
     def write(self, tail: torch.Tensor, shard: int, drawn: int, ended: bool = False) -> None:
         """Write our request and the batches drawn from ``shard`` into ``tail``: float32 zeros of shape (size,)."""
         rows = tail.view(len(self.counts), -1)
-        rows[self._replica, 2], rows[self._replica, 3] = self.request().encode()
+        rows[self.replica, 2], rows[self.replica, 3] = self.request().encode()
         if self.reads(shard):  # otherwise our count would be added to the owner's
             rows[shard, 0], rows[shard, 1] = divmod(drawn, BASE)
             if ended:
@@ -129,7 +141,7 @@ class CommittedBatches:
             self.ended = [ended or bool(row[COLUMNS]) for ended, row in zip(self.ended, rows, strict=True)]
             self.agreed = replace(self.agreed, ends=self.agreed.ends or all(self.ended))
         self.lineage = hashlib.sha256(f"{self.lineage} {counts} {requests}".encode()).hexdigest()[:16]
-        self.readers.note([bool(code) for code, _ in requests], self._patience)
+        self.readers.note([bool(code) for code, _ in requests], self._patience, self.ended)
 
     def state_dict(self) -> dict[str, Any]:
         readers = {"readers": list(self.readers.readers), "missed": list(self.readers.missed)}

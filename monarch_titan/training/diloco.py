@@ -20,7 +20,7 @@ With a delay, the buffer is sent that many inner steps before the outer step whi
 these steps are only in p_i, so they have weight alpha, and the committed data position is the one at sending time.
 
 Float buffers, such as router biases, are averaged with the same weights. A replica whose parameters are not finite
-fails instead of sending them.
+fails instead of sending them. The buffer also carries the fingerprints of ``training.comparison``.
 
 After the last inner step, every fragment that was trained since its last outer step takes another, with no delay and
 alpha 0. All replicas thus end with the same model for any number of steps.
@@ -40,6 +40,7 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control import tasks
+from monarch_titan.training.comparison import Comparison
 from monarch_titan.training.exchange import Exchange, PendingSum
 from monarch_titan.training.fragments import FloatBuffers, Fragment, split
 from monarch_titan.training.global_request import MAX_STEPS_CUT
@@ -123,7 +124,7 @@ class OuterSync:
         self._exchange = Exchange(manager, float8)
         for fragment in self.fragments:
             fragment.residual = self._exchange.new_residual(fragment.numel, device)
-        self._buffers = FloatBuffers(model_parts)
+        self._buffers, self._comparison = FloatBuffers(model_parts), Comparison(manager, seen)
         self.interval = config.interval
         """Inner steps between consecutive outer steps of any fragment."""
         self.on_step: Callable[[], None] = lambda: None
@@ -145,13 +146,15 @@ class OuterSync:
         self._steps, self._synced_fragments = window
 
     def window_state(self) -> dict[str, Any]:
-        """Return the position in the window and the weights of the fragments, without tensors."""
+        """Return the position in the window, the weights of the fragments and the last averages of the buffers."""
         fragments = [(part.contributes, part.steps, part.skipped) for part in self.fragments]
-        return {"window": (self._steps, self._synced_fragments), "fragments": fragments}
+        window = self._steps, self._synced_fragments
+        return {"window": window, "fragments": fragments, "buffers": self._buffers.state_dict()}
 
     def load_window_state(self, state: dict[str, Any]) -> None:
         """Restore the result of this replica's ``window_state``, after the fragments' states."""
         self._load_window(state["window"])
+        self._buffers.load_state_dict(state["buffers"])
         for part, saved in zip(self.fragments, state["fragments"], strict=True):
             part.contributes, part.steps, part.skipped = saved
 
@@ -166,6 +169,11 @@ class OuterSync:
     def exchanging(self) -> bool:
         """Whether an exchange runs alongside the inner steps."""
         return self._pending is not None
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether any fragment has taken inner steps since its last outer step."""
+        return any(fragment.steps for fragment in self.fragments)
 
     @property
     def steps_to_quorum(self) -> int:
@@ -210,7 +218,8 @@ class OuterSync:
     def join(self) -> None:
         """Join the next quorum and, once its outer step is due, retry that step until it commits.
 
-        Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits.
+        Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits
+        and TooFewReplicas.
         """
         with self._manager.waiting():
             if self._pending is None:
@@ -238,7 +247,7 @@ class OuterSync:
     def _begin(self) -> None:
         """Join the next quorum and start the exchange.
 
-        The buffer holds the pseudo-gradient, its weight, the float buffers and the batch counts.
+        The buffer holds the pseudo-gradient, its weight, the float buffers, the batch counts and the fingerprints.
         """
         for part in self.fragments:
             part.require_finite()
@@ -251,11 +260,12 @@ class OuterSync:
         weight, position = fragment.weight, self._batches.present.position()
         sizes = self._sizes(fragment)
         buffer = fragment.pseudo_gradient(extra=sum(sizes[2:]))
-        _, _, floats, counts = buffer.split(sizes)
+        _, _, floats, counts, fingerprints = buffer.split(sizes)
         if weight:
             self._buffers.write(floats)
             floats *= weight
         self._seen.write(counts, position.shard, position.drawn, position.ended)
+        self._write_fingerprint(fingerprints, fragment)
 
         def exchange() -> PendingSum:
             return self._exchange.sum(buffer, fragment.numel, fragment.residual)
@@ -270,7 +280,22 @@ class OuterSync:
         )
 
     def _sizes(self, fragment: Fragment) -> list[int]:
-        return [fragment.numel, 1, self._buffers.size, self._seen.size]
+        return [fragment.numel, 1, self._buffers.size, self._seen.size, self._comparison.size]
+
+    def _planned_end(self) -> tuple[int, float | None]:
+        """Return the last step of this window and the momentum of its outer step, if that has a ramp.
+
+        A stop cuts the window at a different step in each replica, but its planned end is the same in all.
+        """
+        step, total_steps = self._schedule_position()
+        last = step - self._steps + self.interval
+        return last, ramped_momentum(self._config, last, total_steps)
+
+    def _write_fingerprint(self, part: torch.Tensor, fragment: Fragment) -> None:
+        (step, momentum), checksum = self._planned_end(), fragment.checksum()
+        settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
+        changed = fragment.committed_checksum not in (None, checksum)
+        self._comparison.write(part, step=step, settings=settings, checksum=checksum, changed=changed)
 
     def _finish(self) -> None:
         """Complete the pending outer step, retrying with a new quorum if it fails."""
@@ -283,19 +308,19 @@ class OuterSync:
     def _commit(self, pending: _Pending) -> bool:
         begin, fragment = time.monotonic(), pending.fragment
         attempt, self._pending = pending.attempt(), None
+        _, weight, floats, counts, fingerprints = pending.buffer.split(self._sizes(fragment))
+        self._comparison.check(fingerprints)
         committed = self._manager.should_commit()
         if committed:
-            # A stop cuts the window at a different step in each replica, but its planned end is the same in all.
-            step, total_steps = self._schedule_position()
-            momentum = ramped_momentum(self._config, step - self._steps + self.interval, total_steps)
+            _, momentum = self._planned_end()
             self._steps = 0
             self._synced_fragments += 1
             attempt.commit()
-            _, weight, floats, counts = pending.buffer.split(self._sizes(fragment))
             self._seen.read(counts)
             self._buffers.read(floats, weight)
             if not self._seen.finite or weight > 0:  # momentum must not move the parameters in windows without data
                 fragment.step(pending.buffer, momentum)
+            fragment.committed_checksum = fragment.checksum()
             fragment.restore(0.0 if self._at_end() else self._alpha)
         self._report(
             SyncResult(

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.training.tensors import digest, host_copy, local, shard_like
+from monarch_titan.training.tensors import digest, host_copy, local, quick_checksum, shard_like
 
 MOMENTUM = "momentum_buffer"
 """Key of the momentum in SGD's state."""
@@ -46,6 +46,8 @@ class Fragment:
         """Those of ``steps`` that this replica has not trained."""
         self.residual: torch.Tensor | None = None
         """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
+        self.committed_checksum: int | None = None
+        """The result of ``checksum`` right after the last outer step, unless a checkpoint was loaded since."""
 
     @property
     def weight(self) -> float:
@@ -81,6 +83,18 @@ class Fragment:
         outer.step()
         outer.zero_grad(set_to_none=True)
 
+    def checksum(self) -> int:
+        """Return a quick checksum of the global parameters and of the outer optimizer's state for each element."""
+        moments = [tensor for tensor in self.optimizer_tensors() if tensor.dim()]
+        return quick_checksum([*self.globals, *moments])
+
+    def settings(self, without: Collection[str]) -> list[tuple[str, float]]:
+        """Return the numbers among the outer optimizer's options, such as its learning rate."""
+        options = {} if (outer := self.optimizer) is None else outer.param_groups[0]
+        return sorted(
+            (key, value) for key, value in options.items() if isinstance(value, int | float) and key not in without
+        )
+
     def restore(self, alpha: float = 0.0) -> None:
         """Start a new window: set the parameters to ``(1 - alpha) * global + alpha * local``."""
         for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
@@ -98,7 +112,8 @@ class Fragment:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the global parameters and the outer optimizer's state, without copying them."""
-        return {"globals": list(self.globals), "known": self._optimizer_states(), "steps": self.steps}
+        tensors = {"globals": list(self.globals), "known": self._optimizer_states()}
+        return tensors | {"steps": self.steps, "checksum": self.committed_checksum}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a peer's global parameters and optimizer state, and stop contributing for the current window."""
@@ -113,6 +128,7 @@ class Fragment:
         if self.residual is not None:
             self.residual.zero_()  # it belonged to the replaced state
         self.contributes, self.steps, self.skipped = False, state["steps"], 0
+        self.committed_checksum = state["checksum"]
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the global parameters, optimizer state and residual by name, sharded like the parameters.

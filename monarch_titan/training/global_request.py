@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 import torch.distributed as dist
 
 # Bit flags of an encoded request. 1 is added to mark the replica as present.
-ENDS, SAVES = 1, 2
+ENDS, SAVES, INTERRUPTS = 1, 2, 4
 
 # The bits above the flags hold ``steps_cut``, up to the largest integer that is exact in a float32.
-STEP, MAX_STEPS_CUT = 4, 2**22 - 1
+STEP, MAX_STEPS_CUT = 8, 2**21 - 1
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -23,6 +23,8 @@ class GlobalRequest:
     """End training with a final checkpoint."""
     saves: bool = False
     """Write a checkpoint."""
+    interrupts: bool = False
+    """Whether the end was ordered from outside, rather than chosen by user code or due to the data."""
     lr_factor: float = 0.0
     """New factor on the learning-rate schedule; 0 leaves it unchanged."""
     steps_cut: int = 0
@@ -30,7 +32,10 @@ class GlobalRequest:
 
     def encode(self) -> tuple[float, float]:
         """Return the request as two floats for an all-reduce. The first is never 0, which means an absent replica."""
-        return 1.0 + ENDS * self.ends + SAVES * self.saves + STEP * self.steps_cut, self.lr_factor
+        return (
+            1.0 + ENDS * self.ends + SAVES * self.saves + INTERRUPTS * self.interrupts + STEP * self.steps_cut,
+            self.lr_factor,
+        )
 
     @classmethod
     def merge(cls, codes: Iterable[tuple[float, float]]) -> GlobalRequest:
@@ -39,14 +44,16 @@ class GlobalRequest:
         return cls(
             ends=any(flags & ENDS for flags, _ in requests),
             saves=any(flags & SAVES for flags, _ in requests),
+            interrupts=any(flags & INTERRUPTS for flags, _ in requests),
             lr_factor=next((factor for _, factor in requests if factor), 0.0),
             steps_cut=min((flags // STEP for flags, _ in requests), default=0),
         )
 
     def on_all_ranks(self, device: torch.device) -> GlobalRequest:
         """Merge the requests of this replica's ranks. All ranks must call this together."""
-        fields = torch.tensor([self.ends, self.saves, self.lr_factor], dtype=torch.float32, device=device)
+        values = [self.ends, self.saves, self.interrupts, self.lr_factor]
+        fields = torch.tensor(values, dtype=torch.float32, device=device)
         if dist.get_world_size() > 1:
             dist.all_reduce(fields, dist.ReduceOp.MAX)
-        ends, saves, lr_factor = fields.tolist()
-        return GlobalRequest(ends=bool(ends), saves=bool(saves), lr_factor=lr_factor, steps_cut=self.steps_cut)
+        ends, saves, interrupts, lr_factor = fields.tolist()
+        return replace(self, ends=bool(ends), saves=bool(saves), interrupts=bool(interrupts), lr_factor=lr_factor)

@@ -1,9 +1,9 @@
 """``semi_sync_method = "none"``: replicas average their gradients at every step, as in data parallelism.
 
 The quorum forms before the forward pass. After the backward pass, one all-reduce sums a flat float32 buffer with all
-gradients, the weight and the batch counts. If a peer fails in it, the survivors retry with the same gradients. If the
-peers commit without this replica, it loads their state, which includes its gradients if they arrived, and continues at
-their step.
+gradients, the weight, the batch counts and the fingerprints. If a peer fails in it, the survivors retry with the same
+gradients. If the peers commit without this replica, it loads their state, which includes its gradients if they arrived,
+and continues at their step.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from monarch_titan.training.comparison import Comparison
 from monarch_titan.training.diloco import SyncResult
 from monarch_titan.training.exchange import Exchange
-from monarch_titan.training.tensors import digest, local, sharded
+from monarch_titan.training.tensors import digest, local, quick_checksum, sharded
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Float8Comm
@@ -48,6 +49,8 @@ class GradientSync:
     """Inner steps per commit."""
     steps_cut = 0
     """A window of one step cannot end early."""
+    has_local_steps = False
+    """Each step ends with equal parameters."""
 
     def __init__(
         self,
@@ -61,6 +64,7 @@ class GradientSync:
         self._manager, self._model_parts = manager, model_parts
         self._batches, self._seen, self._report = batches, seen, report
         self._exchange = Exchange(manager, float8)
+        self._comparison = Comparison(manager, seen)
         self._in_quorum = False
         self._result: SyncResult | None = None
         self.weight = 1.0
@@ -84,12 +88,7 @@ class GradientSync:
         Raises StepSuperseded if this replica healed meanwhile, and FloatingPointError if a gradient is not finite.
         Raises NoGradients if the data of all members has ended.
         """
-        gradients = [
-            local(parameter.grad)
-            for model in self._model_parts
-            for parameter in sharded(model).parameters()
-            if parameter.grad is not None
-        ]
+        gradients = [local(parameter.grad) for parameter in self._parameters() if parameter.grad is not None]
         if gradients and not torch.stack([gradient.isfinite().all() for gradient in gradients]).all():
             raise FloatingPointError("gradients are not finite in this step")
         with self._manager.waiting():
@@ -99,22 +98,31 @@ class GradientSync:
                     self._in_quorum = True
                     raise StepSuperseded
 
+    def _parameters(self) -> list[torch.nn.Parameter]:
+        return [parameter for model in self._model_parts for parameter in sharded(model).parameters()]
+
     def _attempt(self, gradients: list[torch.Tensor]) -> bool:
         begin = time.monotonic()
         device = gradients[0].device if gradients else torch.device("cpu")
-        tail = torch.zeros(1 + self._seen.size, dtype=torch.float32, device=device)
+        sizes = [1, self._seen.size, self._comparison.size]
+        tail = torch.zeros(sum(sizes), dtype=torch.float32, device=device)
+        _, counts, fingerprints = tail.split(sizes)
         position = self._batches.present.position()
         # Batches from a shard that another replica still owns do not count.
         tail[0] = weight = self.weight if self._seen.reads(position.shard) else 0.0
-        self._seen.write(tail[1:], position.shard, position.drawn, position.ended)
+        self._seen.write(counts, position.shard, position.drawn, position.ended)
+        checksum = quick_checksum(self._parameters())
+        self._comparison.write(fingerprints, step=self._manager.current_step(), settings=None, checksum=checksum)
         buffer = torch.cat([*(gradient.reshape(-1).float() for gradient in gradients), tail])
         if weight != 1.0:
             buffer[: -tail.numel()] *= weight
         attempt = self._exchange.sum(buffer, buffer.numel() - tail.numel())
+        *sums, tail = buffer.split([*(gradient.numel() for gradient in gradients), tail.numel()])
+        _, counts, fingerprints = tail.split(sizes)
+        self._comparison.check(fingerprints)
         committed = self._manager.should_commit()
         if committed:
-            *sums, tail = buffer.split([*(gradient.numel() for gradient in gradients), tail.numel()])
-            self._seen.read(tail[1:])
+            self._seen.read(counts)
             weights = tail[0] if tail[0] > 0 else 1.0  # all weights may be 0
             for gradient, total in zip(gradients, sums, strict=True):
                 gradient.copy_((total / weights).view(gradient.shape))
@@ -155,7 +163,7 @@ class GradientSync:
 
     def digest(self) -> str:
         """Return a hash of the parameters, which are also the global parameters."""
-        return digest(parameter for model in self._model_parts for parameter in sharded(model).parameters())
+        return digest(self._parameters())
 
     def optimizer_digest(self) -> str:
         """Return an empty string: there is no outer optimizer."""

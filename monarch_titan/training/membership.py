@@ -7,8 +7,11 @@ from collections.abc import Generator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import torch
+from torch.distributed import ReduceOp
+
 from monarch_titan import titan
-from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState
+from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState, ShardOpened
 from monarch_titan.errors import ConfigError
 from monarch_titan.training import healing
 from monarch_titan.training.checkpoints import random_state, set_random_state
@@ -18,7 +21,7 @@ from monarch_titan.training.diloco import OuterSync, SyncResult
 from monarch_titan.training.finite_data import TOO_LITTLE_DATA, FiniteData
 from monarch_titan.training.global_request import GlobalRequest
 from monarch_titan.training.gradients import GradientSync
-from monarch_titan.training.quorum import PeersFinished, ReplicaManager
+from monarch_titan.training.quorum import PeersFinished, ReplicaManager, TooFewReplicas
 from monarch_titan.training.rejoin import Rejoin
 from monarch_titan.training.tensors import digest
 
@@ -59,12 +62,12 @@ class Membership:
         self.seen.request = self._request
         self._steps_cut = 0
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
-        manager.register_state_dict_fn("steps", self._end_at, lambda: self._facts.steps)
+        manager.register_state_dict_fn("end", self._load_end, lambda: (self._facts.steps, trainer.interrupted))
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
         self._micro_batches = trainer.gradient_accumulation_steps
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
         own.set_iterator_factory(lambda: trainer.batch_generator(trainer.dataloader))
-        self.batches = Shards(own, self.seen, self.open_shard, context.positions)
+        self.batches = Shards(own, self.seen, self._take_over, context.positions)
         parts, batches, seen, float8 = trainer.model_parts, self.batches, self.seen, config.float8_comm
         self.sync: OuterSync | GradientSync
         self.rejoin: Rejoin | None = None
@@ -85,6 +88,11 @@ class Membership:
             self.rejoin = Rejoin(self, self.sync)
             self.sync.on_step, manager.server.source.at_end = self.rejoin.follow, self._at_end
 
+    def _take_over(self, shard: int) -> Batches:
+        if self.context.rank == 0:
+            self.context.report(ShardOpened(**self.context.ids(), shard=shard))
+        return self.open_shard(shard)
+
     def open_shard(self, shard: int) -> Batches:
         """Open another dataloader for a shard without changing the random state."""
         assert self.context.load_shard is not None
@@ -101,18 +109,19 @@ class Membership:
     def _schedule_position(self) -> tuple[int, int]:
         return self.trainer.step, self._schedule_steps
 
-    def _end_at(self, step: int) -> None:
-        self._facts.steps = step
+    def _load_end(self, end: tuple[int, bool]) -> None:
+        self._facts.steps, self.trainer.interrupted = end
 
     def _request(self) -> GlobalRequest:
         """Return this replica's request, merged over its ranks so that all of them send the same one."""
         request = self.trainer.callbacks.submit()
-        saves, ends = request.saves or self.context.save_now, request.ends or self.context.end_requested
+        saves, ordered = request.saves or self.context.save_now, self.context.end_requested
         self._steps_cut = self.sync.steps_cut
-        return replace(request, ends=ends, saves=saves, steps_cut=self._steps_cut).on_all_ranks(self.trainer.device)
+        request = replace(request, ends=request.ends or ordered, saves=saves, interrupts=ordered)
+        return replace(request, steps_cut=self._steps_cut).on_all_ranks(self.trainer.device)
 
     def _skip_to_furthest_peer(self) -> None:
-        """After a window that ended early, advance step and schedule so that all replicas save the same step."""
+        """After a window that ended early, advance step and schedule so that all replicas are at the same step."""
         trainer = self.trainer
         for _ in range(min(self._steps_cut - self.seen.agreed.steps_cut, self._facts.steps - trainer.step)):
             trainer.step += 1
@@ -128,21 +137,39 @@ class Membership:
         with self.until_peers_finished():
             if self.manager.must_heal and not self.rejoin.heal():
                 self.sync.join()
-            elif self.rejoin.following:
+            elif self.rejoin.following or self.sync.has_local_steps:
                 self.sync.join_if_due()
         self.rejoin.publish()
-        if self.committed and self.trainer.checkpointer is not None:  # as its peers do at this step
+        if (self.committed or self.trainer.interrupted) and self.trainer.checkpointer is not None:  # as its peers do
             step = self.trainer.step
             self.trainer.checkpointer.save(step, last_step=step == self._facts.steps)
 
     @contextlib.contextmanager
     def until_peers_finished(self) -> Generator[None]:
-        """Guard code that joins quorums: if the peers have already trained all steps, finish with their state."""
+        """Guard code that joins quorums: finish if the peers have finished, or if too few of them are left."""
         try:
             yield
         except PeersFinished:
             self.batches.rejoin()
             self.committed = True
+        except TooFewReplicas:
+            self._end_without_commit()
+
+    def _end_without_commit(self) -> None:
+        """End within the window, at the step of the furthest member. A continued run takes the outer step."""
+        trainer, manager = self.trainer, self.manager
+        if isinstance(self.sync, GradientSync):
+            trainer.step -= 1
+        else:
+            furthest = torch.tensor([trainer.step], device=trainer.device)
+            with manager.waiting():
+                manager.allreduce(furthest, reduce_op=ReduceOp.MAX).wait()
+                if manager.on_all_ranks(manager.exchanged()) and self.rejoin is not None:
+                    self.rejoin.skip_to(int(furthest))
+        if manager.healed or isinstance(self.sync, GradientSync):
+            self.batches.rejoin()
+        self.committed = False
+        self._facts.steps, trainer.interrupted = trainer.step, True
 
     def begin_step(self) -> None:
         self.committed = False
@@ -173,9 +200,10 @@ class Membership:
         self.committed, first_batch = result.committed, self.batches.present.began
         if result.committed and self.seen.agreed.saves:
             context.save_now = context.save_now and context.end_requested  # a stop may have come since
+        if result.committed:
             self._skip_to_furthest_peer()
         if self.seen.at_end:
-            self._end_at(self.trainer.step)
+            self.trainer.end_here(interrupted=self.seen.agreed.interrupts and not all(self.seen.ended))
         if result.committed:
             self.trainer.callbacks.apply(self.seen.agreed)
         trained = context.progress.trained - self._trained

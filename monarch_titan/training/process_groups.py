@@ -287,6 +287,11 @@ class QuorumPeers:
         with self._lock:
             return not self._gone.isdisjoint(self._members)
 
+    def count_intact(self, quorums: Sequence[Sequence[str]]) -> int:
+        """Return the number of these quorums of which no member has failed."""
+        with self._lock:
+            return sum(self._gone.isdisjoint(members) for members in quorums)
+
     def lost_within(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for a member of the current quorum to fail, and return whether one has."""
         reported = threading.Event()

@@ -13,7 +13,8 @@ import torchft
 
 from monarch_titan import upstream
 from monarch_titan.control.addresses import bracketed
-from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
+from monarch_titan.control.events import MembersDiffer, Quorum, QuorumFormed, QuorumRequested
+from monarch_titan.control.fingerprint import Fingerprint, difference
 from monarch_titan.control.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
@@ -39,6 +40,10 @@ LIGHTHOUSE_RETRIES = 1_000_000
 
 class PeersFinished(Exception):
     """This replica healed from peers that had finished, so no steps are left to train."""
+
+
+class TooFewReplicas(Exception):
+    """The quorum is smaller than ``monarch.min_replicas``. The controller allows that only for a final checkpoint."""
 
 
 class TooManyFailedCommits(RuntimeError):
@@ -81,7 +86,7 @@ class ReplicaManager(torchft.Manager):
             init_sync=False,
             quorum_retries=LIGHTHOUSE_RETRIES,
         )
-        self.context = context
+        self.context, self.attempt = context, context.attempt
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, self._on_formed)
         self.members: list[int] = []
         """Replicas of the last quorum in rank order."""
@@ -96,7 +101,9 @@ class ReplicaManager(torchft.Manager):
         self._replicas_needed = monarch.replicas_needed(1)
         self._max_quorum_wait_seconds = monarch.max_quorum_wait_seconds
         self._commit_retries = monarch.recovery.commit_retries
-        self._failed_in_a_row = 0
+        self._member_names: list[str] = []
+        self._failed_quorums: list[list[str]] = []
+        """The members of each attempt since the last commit."""
         self._cause: Exception | None = None
         """The first error of the last attempt, saved because aborting the group would mask it."""
         self._peer_was_held = False
@@ -142,6 +149,7 @@ class ReplicaManager(torchft.Manager):
 
     def _on_formed(self, members: list[str]) -> None:
         self.context.members.enter(members)
+        self._member_names, self.server.quorum_id = members, self.client.quorum_id
         self.members = [int(member.rpartition("_")[2]) for member in members]
         self.server.source.update(activity=Activity.EXCHANGING)
 
@@ -156,13 +164,14 @@ class ReplicaManager(torchft.Manager):
 
         Raises:
             PeersFinished: that peer had already trained all steps.
+            TooFewReplicas: no outer step may commit any more.
             TimeoutError: no peer had a state within ``monarch.max_quorum_wait_seconds``.
             RuntimeError: the peer's state could not be loaded.
         """
         deadline = time.monotonic() + self._max_quorum_wait_seconds
         while True:
             self._quorum_once(allow_heal, shrink_only, timeout)
-            if not self.must_heal or self.healed:
+            if self.healed or not (self.must_heal or self.client.heal):
                 break
             if time.monotonic() > deadline:
                 raise TimeoutError(
@@ -173,6 +182,8 @@ class ReplicaManager(torchft.Manager):
         self.must_heal = False
         if self.healed and self._peer_was_held:
             raise PeersFinished("the peers had trained all steps")
+        if not self.held and self.num_participants() < self._replicas_needed:
+            raise TooFewReplicas
 
     def _quorum_once(self, allow_heal: bool, shrink_only: bool, timeout: timedelta | None) -> None:
         ids = self.context.ids()
@@ -202,12 +213,17 @@ class ReplicaManager(torchft.Manager):
 
     def _check_healed(self) -> None:
         """Check that all our ranks have healed. If a member failed midway, they all heal again in the next quorum."""
-        if not self.healed and not (self.must_heal and self.context.members.lost_within(FAILURE_REPORT_SECONDS)):
+        if not self.healed and not self.context.members.lost_within(FAILURE_REPORT_SECONDS):
             # The peers expect us in their next collective: fail now rather than let them wait.
             raise RuntimeError(f"could not take the state of a peer: {_first_line(self.errored())}")
-        if not self.on_all_ranks(self.healed):
+        if self.on_all_ranks(self.healed):
+            return
+        if self.must_heal:
             self.healed = False
             self._mark_as_behind()
+        elif not self.on_all_ranks(not self.healed):
+            # The controller counts on our own state, which some ranks have now replaced.
+            raise RuntimeError("could not take the state of a peer: it failed when only some ranks had theirs")
 
     def _mark_as_behind(self) -> None:
         self.load_state_dict({"step": NEEDS_STATE, "batches_committed": 0})
@@ -227,6 +243,16 @@ class ReplicaManager(torchft.Manager):
         except Exception as error:  # noqa: BLE001 (as in TorchFT: an aborted group can raise anything)
             self.report_error(error)
 
+    def exchanged(self) -> bool:
+        """Wait for the exchange on this rank's device, and return whether it has succeeded."""
+        return self.errored() is None and self._group.errored() is None
+
+    def reject(self, members: dict[int, Fingerprint]) -> None:
+        """Report members that differ, wait for the controller to stop the wrong ones, and vote against the commit."""
+        self.context.report(MembersDiffer(**self.context.ids(), outer_step=self.current_step(), members=members))
+        self.context.members.lost_within(FAILURE_REPORT_SECONDS)
+        self.report_error(RuntimeError(f"the replicas differ in their {difference(members)}"))
+
     def help_peer_heal(self) -> bool:
         """After the last step, join one quorum so that a peer can heal. Return True if this replica healed instead."""
         self.held = True
@@ -244,20 +270,25 @@ class ReplicaManager(torchft.Manager):
             self._group.abort()
         committed = super().should_commit(timeout or self._vote_timeout)
         self._cause = self._cause or self.errored()
-        self._failed_in_a_row = 0 if committed else self._failed_in_a_row + 1
-        if self._failed_in_a_row > self._commit_retries:
+        self._failed_quorums = [] if committed else [*self._failed_quorums, self._member_names]
+        # The controller reports a failed member a little after its connections break.
+        if self._unexplained_failures() > self._commit_retries and not self.context.members.lost_within(
+            FAILURE_REPORT_SECONDS
+        ):
             raise TooManyFailedCommits(
-                f"{self._failed_in_a_row} outer steps in a row did not commit "
+                f"{self._unexplained_failures()} outer steps in a row did not commit "
                 f"(monarch.recovery.commit_retries = {self._commit_retries}); the last one: {self.failure_reason()}"
             )
         return committed
+
+    def _unexplained_failures(self) -> int:
+        """Count the attempts since the last commit that lost no member. A failing peer must not end this replica."""
+        return self.context.members.count_intact(self._failed_quorums)
 
     def failure_reason(self) -> str:
         """Return the reason why the last outer step did not commit, in one line."""
         if (error := self._cause or self.errored()) is not None:
             return _first_line(error)
-        if self.num_participants() < self._replicas_needed:
-            return f"{self.num_participants()} of at least {self._replicas_needed} replicas took part"
         return "the exchange failed on another of its ranks"
 
 

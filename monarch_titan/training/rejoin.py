@@ -208,17 +208,19 @@ class Rejoin:
     def _keep_up_with(self, peer: PeerStatus) -> None:
         outer_step = self._manager.current_step()
         if _has_left(peer, outer_step):
-            self._skip_to(self._quorum_step())  # the next quorum heals us
+            self.skip_to(self._quorum_step())  # the next quorum heals us
         elif peer.outer_step == outer_step:
-            self._skip_to(step_to_reach(peer, self._context.replica))
+            self.skip_to(step_to_reach(peer, self._context.replica))
             if peer.activity is Activity.WAITING and peer.step < peer.quorum_step:
                 self._sync.cut_window()  # the request for a checkpoint came before we started
 
-    def _skip_to(self, step: int) -> None:
+    def skip_to(self, step: int) -> None:
+        """Advance to a later step of this window without training."""
         if (steps := step - self._trainer.step) <= 0:
             return
         self._sync.count_steps(steps, trained=False)
         self._trainer.step = step
+        self._source.update(step=step)  # or a returning peer would take our wait for a quorum for a cut window
         healing.advance_schedule(self._trainer, steps)
 
 

@@ -48,18 +48,21 @@ CHECKSUM_BYTES = xxhash.xxh3_64().digest_size
 
 
 class _Key(NamedTuple):
-    """The name of a served state: that of a quorum at an outer step, or a snapshot before an inner step."""
+    """The name of a served state: that of a quorum, or a snapshot before an inner step.
+
+    An outer step cannot name a state. Its next quorum may serve it again, and a healer may ask before that is ready.
+    """
 
     kind: str
-    """``outer`` or ``inner``."""
-    step: int
+    """``quorum`` or ``step``."""
+    number: int
 
     def __str__(self) -> str:
-        return f"{self.kind} step {self.step}"
+        return f"{self.kind} {self.number}"
 
     @property
     def path(self) -> str:
-        return f"/{self.kind}/{self.step}"
+        return f"/{self.kind}/{self.number}"
 
 
 class StateServer(CheckpointTransport[Any]):
@@ -74,8 +77,10 @@ class StateServer(CheckpointTransport[Any]):
         self._hostname, self._timeout = hostname, timeout
         self.source = StateSource()
         self._served: ServedState | None = None
+        self.quorum_id = 0
+        """The quorum whose members now heal from each other."""
         self._newest = -1
-        """The last outer step whose state was served."""
+        """The last quorum whose state was served."""
         # A connection keeps the state that it reads alive, even after training has continued.
         self._held: weakref.WeakValueDictionary[_Key, ServedState] = weakref.WeakValueDictionary()
         self._server = _Server(hostname, self._handler(timeout))
@@ -93,8 +98,8 @@ class StateServer(CheckpointTransport[Any]):
         """Copy a state to CPU memory, and serve it until :meth:`disallow_checkpoint`."""
         state = StateBytes(state_dict)
         state.copy_tensors()
-        self._served = self._held[_Key("outer", step)] = ServedState(step, state)
-        self._newest = step
+        self._served = self._held[_Key("quorum", self.quorum_id)] = ServedState(self.quorum_id, state)
+        self._newest = self.quorum_id
 
     def disallow_checkpoint(self) -> None:
         """Stop serving the state. It is freed when its current readers have finished."""
@@ -110,7 +115,7 @@ class StateServer(CheckpointTransport[Any]):
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         """Fetch a peer's state into CPU memory. Raises OSError if the peer fails or times out."""
-        return _fetch(metadata, _Key("outer", step), timeout.total_seconds(), timeout.total_seconds())
+        return _fetch(metadata, _Key("quorum", self.quorum_id), timeout.total_seconds(), timeout.total_seconds())
 
     def fetch_snapshot(self, address: str, step: int, wait_seconds: float) -> Any:
         """Fetch a peer's state before an inner step, waiting up to ``wait_seconds`` for the peer to reach it.
@@ -119,23 +124,23 @@ class StateServer(CheckpointTransport[Any]):
         """
         if (status := fetch_status(address)) is None:
             raise ConnectionError("the peer has no state")
-        return _fetch(status.address, _Key("inner", step), self._timeout.total_seconds(), wait_seconds)
+        return _fetch(status.address, _Key("step", step), self._timeout.total_seconds(), wait_seconds)
 
     def _status(self) -> bytes:
         status = self.source.status()
         return json.dumps(status and dataclasses.asdict(status) | {"address": self.metadata()}).encode()
 
     def _find(self, key: _Key) -> ServedState | None:
-        if (snapshot := self._held.get(key)) is not None or key.kind == "outer":
+        if (snapshot := self._held.get(key)) is not None or key.kind == "quorum":
             return snapshot
-        if (snapshot := self.source.reserve(key.step)) is not None:
+        if (snapshot := self.source.reserve(key.number)) is not None:
             self._held[key] = snapshot
         return snapshot
 
     def _is_gone(self, key: _Key, snapshot: ServedState | None) -> bool:
         """Return whether a state that is not ready will never be."""
-        if key.kind == "outer":
-            return key.step <= self._newest and key not in self._held
+        if key.kind == "quorum":
+            return key.number <= self._newest and key not in self._held
         return snapshot is None or snapshot.cancelled or self.source.at_end()
 
     def _handler(self, limit: timedelta) -> type[BaseHTTPRequestHandler]:
@@ -150,14 +155,14 @@ class StateServer(CheckpointTransport[Any]):
                 if self.path == server._status_path:
                     status = server._status()
                     self._respond(HTTPStatus.OK, len(status), [memoryview(status)])
-                elif match := re.fullmatch(r"/(inner|outer)/(\d+)(?:/(\d+)/(\d+))?", self.path):
-                    step, start, stop = map(int, match.groups("0")[1:])
-                    self._send_state(_Key(match[1], step), start, stop)
+                elif match := re.fullmatch(r"/(quorum|step)/(\d+)(?:/(\d+)/(\d+))?", self.path):
+                    number, start, stop = map(int, match.groups("0")[1:])
+                    self._send_state(_Key(match[1], number), start, stop)
                 else:
                     self._respond(HTTPStatus.NOT_FOUND, 0, [])
 
             def _send_state(self, key: _Key, start: int, stop: int) -> None:
-                if self.served is None or self.served.step != key.step:
+                if self.served is None or self.served.step != key.number:
                     self.served = server._find(key)
                 if self.served is None or (state := self.served.state) is None:
                     self._respond(HTTPStatus.GONE if server._is_gone(key, self.served) else HTTPStatus.NOT_FOUND, 0, [])

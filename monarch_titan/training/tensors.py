@@ -9,6 +9,7 @@ from typing import TypeVar
 
 import torch
 import torch.distributed as dist
+import xxhash
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
@@ -18,6 +19,9 @@ T = TypeVar("T")
 
 CHUNK = 2**24
 """Elements per pass of ``checksums``, which needs 32 bytes of temporary memory for each."""
+
+INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""Bytes per element -> the integer type that views its bits."""
 
 
 def sharded(model: torch.nn.Module) -> torch.nn.Module:
@@ -97,13 +101,24 @@ def digest(tensors: Iterable[torch.Tensor]) -> str:
     return sha.hexdigest()[:16]
 
 
+def quick_checksum(tensors: Iterable[torch.Tensor]) -> int:
+    """Return a hash of the wrapping sums of each local shard's bits. It reads them once and allocates no copy.
+
+    Any change of one element changes it. Unlike ``digest``, it misses elements that swap places within a tensor. All
+    tensors must be on one device.
+    """
+    shards = [local(tensor) for tensor in tensors]
+    sums = [shard.view(bits := INTEGERS[shard.element_size()]).sum(dtype=bits).long() for shard in shards]
+    return xxhash.xxh3_64_intdigest(repr(torch.stack(sums).tolist()).encode()) if sums else 0
+
+
 def checksums(tensor: torch.Tensor) -> torch.Tensor:
     """Return two int64 sums over the bits of a flat tensor, independent of the device and the order of addition.
 
     The first sum weights each element by an odd number derived from its index, so any flipped bit changes it. The
     second uses the square of that weight, to catch two changes that cancel in the first.
     """
-    bits = tensor.view({1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[tensor.element_size()])
+    bits = tensor.view(INTEGERS[tensor.element_size()])
     sums = torch.zeros(2, dtype=torch.int64, device=tensor.device)
     for start in range(0, bits.numel(), CHUNK):
         part = bits[start : start + CHUNK].to(torch.int64)

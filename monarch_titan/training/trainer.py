@@ -70,6 +70,8 @@ class MonarchTrainer(titan.Trainer):
         self.context: ReplicaContext | None = None
         self.manager: ReplicaManager | None = None
         self.membership: Membership | None = None
+        self.interrupted = False
+        """Whether an order or a lack of replicas has ended training before its last step."""
         self._copies: Copies | None = None
         self._facts = facts = titan.facts(config)
         self._stepped, wandb = False, facts.wandb
@@ -91,10 +93,13 @@ class MonarchTrainer(titan.Trainer):
             metrics.logger = CallbackLogger(metrics.logger, self.callbacks)
 
     def _connect_early(self) -> None:
-        """Connect to the lighthouse before the model is built, so that peers see the replica coming."""
+        """Connect to the lighthouse before the model is built, so that peers wait for a replica that has a state.
+
+        A replica that heals connects once its model is built. Until then, its peers take their outer steps without it.
+        """
         if self.place is not None:
             self.build_as_replica(self._open_data, ReplicaCheckpoints)
-            if self.place.given:
+            if self.place.given and not self.place.wait().heals:
                 self._connect()
 
     def _connect(self) -> ReplicaContext:
@@ -176,8 +181,8 @@ class MonarchTrainer(titan.Trainer):
             self._copies.between_steps()
         if continues or self.step >= self._facts.steps:
             return continues
-        if self.membership is not None and self.context is not None:
-            self.context.end_requested = True
+        if self.membership is not None:
+            self.callbacks.request(ends=True)
             return True
         self._facts.steps = self.step
         if self.checkpointer is not None:
@@ -227,9 +232,14 @@ class MonarchTrainer(titan.Trainer):
             return
         self.context.save_now = False
         if not on_all_ranks(not self.context.end_requested, self.device):
-            self._facts.steps = self.step
+            self.end_here(interrupted=True)
         elif isinstance(self.checkpointer, ReplicaCheckpoints):
             self.checkpointer.requested_step = self.step
+
+    def end_here(self, *, interrupted: bool) -> None:
+        """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
+        self.interrupted |= interrupted and self.step < self._facts.steps
+        self._facts.steps = self.step
 
     def _member_step(self, membership: Membership) -> None:
         with membership.until_peers_finished():
@@ -293,7 +303,8 @@ class MonarchTrainer(titan.Trainer):
             outer_step, state = self.membership.manager.current_step(), self.membership.sync.digest()
             if context.rank == 0 and all(self.membership.seen.ended):
                 context.report(DataEnded(replica=context.replica, step=self.step))
-        context.report(TrainerFinished(**context.ids(), step=self.step, outer_step=outer_step, state=state))
+        end = {"step": self.step, "outer_step": outer_step, "state": state, "interrupted": self.interrupted}
+        context.report(TrainerFinished(**context.ids(), **end))
 
     def state_fault(self, error: BaseException) -> StateFault | None:
         """Return the fault of the state that an error of ``train`` shows, if any."""

@@ -5,7 +5,9 @@ The debug configurations that the package brings switch off what a test should m
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, fields, is_dataclass
+from pathlib import Path
 from typing import Any
 
 from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
@@ -33,6 +35,22 @@ SMALLEST = 64
 def llama3() -> MonarchTrainer.Config:
     """One narrow layer."""
     return _trained(_shrunk(llama3_models.llama3_debugmodel()), "llama3")
+
+
+def llama3_built_on_cue() -> MonarchTrainer.Config:
+    """``llama3``, whose model is not built while a file ``said_slow`` exists."""
+    config = _trained(_shrunk(llama3_models.llama3_debugmodel()), "llama3_built_on_cue")
+    parallelize = config.model_spec.parallelize_fn
+
+    def parallelize_on_cue(*arguments: Any, **keywords: Any) -> Any:
+        deadline = time.monotonic() + 120
+        while Path("said_slow").exists() and time.monotonic() < deadline:
+            Path("building").touch()
+            time.sleep(0.05)
+        return parallelize(*arguments, **keywords)
+
+    config.model_spec.parallelize_fn = parallelize_on_cue
+    return config
 
 
 def llama3_deeper() -> MonarchTrainer.Config:

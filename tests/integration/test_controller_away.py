@@ -17,6 +17,7 @@ from monarch_titan.control.events import (
     LighthouseStarted,
     OuterStep,
     ReplicaFailed,
+    RunFinished,
 )
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
@@ -57,6 +58,16 @@ def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -
         steps = [step.outer_step for step in committed if step.replica == replica]
         assert steps == list(range(steps[0], resumed.outer_step + 1))
     assert run.verdict().sound
+
+
+def test_run_that_hosts_without_a_controller_have_ended_does_not_succeed(tmp_path: Path) -> None:
+    with endless_run(tmp_path, *OPTIONS, "monarch.controller_timeout_seconds=6") as run:
+        lighthouse = run.events(LighthouseStarted)[-1].host
+        hosts = sorted((lent.hosts[0] for lent in run.events(HostsLent)), key=lighthouse.__ne__)
+        for host in hosts[:2]:
+            ip("-n", host, "route", "add", "blackhole", address(CONTROLLER))
+        assert run.finish(180) == 1
+    assert "could not reach the controller stopped the run at step" in run.events(RunFinished)[0].reason
 
 
 def test_lighthouse_leaves_a_host_that_only_the_controller_cannot_reach(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import itertools
 import random
 import sys
 import time
-from collections import Counter
 
 from tests.simulation.invariants import broken, told
 from tests.simulation.schedule import Schedule
@@ -27,17 +26,14 @@ def main() -> int:
     options = parser.parse_args()
     first = random.randrange(10**12) if options.first is None else options.first
     until, failing, played = time.monotonic() + 60 * options.minutes, 0, 0
-    transitions: Counter[str] = Counter()
     for seed in range(first, first + options.count) if options.count else itertools.count(first):
         if time.monotonic() > until or failing == ENOUGH:
             break
         played += 1
-        if broken(schedule := Schedule.draw(seed), transitions):
+        if broken(schedule := Schedule.draw(seed)):
             failing += 1
             print(told(seed, schedule), end="\n\n", flush=True)
     print(f"{played} schedules from seed {first}, {failing} failing")
-    for transition, count in transitions.most_common():
-        print(f"{count:8} {transition}")
     return 1 if failing else 0
 
 

@@ -11,13 +11,14 @@ from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import Event, LighthouseStarted, Report
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.requests import Refused
+from monarch_titan.control.restart import Checkpoint
 from monarch_titan.errors import RunFailed
 from tests.simulation.clock import VirtualTime, now
 from tests.simulation.quorum import Quorums, SimulatedLighthouse
 from tests.simulation.replica import SimulatedReplica
 from tests.simulation.schedule import Crash, Interrupt, Moment, Outage, Scale, Schedule
 from tests.simulation.spare import SimulatedSpare
-from tests.simulation.world import Copy, World
+from tests.simulation.world import World
 
 LAUNCH = 0.4
 
@@ -68,8 +69,6 @@ class Cluster:
         self.log: list[Logged] = []
         self.parts = world.disk.newest(self.schedule.num_replicas)
         """Of the checkpoint that the run goes on from."""
-        self.copies: dict[int, Copy] = {}
-        """Replica -> its newest copy in host memory."""
         self.complaints: list[str] = []
         self.status = ""
         """``succeeded``, ``failed``, ``interrupted`` or ``killed``."""
@@ -79,19 +78,20 @@ class Cluster:
             max_failures=self.schedule.max_failures,
             backoff_seconds=self.schedule.backoff_seconds,
         )
-        alone = self.schedule.num_replicas == 1
+        first = self._checkpoint()
         self._controller = Controller(
             self,
             num_replicas=self.schedule.num_replicas,
             ranks_per_replica=self.schedule.ranks,
             policy=self.policy,
             log=self._log,
-            find_checkpoint=self._find_checkpoint if alone and self.schedule.checkpoint_every > 0 else None,
+            load_step=first.step or None,
+            checkpoints=self if self.schedule.checkpoint_every else None,
             without_state=set(range(self.schedule.num_replicas)) - set(self.parts) if self.parts else (),
             spares=self.schedule.spares,
             replicas_needed=self.schedule.needed,
             max_replicas=self.schedule.replicas,
-            ledger=world.disk.ledger(max((part.windows_trained for part in self.parts.values()), default=0)),
+            ledger=first.ledger,
         )
 
     @property
@@ -118,9 +118,20 @@ class Cluster:
         self.replicas.append(replica := SimulatedReplica(self, launch))
         return replica
 
-    async def _find_checkpoint(self) -> int | None:
-        self.parts = self.world.disk.newest(self.schedule.num_replicas)
-        return None  # replicas look into the parts
+    async def last_step(self) -> int:
+        return self._checkpoint().step
+
+    async def newest(self) -> Checkpoint:
+        self.parts = self.world.disk.newest(self.schedule.replicas)
+        return self._checkpoint()
+
+    def _checkpoint(self) -> Checkpoint:
+        """Describe ``parts``. Its step counts windows."""
+        step = max((part.windows_trained for part in self.parts.values()), default=0)
+        return Checkpoint(step=step, outer_step=step, replicas=list(self.parts), ledger=self.world.disk.ledger(step))
+
+    def free_copies(self, replica: int) -> None:
+        """Nothing: simulated replicas keep no copies."""
 
     async def launch_spare(self, number: int, hosts: Allocation) -> SimulatedSpare:
         if any(spare.number == number and spare.waiting for spare in self.spares):
@@ -200,8 +211,6 @@ class Cluster:
         for replica in self.replicas:
             if replica.launch.replica in outage.replicas and not replica.stopped:
                 replica.die()
-        for number in outage.replicas if outage.memory else ():
-            self.copies.pop(number, None)
         if outage.lighthouse and self.quorums.lighthouse is not None:
             self.quorums.lighthouse.die()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 from collections.abc import Iterator
 
 from monarch_titan.control.events import (
@@ -15,6 +14,8 @@ from monarch_titan.control.events import (
     ReplicaLost,
     ReplicaStarted,
     ReplicaState,
+    Restarted,
+    RunEnding,
     Scaled,
     SpareFailed,
     Step,
@@ -28,17 +29,12 @@ END = 30.0
 """Virtual seconds within which a run that has failed has stopped everything: stopping takes parts of a second."""
 
 
-def broken(schedule: Schedule, transitions: Counter[str] | None = None) -> list[str]:
-    """What a run on this schedule did that it must not do, in sentences; empty when all is well.
-
-    Its failures and the paths of its returning replicas are added to ``transitions``.
-    """
+def broken(schedule: Schedule) -> list[str]:
+    """What a run on this schedule did that it must not do, in sentences; empty when all is well."""
     try:
         story = play(schedule)
     except AssertionError as error:
         return [f"assertion: {error}"]
-    if transitions is not None:
-        transitions.update(story.world.transitions, failures=len(story.died))
     return violations(story)
 
 
@@ -108,6 +104,9 @@ def _order(cluster: Cluster) -> Iterator[str]:
             case ReplicaLeft():
                 # A failure that nobody relaunched has counted the attempt already.
                 attempts[event.replica] = event.attempt + 1
+            case Restarted():
+                for stopped in event.stopped:
+                    attempts[stopped] += 1
             case Scaled():
                 lost -= set(range(event.to_replicas))
         if getattr(event, "replica", None) in lost and not isinstance(event, ReplicaLost):
@@ -217,7 +216,8 @@ def _giving_up(cluster: Cluster) -> Iterator[str]:
                 lost += 1
                 holders = _at(cluster, failure).holders
                 alone = schedule.num_replicas == 1 and schedule.checkpoint_every > 0
-                if in_a_row < schedule.max_failures and (holders or alone):
+                saving = any(each.time <= failure.time for each in _events(cluster, RunEnding))
+                if in_a_row < schedule.max_failures and (holders or alone) and not saving:
                     yield f"replica {replica} given up after {in_a_row} failures while {holders} have a state"
     if lost != len(_events(cluster, ReplicaLost)):
         yield "replicas given up and replicas lost differ"
@@ -233,7 +233,7 @@ def _at(cluster: Cluster, event: ReplicaFailed) -> Logged:
 
 
 def _end_in_time(cluster: Cluster) -> Iterator[str]:
-    """A run that has too few replicas left ends at once: the minimum lives as long as it goes on."""
+    """A run that has too few replicas left takes no further outer step, and ends at once unless it has to save."""
     left = cluster.schedule.num_replicas
     if cluster.schedule.of(Scale):
         return
@@ -241,7 +241,8 @@ def _end_in_time(cluster: Cluster) -> Iterator[str]:
         left -= isinstance(logged.event, ReplicaLost)
         if left < cluster.schedule.min_replicas and not isinstance(logged.event, ReplicaFailed | ReplicaLost):
             since = next(e.at for e in reversed(cluster.log) if isinstance(e.event, ReplicaLost))
-            if logged.at > since + END:
+            saving = cluster.schedule.checkpoint_every and not isinstance(logged.event, OuterStep)
+            if logged.at > since + END and not saving:
                 yield f"{logged.event} {logged.at - since:.1f} s after too few replicas were left"
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control.contracts import (
     DataPositions,
+    EndEarly,
     Failure,
     JoinQuorum,
     Launch,
@@ -17,14 +18,11 @@ from monarch_titan.control.contracts import (
     Order,
     PeerGone,
 )
-from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.data_positions import KnownPositions, of_rank
-from monarch_titan.control.events import QuorumFormed, QuorumRequested, StateServed
+from monarch_titan.control.events import QuorumFormed, QuorumRequested
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
-from monarch_titan.training.peer_status import Activity
 from tests.simulation.clock import now
 from tests.simulation.quorum import PATIENCE, Quorum, State, Window
-from tests.simulation.rejoin import SimulatedRejoin
 from tests.simulation.reports import SAMPLES, Reports
 from tests.simulation.schedule import Crash, Moment
 from tests.simulation.shard import Shard
@@ -59,14 +57,11 @@ class SimulatedReplica:
         self.states: list[State] = []
         """All that it has had, the present one last."""
         self.step = 0
-        self.step_seconds = cluster.schedule.window_seconds[launch.replica] / SAMPLES
-        self.rejoin = SimulatedRejoin(self)
-        self._part = None if launch.needs_copy else cluster.parts.get(launch.replica)
+        self._part = cluster.parts[launch.replica] if launch.load_step else None
         self._begin()
-        self.held = self.stopped = self.released = self._stepped = False
+        self.held = self.stopped = self.released = False
         self.died_at: float | None = None
         self.cause = ""
-        self._state_fault: StateFault | None = None
         self._quorum: Quorum | None = None
         self._failed_in_a_row = 0
         self.reports = Reports(self)
@@ -86,7 +81,7 @@ class SimulatedReplica:
             Shards(self._load(own, rank, begin), self._seen, self._loads(rank), self._positions[rank])
             for rank in self.ranks
         ]
-        if self.launch.heals or self.launch.needs_copy:
+        if self.launch.heals:
             return
         self.take(part.state if part is not None else State.first(replicas))
         if part is not None:
@@ -116,26 +111,17 @@ class SimulatedReplica:
     def windows_trained(self) -> int:
         return self.step // SAMPLES
 
-    @property
-    def quorum_step(self) -> int:
-        """The last step of the current window."""
-        return SAMPLES * (self.states[-1].outer_step + 1)
-
-    async def _window(self) -> Window | None:
-        """Train the rest of the window. Returns its samples, those of a restored copy included, or None without any."""
-        while self.step < self.quorum_step:
-            if self._stepped:
-                self.rejoin.keep_copy()
-            self.rejoin.publish(Activity.TRAINING, self.step + 1)
-            await asyncio.sleep(self.step_seconds)
+    async def _window(self) -> Window:
+        """Train a window, and return its samples."""
+        for _ in range(SAMPLES):
+            await asyncio.sleep(self.cluster.schedule.window_seconds[self.launch.replica] / SAMPLES)
             shard, sample = self.position
             drawn = [next(data) for data in self.data]
             assert drawn == [(shard, rank, sample) for rank in self.ranks], f"drawn {drawn} at sample {sample}"
-            self.step, self._stepped = self.step + 1, True
+            self.step += 1
             self.reports.step()
-            await self.rejoin.follow()
-        (shard, end), first = self.position, self.data[0].present.began
-        return Window(shard, first, end) if end > first else None
+        shard, end = self.position
+        return Window(shard, self.data[0].present.began, end)
 
     @property
     def state(self) -> State | None:
@@ -169,6 +155,8 @@ class SimulatedReplica:
             case DataPositions(positions):
                 for rank, known in enumerate(self._positions):
                     known.learn(of_rank(positions, rank))
+            case EndEarly():
+                pass  # a simulated window cannot be cut; the quorum after it is too small
             case Leave():
                 self._commands.put_nowait(None)
             case _:
@@ -200,7 +188,6 @@ class SimulatedReplica:
     def _end_process(self) -> None:
         if not self.dead:
             self.died_at = now()
-            self.rejoin.changed.set()
             self.cluster.quorums.lose(self)
         if self._task is not None:
             self._task.cancel()
@@ -209,7 +196,7 @@ class SimulatedReplica:
 
     def _notice(self) -> None:
         if not self._ended.done():
-            self._ended.set_result(Failure(cause=self.cause, state_fault=self._state_fault))
+            self._ended.set_result(Failure(cause=self.cause))
 
     @contextlib.contextmanager
     def moment(self, moment: Moment) -> Generator[None]:
@@ -227,9 +214,6 @@ class SimulatedReplica:
     async def _live(self) -> None:
         try:
             await self._train()
-        except CopyLost as error:
-            self._state_fault = StateFault.COPY_LOST
-            self.die(str(error))
         except (Broken, TimeoutError) as error:
             self.die(str(error))
         except (AssertionError, RuntimeError) as error:  # what must not happen, of ours and of Batches
@@ -247,7 +231,6 @@ class SimulatedReplica:
             await asyncio.sleep(MANAGER)
             self.cluster.quorums.beat(self)
             await asyncio.sleep(self._build)
-        self.reports.tell(StateServed, address=self.rejoin.address)
         if self.state is not None and self._part is not None:
             self.reports.position(self.state)
             for rank, data in enumerate(self.data):
@@ -255,8 +238,7 @@ class SimulatedReplica:
                     known = self._positions[rank]
                     known.learn({shard: {**known.of(shard), **positions}})
                 data.resume(self._part.positions[rank])
-        await self.rejoin.restore()
-        finished = self.state is None and not await self.rejoin.heal() and await self._outer_step(None)
+        finished = self.state is None and await self._outer_step(None)
         while not finished and self.states[-1].outer_step < schedule.outer_steps:
             with self.moment(Moment.WINDOW):
                 window = await self._window()
@@ -265,7 +247,6 @@ class SimulatedReplica:
 
     async def _wait_for_peers(self) -> None:
         self.held = True
-        self.rejoin.publish(Activity.FINISHING, self.step)
         self.reports.finished()
         with self.moment(Moment.HELD):
             command = await self._commands.get()
@@ -281,13 +262,13 @@ class SimulatedReplica:
                 command = await self._commands.get()
 
     async def _outer_step(self, window: Window | None) -> bool:
-        """Take an outer step, with as many quorums as it needs; whether the peers had already finished."""
+        """Take an outer step, with as many quorums as it needs; whether the peers had finished, or are too few."""
         state = None
         while state is None:
             healed = await self._join()
             assert self._quorum is not None and self.state is not None
             quorum = self._quorum
-            if healed and quorum.source_for(self).held:
+            if (healed and quorum.source_for(self).held) or len(quorum.members) < self.cluster.schedule.needed(1):
                 return True
             if healed:
                 window = None  # it is not of these parameters: its samples are drawn anew
@@ -302,16 +283,11 @@ class SimulatedReplica:
                 self.take(state)
                 self.reports.commit(state)
             self.reports.outer_step(committed=state is not None, contributed=window is not None)
-        self._begin_window()
+        self.jump(Shards.begin_window)
         with self.moment(Moment.COMMITTED):
             await asyncio.sleep(COMMIT)
         await self._save(state, len(quorum.members))
         return False
-
-    def _begin_window(self) -> None:
-        self.rejoin.following = False
-        self.rejoin.publish(Activity.TRAINING, self.step)
-        self.jump(Shards.begin_window)
 
     def jump(self, jump: Callable[[Shards], None]) -> None:
         """Go on elsewhere in the data. Passing over more than a few samples takes long where they are tokenized, and is
@@ -347,11 +323,8 @@ class SimulatedReplica:
         while True:
             if not self.held:
                 self.reports.tell(QuorumRequested)
-            self.rejoin.publish(Activity.WAITING, self.step)
             with self.moment(Moment.QUORUM):
                 quorum = self._quorum = await self.cluster.quorums.ask(self)
-            self.rejoin.members = [member.launch.replica for member in quorum.members]
-            self.rejoin.publish(Activity.EXCHANGING, self.step)
             healed = quorum.is_behind(self) and await self._heal(quorum)
             if not self.held:
                 self.reports.tell(QuorumFormed, has_state=self.state is not None)

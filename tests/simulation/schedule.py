@@ -33,16 +33,9 @@ class Moment(Enum):
     HELD = "wait at the end"
     ATTENDING = "help for a late peer"
     SPARE = "wait as a spare"
-    FETCHING = "fetching of a snapshot"
-    SERVING = "serving of a snapshot"
-    RESTORING = "loading of a copy"
 
     def __repr__(self) -> str:
         return str(self)
-
-
-RETURNING = (Moment.FETCHING, Moment.SERVING, Moment.RESTORING)
-"""The moments of a return within a window."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,12 +62,10 @@ class Outage:
     at: float
     replicas: tuple[int, ...] = ()
     lighthouse: bool = False
-    memory: bool = False
-    """Whether the replicas' copies in host memory are lost too."""
 
     def __str__(self) -> str:
         dead = [f"replica {replica}" for replica in self.replicas] + ["the lighthouse"] * self.lighthouse
-        return f"after {self.at:g} s die at once: {', '.join(dead) or 'none'}" + "; their copies are lost" * self.memory
+        return f"after {self.at:g} s die at once: {', '.join(dead) or 'none'}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,9 +138,6 @@ class Schedule:
     torn: int = 0
     """Survivors of a broken all-reduce who have its result nevertheless, if all had given theirs."""
     last_words: LastWords = LastWords.ARRIVE
-    heal_within_window: bool = False
-    copy_interval: int = 0
-    """Steps between two copies in host memory; 0 for none."""
     faults: tuple[Fault, ...] = ()
 
     def of(self, kind: type) -> tuple:
@@ -186,14 +174,13 @@ class Schedule:
             f"respawns {self.respawns}, max_failures {self.max_failures}, backoff {self.backoff_seconds:g} s; "
             f"{self.torn} survivors have a broken all-reduce's result; last words "
             f"{self.last_words.value}",
-            f"heal_within_window {self.heal_within_window}, copy_interval {self.copy_interval}",
             *(f"- {fault}" for fault in self.faults),
         ]
         return "\n".join(lines)
 
     @classmethod
-    def draw(cls, seed: int, *, returns: bool = True) -> Schedule:
-        """A random schedule, the same one for the same seed. Without ``returns``, replicas heal only in quorums."""
+    def draw(cls, seed: int) -> Schedule:
+        """A random schedule, the same one for the same seed."""
         dice = random.Random(seed)
         num_replicas = dice.randint(1, 4)
         max_replicas = num_replicas + dice.choice([0, 0, 1, 2])
@@ -201,7 +188,7 @@ class Schedule:
         respawns = dice.randint(1, 3)
         checkpoint_every = dice.choice([0, 1, 2])
         stretch = dice.choice([1.0, 1.0, 0.2, 20.0, 500.0])  # windows from a second to two hours
-        schedule = cls(
+        return cls(
             num_replicas=num_replicas,
             min_replicas=dice.randint(num_replicas // 2 + 1, num_replicas),
             max_replicas=max_replicas,
@@ -218,31 +205,12 @@ class Schedule:
             faults=tuple(_faults(dice, replicas, crashes=checkpoint_every > 0)),
             spares=dice.choice([0, 0, 1, 2]),
         )
-        if not returns or dice.random() < 0.25:
-            return schedule
-        return dataclasses.replace(
-            schedule,
-            heal_within_window=dice.random() < 0.9,
-            copy_interval=dice.choice([0, 0, 1, 1, 3, 7]),
-            faults=(*schedule.faults, *_faults_within_windows(dice, replicas, 10 * stretch)),
-        )
-
-
-def _faults_within_windows(dice: random.Random, replicas: range, window: float) -> Iterator[Fault]:
-    for _ in range(dice.randint(0, 3)):
-        after = round(window * dice.random() ** 2, 1)
-        yield Death(replica=dice.choice(replicas), moment=Moment.WINDOW, nth=dice.randint(0, 3), after=after)
-    for _ in range(dice.randint(0, 3)):
-        yield Death(replica=dice.choice(replicas), moment=dice.choice(RETURNING), after=dice.choice([0.0, 0.05]))
-    if dice.random() < 0.4:
-        dead = tuple(replica for replica in replicas if dice.random() < 0.7)
-        yield Outage(at=round(4 * window * dice.random(), 1), replicas=dead, memory=dice.random() < 0.4)
 
 
 def _faults(dice: random.Random, replicas: range, *, crashes: bool) -> Iterator[Fault]:
     for _ in range(dice.randint(0, 8)):
         moment, after = (
-            dice.choice([each for each in Moment if each not in RETURNING]),
+            dice.choice(list(Moment)),
             dice.choice([0.0, 0.02, 0.05, 0.5, 3.0]),
         )
         yield Death(replica=dice.choice(replicas), moment=moment, nth=dice.randint(0, 3), after=after)

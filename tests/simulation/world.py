@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
 from monarch_titan.control.data_positions import DataLedger
 from tests.simulation.quorum import State
@@ -26,16 +24,6 @@ class Part:
     """Rank -> shard -> samples drawn -> state of the dataloader there."""
     members: int
     """Replicas that were there to save their part."""
-
-
-class Copy(NamedTuple):
-    """A replica's state in host memory."""
-
-    writer: str
-    state: State
-    step: int
-    data: list[dict[str, Any]]
-    """The position of each rank."""
 
 
 class Broken(Exception):
@@ -103,8 +91,6 @@ class World:
     """Outer steps that a quorum was to take while somebody who lives and was not in it had taken them."""
     struck: set[Fault] = field(default_factory=set)
     """Of the faults that have a time those that have happened; each does once."""
-    transitions: Counter[str] = field(default_factory=Counter)
-    """Number of times that each path of a returning replica was taken."""
     _moments: dict[tuple[int, Moment], int] = field(default_factory=dict)
     _reductions: int = -1
 

@@ -17,6 +17,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor, init_dev
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torchft.local_sgd import DiLoCo
 
+from monarch_titan.control.fingerprint import difference
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.diloco import OuterSync
@@ -25,8 +26,12 @@ from monarch_titan.training.outer_optimizer import outer_optimizer, outer_sgd
 from monarch_titan.training.quorum import ReplicaManager
 from tests.unit.numbers import shards
 
-# Bytes that counts of batches and wishes take in a buffer, of three replicas.
-TAIL = 3 * 4 * 4
+# Bytes that counts of batches, requests and fingerprints take in a buffer, of three replicas.
+TAIL = 3 * (4 + 8) * 4
+
+
+class Differ(Exception):
+    """The members of an exchange differ. The argument has their fingerprints."""
 
 
 class Peers:
@@ -47,6 +52,7 @@ class Manager:
     """What OuterSync and TorchFT's DiLoCo use of a manager."""
 
     _use_async_quorum = False
+    attempt = 0
 
     def __init__(self, peers, rank):
         self.peers, self.rank = peers, rank
@@ -80,6 +86,12 @@ class Manager:
             tensor /= len(buffers)
         barrier.wait()
         return SimpleNamespace(wait=lambda: True)
+
+    def exchanged(self):
+        return self.refusals == 0
+
+    def reject(self, members):
+        raise Differ(members)
 
     def should_commit(self):
         committed = self.refusals == 0
@@ -331,7 +343,7 @@ def test_bf16_pseudo_gradient_is_taken_in_float32():
 
 
 def test_calls_are_those_of_torchfts_manager():
-    manager = create_autospec(ReplicaManager, instance=True, healed=False)
+    manager = create_autospec(ReplicaManager, instance=True, healed=False, attempt=0)
     manager.current_step.return_value, manager.num_participants.return_value = 0, 1
     replica = Replica(manager, model())
     replica.train(0.0)
@@ -803,6 +815,7 @@ def test_parameters_are_averaged_by_the_share_of_the_window_trained(trained):
 
 def test_buffers_are_averaged_with_the_same_weights():
     pair = with_buffers(1.0, 6.0)
+    train_share(pair[0], 4, of=4)
     train_share(pair[1], 1, of=4)
     outer_step(pair, [1.0, 1.0])
     assert [replica.model.bias.unique().tolist() for replica in pair] == [[2.0]] * 2
@@ -874,3 +887,31 @@ def test_replica_that_is_not_finite_fails_before_it_meets_its_peers(value):
     with pytest.raises(FloatingPointError, match=r"1\.weight is not finite after this window"):
         replica.sync.join()
     replica.manager.start_quorum.assert_not_called()
+
+
+def test_copy_has_the_buffers_of_the_last_outer_step():
+    (trained,), (restored,) = with_buffers(1.0), with_buffers(5.0)
+    outer_step([trained], [1.0])
+    restored.sync.fragments[0].load_state_dict(trained.sync.fragments[0].state_dict())
+    restored.sync.load_window_state(trained.sync.window_state())
+    assert restored.sync.digest() == trained.sync.digest()
+
+
+@pytest.mark.parametrize(
+    ("spoil", "what", "changed"),
+    [
+        (lambda replica: replica.sync.fragments[0].globals[0].add_(1e-6), "global parameters", True),
+        (lambda replica: replica.sync.fragments[0].momentum()[0].add_(1e-6), "global parameters", True),
+        (lambda replica: replica.sync.fragments[0].optimizer.param_groups[0].update(lr=1), "outer settings", False),
+        (lambda replica: setattr(replica, "progress", (2, 0)), "step", False),
+    ],
+)
+def test_members_that_differ_notice_it_before_they_commit(spoil, what, changed):
+    pair = replicas(2)
+    outer_step(pair, [0.5, 0.0])
+    spoil(pair[1])
+    with pytest.raises(Differ) as raised:
+        outer_step(pair, [0.5, 0.0])
+    (members,) = raised.value.args
+    assert difference(members) == what and [each.changed for each in members.values()] == [False, changed]
+    assert [replica.manager.step for replica in pair] == [1, 1]

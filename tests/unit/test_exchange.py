@@ -149,6 +149,7 @@ def test_gradients_of_every_step():
     syncs = []
     for rank, manager in enumerate(peers.managers):
         layer = torch.nn.Linear(300, 1, bias=False)
+        torch.nn.init.ones_(layer.weight)
         layer.weight.grad = torch.randn(1, 300, generator=torch.Generator().manual_seed(rank))
         gradients.append(layer.weight.grad.clone())
         outcomes = []
@@ -288,6 +289,11 @@ class Rank:
 
         return SimpleNamespace(wait=wait)
 
+    attempt = 0
+
+    def exchanged(self):
+        return self.error is None
+
     def should_commit(self):
         self.step += self.error is None
         return self.error is None
@@ -349,7 +355,7 @@ def test_peer_that_is_lost_in_the_middle_costs_the_attempt_and_nothing_else(monk
     def half_way():
         """The peer sends what belongs to it until some chunks are summed, then nothing more."""
         peer.start_quorum()
-        peer.allreduce(torch.zeros(1 + replica.seen.size), ReduceOp.SUM).wait()
+        peer.allreduce(torch.zeros(1 + test_diloco.TAIL // 4), ReduceOp.SUM).wait()
 
         def run(wire):
             gather, calls = wire.all_gather, []

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.distributed import ReduceOp
 
-from monarch_titan.training import gradients
+from monarch_titan.training import comparison, gradients
 from monarch_titan.training.data_position import COLUMNS, CommittedBatches
 from monarch_titan.training.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.membership import share
@@ -22,7 +22,7 @@ class Manager:
         self.peers, self.refusals = peers, refusals
         self.heals = []
         """Whether each quorum heals us; False when there are more."""
-        self.healed = False
+        self.healed, self.attempt = False, 0
         self.calls, self.buffers = [], []
 
     def waiting(self):
@@ -41,6 +41,12 @@ class Manager:
         total = torch.stack([buffer, *(torch.cat([peer, tails]) for peer in self.peers)]).sum(0)
         return SimpleNamespace(wait=lambda: buffer.copy_(total))
 
+    def exchanged(self):
+        return True
+
+    def current_step(self):
+        return 0
+
     def should_commit(self):
         self.calls.append("commit")
         committed = self.refusals == 0
@@ -52,7 +58,7 @@ class Manager:
 
 
 REPLICAS = 2
-TAIL = COLUMNS * REPLICAS
+TAIL = (COLUMNS + comparison.COLUMNS) * REPLICAS
 
 
 def sync_of(manager, parts):

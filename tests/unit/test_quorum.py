@@ -1,5 +1,6 @@
 """ReplicaManager: quorums that heal, wait, end or fail. TorchFT's part is played by a script."""
 
+import contextlib
 import errno
 import inspect
 import os
@@ -13,7 +14,13 @@ from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training import quorum
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.quorum import NEEDS_STATE, PeersFinished, ReplicaManager, TooManyFailedCommits
+from monarch_titan.training.quorum import (
+    NEEDS_STATE,
+    PeersFinished,
+    ReplicaManager,
+    TooFewReplicas,
+    TooManyFailedCommits,
+)
 
 TORCHFT_OPTIONS = inspect.signature(torchft.Manager.__init__).parameters
 
@@ -84,6 +91,7 @@ def script(monkeypatch):
         monotonic=lambda: script.now, sleep=lambda seconds: setattr(script, "now", script.now + seconds)
     )
     monkeypatch.setattr(quorum, "time", clock)
+    monkeypatch.setattr(quorum, "FAILURE_REPORT_SECONDS", 0.5)
     return script
 
 
@@ -233,13 +241,23 @@ def test_a_new_replica_gives_up_where_no_peer_is_gone(manager, script, monkeypat
         respawned.start_quorum()
 
 
-def test_a_replica_with_a_state_of_its_own_does_not_wait_for_another_quorum_to_heal_in(manager, script):
-    script.quorums = ["failed"]
+@pytest.mark.parametrize("other_ranks_healed", [False, True])
+def test_replica_with_a_state_survives_the_failure_of_its_source_unless_some_ranks_have_healed(
+    manager, script, other_ranks_healed
+):
+    script.quorums, script.others_healed = ["failed", "nothing"], [other_ranks_healed, not other_ranks_healed]
     late = manager(attempt=0)
     late.client._formed(["attempt_0_replica_2"])
     late.context.members.gone("attempt_0_replica_2")
-    with pytest.raises(RuntimeError, match="could not take the state of a peer"):
+    with pytest.raises(RuntimeError, match="only some ranks") if other_ranks_healed else contextlib.nullcontext():
         late.start_quorum()
+    assert late.current_step() == 0 and not late.healed
+
+
+def test_quorum_below_min_replicas_ends_training(manager, script):
+    with pytest.raises(TooFewReplicas):
+        manager(min_replicas=3).start_quorum()
+    assert not manager(min_replicas=3).help_peer_heal()
 
 
 @pytest.mark.parametrize("attempt", [0, 1])
@@ -374,6 +392,15 @@ def test_ranks_whose_exchange_went_well_wait_for_one_whose_exchange_runs_into_it
     assert limits[0] > script.options["timeout"], "of an exchange"
 
 
+def test_attempts_in_which_a_peer_failed_do_not_count(manager, script):
+    script.commits = [False]
+    replica = manager(commit_retries=0)
+    for attempt in range(5):
+        replica.client._formed([peer := f"attempt_{attempt}_replica_2"])
+        threading.Timer(0.01, replica.context.members.gone, [peer]).start()
+        assert not replica.should_commit()
+
+
 def test_a_commit_starts_the_count_again(manager, script):
     script.commits = [False, False, True, False, False, True]
     replica = manager(commit_retries=2)
@@ -392,7 +419,6 @@ def test_no_retries_means_that_the_first_failure_ends_it(manager, script):
         (RuntimeError("gloo said no"), 4, "gloo said no"),
         (RuntimeError(), 4, "RuntimeError"),
         (RuntimeError("x" * 500), 4, "x" * 300),
-        (None, 2, "2 of at least 3 replicas took part"),
         (None, 3, "the exchange failed on another of its ranks"),
     ],
 )

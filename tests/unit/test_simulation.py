@@ -23,7 +23,7 @@ from tests.simulation.invariants import broken, told, violations
 from tests.simulation.quorum import JOIN, SLOW
 from tests.simulation.replica import BUILD, MANAGER, STOP
 from tests.simulation.reports import SAMPLES
-from tests.simulation.schedule import RETURNING, Break, Crash, Death, Fault, LastWords, Moment, Outage, Scale, Schedule
+from tests.simulation.schedule import Break, Crash, Death, Fault, LastWords, Moment, Outage, Scale, Schedule
 
 SCHEDULES = 2500
 """What CI finds does not depend on the day. `make soak-simulation` looks elsewhere each time."""
@@ -89,7 +89,7 @@ FIRST = {
 
 
 @pytest.mark.parametrize("last_words", LastWords)
-@pytest.mark.parametrize("moment", [moment for moment in Moment if moment not in RETURNING])
+@pytest.mark.parametrize("moment", Moment)
 def test_death_at_every_moment_is_survived(moment, last_words):
     spares = 2 if moment is Moment.SPARE else 0
     death = Death(replica=1, moment=moment)
@@ -157,11 +157,10 @@ def test_death_of_all_replicas_but_one_and_of_the_lighthouse_is_survived():
     survives(Outage(at=20.0, replicas=(0, 2), lighthouse=True))
 
 
-def test_death_of_all_replicas_at_once_fails_the_run_which_can_be_started_again():
+def test_death_of_all_replicas_at_once_fails_only_a_run_without_checkpoints():
     dead = Outage(at=20.0, replicas=(0, 1, 2))
-    schedule = Schedule(faults=(dead,), checkpoint_every=1)
-    assert "no other replica is left to heal from" in checked(schedule).reason
-    survives(dead, Crash(at=3600.0), checkpoint_every=1, outer_steps=4)
+    assert "no other replica is left to heal from" in checked(Schedule(faults=(dead,))).reason
+    assert len(survives(dead, checkpoint_every=1, outer_steps=4).runs) == 1
 
 
 @pytest.mark.parametrize("lost", [(), (0,), (0, 1, 2)])
@@ -187,38 +186,6 @@ def test_one_schedule_always_plays_the_same_way():
         return [(logged.at, type(logged.event).__name__) for logged in play(schedule).runs[0].log]
 
     assert log() == log()
-
-
-# Returns within a window ----------------------------------------------------------------------------------------------
-
-LONG = {"window_seconds": (400.0,) * 4, "heal_within_window": True}
-IN_SECOND_STEP = Death(replica=1, moment=Moment.WINDOW, nth=1, after=110.0)
-
-
-@pytest.mark.parametrize(("copy_interval", "skipped"), [(0, 3), (1, 1)])
-def test_returned_replica_trains_the_rest_of_the_window_and_delays_no_peer(copy_interval, skipped):
-    (run,) = survives(IN_SECOND_STEP, copy_interval=copy_interval, **LONG).runs
-    assert run.replicas[0].state.counts == (3 * SAMPLES, 3 * SAMPLES - skipped, 3 * SAMPLES, 0)
-    assert run.log[-1].at == pytest.approx(survives(**LONG).runs[0].log[-1].at, abs=0.01)
-
-
-@pytest.mark.parametrize("last_words", LastWords)
-@pytest.mark.parametrize(
-    ("replica", "moment", "copy_interval"), [(1, Moment.FETCHING, 0), (2, Moment.SERVING, 0), (1, Moment.RESTORING, 1)]
-)
-def test_death_during_a_return_is_survived(replica, moment, copy_interval, last_words):
-    death = Death(replica=replica, moment=moment)
-    survives(IN_SECOND_STEP, death, copy_interval=copy_interval, last_words=last_words, **LONG)
-
-
-def test_replica_that_healed_within_the_window_keeps_the_run_going():
-    survives(IN_SECOND_STEP, Outage(at=650.0, replicas=(0, 2)), **LONG)
-
-
-@pytest.mark.parametrize(("memory", "status"), [(False, "succeeded"), (True, "failed")])
-def test_death_of_all_replicas_is_survived_while_a_copy_exists(memory, status):
-    dead = Outage(at=650.0, replicas=(0, 1, 2), memory=memory)
-    assert checked(Schedule(faults=(dead,), copy_interval=1, **LONG)).status == status
 
 
 # Found by the test above ----------------------------------------------------------------------------------------------
@@ -272,7 +239,7 @@ def test_replicas_of_two_states_join_again_where_the_third_died_before_it_could_
 
 def test_run_that_is_stopped_while_a_spare_that_has_died_is_given_a_place_leaves_nothing():
     seed = 572762268026  # the moment is one of a thousandth of a second
-    assert broken(schedule := Schedule.draw(seed, returns=False)) == [], told(seed, schedule)
+    assert broken(schedule := Schedule.draw(seed)) == [], told(seed, schedule)
 
 
 def test_states_of_one_outer_step_are_told_apart_before_a_replica_that_has_neither_heals():

@@ -128,18 +128,32 @@ def test_states_take_no_proxy(server, monkeypatch):
     assert take(server) == {"step": 3}
 
 
-def test_a_peer_that_has_not_begun_to_serve_is_waited_for(server):
-    threading.Timer(0.2, server.send_checkpoint, ([1], 3, {"step": 3}, SECONDS)).start()
-    server.send_checkpoint([1], 2, {"step": 2}, SECONDS)
-    assert take(server) == {"step": 3}
-    with pytest.raises(TimeoutError, match="did not serve its state of outer step 4"):
-        take(server, step=4, limit=timedelta(seconds=0.1))
+@pytest.fixture
+def healer():
+    healer = StateServer("localhost", SECONDS)
+    yield healer
+    healer.shutdown()
+
+
+def test_a_peer_that_has_not_begun_to_serve_is_waited_for_even_if_it_has_served_this_outer_step(server, healer):
+    def serve(quorum):
+        server.quorum_id = quorum
+        server.send_checkpoint([1], 3, {"quorum": quorum}, SECONDS)
+
+    serve(1)
+    server.disallow_checkpoint()
+    threading.Timer(0.2, serve, [2]).start()
+    healer.quorum_id = 2
+    assert healer.recv_checkpoint(0, server.metadata(), 3, SECONDS) == {"quorum": 2}
+    healer.quorum_id = 3
+    with pytest.raises(TimeoutError, match="did not serve its state of quorum 3"):
+        healer.recv_checkpoint(0, server.metadata(), 3, timedelta(seconds=0.1))
 
 
 def test_a_peer_that_has_trained_on_is_not_waited_for(server):
     server.send_checkpoint([1], 3, {"step": 3}, SECONDS)
     server.disallow_checkpoint()
-    with pytest.raises(ConnectionError, match="continued training after outer step 3"):
+    with pytest.raises(ConnectionError, match="continued training after quorum 0"):
         take(server, limit=timedelta(seconds=600))
 
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from monarch_titan.training import tensors
-from monarch_titan.training.tensors import checksums
+from monarch_titan.training.tensors import checksums, quick_checksum
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64, torch.uint8])
@@ -25,3 +25,15 @@ def test_condensed_tensors_differ_where_any_bit_or_place_does(monkeypatch, dtype
     monkeypatch.setattr(tensors, "CHUNK", 7)
     assert checksums(values).tolist() == said
     assert checksums(values[:0]).tolist() == [0, 0]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_quick_checksum_changes_with_any_bit(dtype):
+    tensors = [torch.randn(3, 5).to(dtype).T, torch.empty(0, dtype=dtype), torch.randn(2).to(dtype)]
+    seen = {quick_checksum(tensors)}
+    assert quick_checksum([tensor.contiguous() for tensor in tensors]) in seen
+    for bit in range(8 * dtype.itemsize):
+        changed = tensors[2].clone()
+        changed.view(torch.uint8)[bit // 8] ^= 1 << bit % 8
+        seen.add(quick_checksum([*tensors[:2], changed]))
+    assert len(seen) == 1 + 8 * dtype.itemsize

@@ -32,6 +32,7 @@ from monarch_titan.control.events import (
     TrainerFinished,
 )
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.restart import Checkpoint
 from monarch_titan.errors import RunFailed
 
 WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1, heals=False)
@@ -229,6 +230,8 @@ class Run:
         self.replicas: list[FakeReplica] = []
         self.lighthouses: list[FakeLighthouse] = []
         self.log: list[Event] = []
+        self.freed: list[int] = []
+        """Replicas whose copies were freed."""
         self.reason: str | None = None
         """Why the run failed, if it did."""
         self.spares: list[FakeReplica] = []
@@ -263,6 +266,9 @@ class Run:
         self.spares.append(spare := FakeReplica(self, WITHOUT_PLACE, number))
         spare.hosts = hosts
         return spare
+
+    def free_copies(self, replica: int) -> None:
+        self.freed.append(replica)
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> FakeLighthouse:
         await self.before_lighthouse(attempt)
@@ -356,13 +362,23 @@ def policy(**options: Any) -> RecoveryPolicy:
 
 async def settle() -> None:
     """Return when everything has happened that follows from what the test did."""
-    for _ in range(30):
+    for _ in range(60):
         await asyncio.sleep(0)
 
 
-async def found() -> int:
-    """The step of a checkpoint to go on from."""
-    return 20
+class Saved:
+    """The checkpoints of a run: one, of which these replicas have a part."""
+
+    def __init__(self, step: int = 20, replicas: tuple[int, ...] = (0, 1, 2), **fields: Any) -> None:
+        self.checkpoint = Checkpoint(step=step, outer_step=step // 20, replicas=replicas, **fields)
+        self.verified = 0
+
+    async def last_step(self) -> int:
+        return self.checkpoint.step
+
+    async def newest(self) -> Checkpoint:
+        self.verified += 1
+        return self.checkpoint
 
 
 async def nothing(_: object) -> None:

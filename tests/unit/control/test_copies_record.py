@@ -5,7 +5,7 @@ import pytest
 from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff, CopyKept
-from tests.unit.control.harness import fail, found, policy, settle, state, train
+from tests.unit.control.harness import Saved, fail, policy, settle, state, train
 
 HERE = CopyLocation(writer="a", stores=())
 MIRRORED = CopyLocation(writer="a", stores=(), copies=1)
@@ -17,19 +17,6 @@ def copy(replica, step, location=HERE):
     replica.report(CopyKept, 0, step=step, location=location)
 
 
-def test_last_replica_to_fail_continues_the_run_and_the_others_heal():
-    async def scenario(run):
-        for replica in range(3):
-            copy(run[replica], 5)
-            await fail(run, replica)
-        await fail(run, 0)
-
-    run = train(scenario)
-    assert run.reason is None and all(run[replica].launch.copy == HERE for replica in range(3))
-    assert [run[replica].launch.heals for replica in range(3)] == [True, True, False]
-    assert [run[replica].launch.needs_copy for replica in range(3)] == [False, False, True]
-
-
 @pytest.mark.parametrize(("progress", "last"), [(0, (None, 20)), (1, (HERE, None))])
 def test_copy_is_dropped_unless_restarts_get_past_the_failure(progress, last):
     async def scenario(run):
@@ -37,7 +24,7 @@ def test_copy_is_dropped_unless_restarts_get_past_the_failure(progress, last):
             copy(run[0], 30 + progress * attempt)
             await fail(run, 0)
 
-    run = train(scenario, find_checkpoint=found, **ALONE)
+    run = train(scenario, checkpoints=Saved(), **ALONE)
     assert [(each.launch.copy, each.launch.load_step) for each in run.replicas[1:]] == [(HERE, None)] * RESTORES + [
         last
     ]
@@ -55,16 +42,18 @@ def test_single_replica_without_a_usable_copy_fails_the_run(case):
     assert "there is no other replica left to heal from" in run.reason
 
 
-@pytest.mark.parametrize(("location", "offered"), [(HERE, None), (MIRRORED, MIRRORED)])
-def test_after_a_lost_host_the_checkpoint_is_the_fallback(location, offered):
+@pytest.mark.parametrize(("location", "copies"), [(HERE, []), (MIRRORED, [MIRRORED])])
+def test_after_a_lost_host_the_checkpoint_is_the_fallback(location, copies):
     async def scenario(run):
         copy(run[0], 30, location)
         run[0].hosts.gone.set_result("host n1: connection lost")
         await settle()
-        await settle()
+        if run[0].launch.needs_copy:
+            run[0].fail(state_fault=StateFault.COPY_LOST)
+            await settle()
 
-    launch = train(scenario, find_checkpoint=found, **ALONE)[0].launch
-    assert (launch.attempt, launch.copy, launch.needs_copy, launch.load_step) == (1, offered, False, 20)
+    launches = [each.launch for each in train(scenario, checkpoints=Saved(), **ALONE).replicas[1:]]
+    assert [(each.copy, each.load_step) for each in launches] == [*((each, None) for each in copies), (None, 20)]
 
 
 def test_state_that_differs_from_the_peers_is_not_restored():

@@ -31,6 +31,7 @@ NAMES = [
     "lighthouse_started",
     "lighthouse_failed",
     "resumed",
+    "restarted",
     "replica_started",
     "replica_behind",
     "replica_rejoined",

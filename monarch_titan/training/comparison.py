@@ -1,0 +1,72 @@
+"""The comparison of the replicas within each exchange, so that they cannot differ unnoticed.
+
+Each member writes its fingerprint into its own row of the summed buffer, where the others put zeros. All members thus
+read all fingerprints before they vote. If these differ, the attempt does not commit, and the controller restarts the
+replicas that are wrong.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+import xxhash
+
+from monarch_titan.control.fingerprint import Fingerprint, difference
+
+if TYPE_CHECKING:
+    from monarch_titan.training.data_position import CommittedBatches
+    from monarch_titan.training.quorum import ReplicaManager
+
+BASE = 2**24
+"""A float32 holds smaller integers exactly."""
+
+COLUMNS = 8
+"""The attempt plus 1, which marks a member; the step and the checksum in two parts each; lineage, settings, flags."""
+
+
+def _hash(value: object) -> int:
+    return xxhash.xxh3_64_intdigest(repr(value).encode()) % BASE
+
+
+class Comparison:
+    """Writes and checks the fingerprints of one rank's exchanges. ``seen`` provides the replica and its lineage."""
+
+    def __init__(self, manager: ReplicaManager, seen: CommittedBatches) -> None:
+        self._manager, self._seen = manager, seen
+        self.size = COLUMNS * len(seen.counts)
+        """Number of float32 elements in the all-reduce buffer."""
+
+    def write(self, part: torch.Tensor, *, step: int, settings: object, checksum: int, changed: bool = False) -> None:
+        """Write our fingerprint into ``part``: float32 zeros of shape (size,). ``settings`` is compared by its repr."""
+        row = [
+            self._manager.attempt + 1,
+            *divmod(step, BASE),
+            *divmod(checksum % BASE**2, BASE),
+            _hash(self._seen.lineage),
+            _hash(settings),
+            changed + 2 * self._manager.healed,
+        ]
+        part.view(-1, COLUMNS)[self._seen.replica] = torch.tensor(row, dtype=torch.float32)
+
+    def check(self, part: torch.Tensor) -> None:
+        """Keep the attempt from committing if the fingerprints in the summed ``part`` differ."""
+        if not self._manager.exchanged():
+            return
+        rows = part.view(-1, COLUMNS).long().tolist()
+        members = {replica: _read(row) for replica, row in enumerate(rows) if row[0]}
+        if difference(members):
+            self._manager.reject(members)
+
+
+def _read(row: list[int]) -> Fingerprint:
+    attempt, step_high, step_low, checksum_high, checksum_low, lineage, settings, flags = row
+    return Fingerprint(
+        attempt=attempt - 1,
+        step=step_high * BASE + step_low,
+        lineage=lineage,
+        settings=settings,
+        checksum=checksum_high * BASE + checksum_low,
+        changed=bool(flags & 1),
+        healed=bool(flags & 2),
+    )

@@ -1,0 +1,74 @@
+"""A callback with which a test orders the steps of different replicas, however fast the machine is."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+
+import monarch_titan as mt
+from monarch_titan.training.exchange import Exchange
+
+WAIT_SECONDS = 90
+
+
+def cues(*entries):
+    """Return the options of a run with these cues, each as (replica, attempt, moment, step, *actions).
+
+    A cue is played once, at the first such moment at or after its step. Moments: ``begin``,
+    ``step``, ``exchange``, ``heal``. Actions: ``die``, ``diverge``, ``corrupt``, ``say WORD``, ``hear WORD``.
+    """
+    text = json.dumps(json.dumps(entries))
+    return f"monarch.callbacks=['{__name__}.Cues']", f"monarch.callback_options.Cues.entries={text}"
+
+
+class Cues(mt.Callback):
+    def __init__(self, entries):
+        self._entries = json.loads(entries)
+
+    def state_dict(self):
+        return {"replica": self.trainer.context.replica}
+
+    def load_state_dict(self, state):
+        if state["replica"] != self.trainer.context.replica:
+            self._play("heal")
+
+    def on_begin(self):
+        total = Exchange.sum
+        Exchange.sum = lambda *arguments: self._play("exchange") or total(*arguments)
+        self._play("begin")
+
+    def on_step(self):
+        self._play("step")
+
+    def _play(self, moment):
+        context = self.trainer.context
+        for entry in list(self._entries):
+            if entry[:3] == [context.replica, context.attempt, moment] and self.trainer.step >= entry[3]:
+                self._entries.remove(entry)
+                for action in entry[4:]:
+                    self._do(*action.split())
+
+    def _do(self, verb, word=""):
+        said = Path(f"said_{word}")
+        match verb:
+            case "die":
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "diverge":  # the weights stay finite, and the next loss does not
+                with torch.no_grad():
+                    for weight in self.trainer.model_parts[0].parameters():
+                        weight.mul_(1e12)
+            case "corrupt":
+                self.trainer.membership.sync.fragments[0].globals[0].view(-1)[0] += 1000
+            case "say":
+                said.touch()
+            case "hear":
+                deadline = time.monotonic() + WAIT_SECONDS
+                with self.trainer.context.progress.waiting():
+                    while not said.exists():
+                        assert time.monotonic() < deadline, f"{word} was not said"
+                        time.sleep(0.02)

@@ -1,0 +1,194 @@
+"""What the controller does when few replicas are left, or none has a state."""
+
+import pytest
+
+from monarch_titan.control.contracts import PeerGone
+from monarch_titan.control.copies import CopyLocation, StateFault
+from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.events import CopyKept, ReplicaFailed, Restarted, RunEnding, ShardOpened, TrainerFinished
+from monarch_titan.control.requests import Refused
+from tests.unit.control.harness import Saved, fail, policy, settle, train
+
+HERE = CopyLocation(writer="a", stores=())
+MAJORITY = {"replicas_needed": lambda replicas: replicas // 2 + 1}
+TWO = {"num_replicas": 2, **MAJORITY}
+
+
+def copy(replica, step):
+    """Train to a step in windows of 20, and keep a copy of it."""
+    replica.commit(step // 20)
+    replica.step(step)
+    replica.report(CopyKept, 0, step=step, location=HERE, outer_step=step // 20)
+
+
+async def fail_all(run, **fields):
+    for replica in sorted({each.launch.replica for each in run.replicas}):
+        run[replica].fail(**fields)
+        await settle()
+
+
+def sources(run, replicas=3):
+    launches = (run[replica].launch for replica in range(replicas))
+    return ["heals" if each.heals else "copy" if each.needs_copy else each.load_step for each in launches]
+
+
+@pytest.mark.parametrize(
+    ("copies", "saved", "expected", "step"),
+    [
+        ((45, 43, 39), 20, ["copy", "copy", "heals"], 45),
+        ((45, 21, 21), 40, ["copy", "heals", "heals"], 45),
+        ((21, 35, 21), 40, [40, 40, "heals"], 40),
+    ],
+)
+def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, expected, step):
+    async def scenario(run):
+        for replica, copied in enumerate(copies):
+            copy(run[replica], copied)
+        await fail_all(run)
+
+    checkpoints = Saved(saved, replicas=(0, 1))
+    run = train(scenario, checkpoints=checkpoints)
+    assert run.reason is None and sources(run) == expected
+    assert [(each.step, each.stopped) for each in run.events(Restarted)] == [(step, [0, 1])]
+    assert len(run.events(ReplicaFailed)) == 3, "a replica that waited to heal has not failed again"
+    assert checkpoints.verified == (step == saved), "a checkpoint is read only if it is needed"
+    assert run[0].launch.min_copy_step == saved and run[2].launch.copy is None
+
+
+def test_run_continues_if_only_the_last_replica_to_fail_has_no_copy():
+    async def scenario(run):
+        copy(run[0], 25)
+        await fail_all(run)
+
+    assert sources(train(scenario, **TWO), 2) == ["copy", "heals"]
+
+
+def test_all_queue_again_and_continue_from_the_checkpoint_when_their_hosts_are_lost():
+    async def scenario(run):
+        for outer_step in range(2, 9):
+            run[1].commit(outer_step)
+        for _ in range(3):  # without any progress in between
+            for replica in range(3):
+                run[replica].hosts.gone.set_result("host n1: connection lost")
+            await settle()
+            await settle()
+
+    ledger = DataLedger.restored({1: {0: {1: {20: "saved"}}}})
+    run = train(scenario, checkpoints=Saved(ledger=ledger))
+    assert run.reason is None and sources(run) == [20] * 3 and len(run.hosts) == 12
+    assert run[1].launch.positions[1][0][20] == "saved"
+
+
+def test_error_that_all_repeat_ends_the_run_after_one_return_to_the_checkpoint():
+    async def scenario(run):
+        for _ in range(2):
+            run[0].commit(2)
+            await fail_all(run)
+
+    run = train(scenario, checkpoints=Saved(), **TWO)
+    assert "left to heal from" in run.reason and len(run.events(Restarted)) == 1
+
+
+def test_nan_in_all_replicas_ends_the_run_after_one_failure_of_each():
+    async def scenario(run):
+        for replica in range(2):
+            copy(run[replica], 25)
+        await fail_all(run, cause="NaN", state_fault=StateFault.DIVERGED)
+
+    run = train(scenario, checkpoints=Saved(), **TWO)
+    assert run.reason.endswith("left to heal from: NaN") and len(run.events(ReplicaFailed)) == 2
+
+
+@pytest.mark.parametrize(("replicas", "offered"), [(1, HERE), (2, None)])
+def test_copy_is_tried_after_a_nan_only_without_peers(replicas, offered):
+    async def scenario(run):
+        copy(run[0], 25)
+        run[0].fail(state_fault=StateFault.DIVERGED)
+
+    assert train(scenario, num_replicas=replicas, **MAJORITY)[0].launch.copy == offered
+
+
+def test_stop_during_a_back_off_restarts_at_once_to_save_the_copy():
+    async def scenario(run):
+        copy(run[0], 25)
+        await fail(run, 0, times=2)
+        assert run[0].stopped and run.controller.end("SIGTERM")
+        await settle()
+        assert run[0].launch.needs_copy and run[0].launch.attempt == 2
+
+    train(scenario, num_replicas=1, min_replicas=1, policy=policy(backoff_seconds=600), checkpoints=Saved())
+
+
+def test_scaling_never_drops_the_only_state():
+    async def scenario(run):
+        copy(run[1], 25)
+        await fail(run, 1)
+        await fail(run, 0)
+        await fail(run, 1)
+        with pytest.raises(Refused, match="are restarting"):
+            run.controller.scale(1, "test")
+        run.controller.end("SIGTERM")
+
+    train(scenario, policy=policy(backoff_seconds=600), **TWO)
+
+
+def test_copies_of_a_replica_that_has_left_or_was_given_up_are_freed():
+    async def scenario(run):
+        await fail(run, 1)
+        run.controller.scale(2, "test")
+        await fail(run, 2)
+
+    assert train(scenario, policy=policy(max_failures=1), **MAJORITY).freed == [1, 2]
+
+
+def test_new_attempt_knows_the_attempts_that_have_ended():
+    assert train(lambda run: fail(run, 1, times=2))[1].launch.gone == {PeerGone(1, 1)}
+
+
+def test_replica_that_opens_a_shard_gets_its_positions():
+    async def scenario(run):
+        run[0].commit(1, shard=2)
+        run[1].report(ShardOpened, 0, shard=2)
+
+    assert train(scenario)[1].positions == {2: {0: {20: "0.1.0"}}}
+
+
+# Survivors
+
+
+def test_quorum_needs_no_more_members_than_have_a_state():
+    async def scenario(run):
+        await fail(run, 1)
+        run[1].form(has_state=True)
+        await settle()
+        await fail(run, 1, times=3)
+
+    run = train(scenario, policy=policy(max_failures=4), **TWO)
+    assert run.reason is None and [each.replicas_needed for each in run.lighthouses] == [2, 1, 2, 1]
+
+
+def test_min_replicas_of_the_user_holds_until_the_run_saves_and_fails():
+    async def scenario(run):
+        run[0].step(13)
+        await fail(run, 1)
+        assert [each.replicas_needed for each in run.lighthouses] == [2] and not run[0].ends
+        await fail(run, 1)
+        assert run.lighthouses[-1].replicas_needed == 1 and run[0].ends
+
+    run = train(scenario, num_replicas=2, min_replicas=2, policy=policy(max_failures=2), checkpoints=Saved())
+    assert run.reason.startswith("1 of 2 replicas left, monarch.min_replicas is 2")
+    assert run.reason.endswith("the others have saved step 60") and len(run.events(RunEnding)) == 1
+
+
+@pytest.mark.parametrize("asked", [False, True])
+def test_interrupted_run_fails_unless_the_controller_has_asked_for_the_end(asked):
+    async def scenario(run):
+        run[0].step(13)
+        if asked:
+            run.controller.end("SIGTERM")
+        for replica in range(2):
+            run[replica].finished_ranks.add(0)
+            run[replica].report(TrainerFinished, 0, step=13, outer_step=1, state="same", interrupted=True)
+
+    reason = train(scenario, **TWO).reason
+    assert reason == (None if asked else "hosts that could not reach the controller stopped the run at step 13")
