@@ -8,7 +8,7 @@ VENV ?= .venv
 # The second environment, with TorchTitan 0.4.
 TORCH4 ?= 2.16.0
 VENV4 ?= $(VENV)-titan4
-# Of soak-simulation.
+# Of soak and soak-simulation.
 MINUTES ?= 10
 # Of a measurement, as in: make bench-soak ARGUMENTS="--minutes 5"
 ARGUMENTS ?=
@@ -64,6 +64,10 @@ check-gpu: $(READY)
 	$(PYTEST) -m gpu tests/kernels
 	$(BIN)/monarch-titan check
 
+# Random failures against the real trainers. Replay one seed with ARGUMENTS="--first SEED --count 1".
+soak: $(READY)
+	$(BIN)/python -m tests.soak --minutes $(MINUTES) $(ARGUMENTS)
+
 soak-simulation: $(READY)
 	$(BIN)/python -m tests.simulation --minutes $(MINUTES)
 
@@ -92,7 +96,7 @@ bench: $(READY)
 bench-%: $(READY)
 	$(BIN)/python -m tests.bench.$(subst -,_,$*) $(ARGUMENTS)
 
-case-study soak: %: bench-%
+case-study: %: bench-%
 
 venv: $(READY)
 

@@ -1,0 +1,87 @@
+"""A callback that records which samples are in a rank's weights, and what each outer step commits."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import time
+from pathlib import Path
+
+import monarch_titan as mt
+from monarch_titan.control.files import write_atomically
+
+KNOWN_BATCHES = 500
+"""Batches of each shard whose content is listed: more than any schedule trains."""
+
+
+def _name(tokens):
+    return hashlib.sha256(tokens.numpy().tobytes()).hexdigest()[:12]
+
+
+class Audit(mt.Callback):
+    """Knows a sample by the tokens that enter the model, not by the counters of the code under test.
+
+    Its state is the list of uncommitted samples in the weights. So it follows them into copies and checkpoints.
+    """
+
+    def __init__(self):
+        self.samples = []
+        """[shard, index] in the order of training."""
+        self._places = {}
+
+    def state_dict(self):
+        return {"replica": self.trainer.context.replica, "samples": self.samples}
+
+    def load_state_dict(self, state):
+        self.samples = list(state["samples"]) if state["replica"] == self.trainer.context.replica else []
+
+    @property
+    def _folder(self):
+        return Path(self.trainer.context.dump_folder).parent
+
+    def note(self, kind, **values):
+        context = self.trainer.context
+        quorum = f"{context.lighthouse} {self.trainer.manager.client.quorum_id}"
+        line = {"kind": kind, "time": time.time(), "quorum": quorum, **context.ids(), **values}
+        with (self._folder / "audit.jsonl").open("a", encoding="utf-8") as file:
+            file.write(json.dumps(line) + "\n")
+
+    def on_begin(self):
+        for shard, names in enumerate(self._reference()):
+            self._places |= {name: [shard, index] for index, name in enumerate(names)}
+        self.trainer.model_parts[0].register_forward_pre_hook(self._train)
+
+    def _reference(self):
+        """Return the batches of each shard as a reader without failures gets them."""
+        context, shards = self.trainer.context, range(self.trainer.config.monarch.shards)
+        path = self._folder / f"batches_{context.rank}.json"
+        if not path.exists():
+            loaders = (itertools.islice(context.load_shard(shard), KNOWN_BATCHES) for shard in shards)
+            names = [[_name(inputs["input"]) for inputs, _ in loader] for loader in loaders]
+            write_atomically(own := path.with_suffix(f".{context.replica}"), json.dumps(names))
+            own.rename(path)
+        return json.loads(path.read_text(encoding="utf-8"))
+
+    def _train(self, _, arguments):
+        if not self.trainer.context.idle:
+            self.samples = [*self.samples, self._places.get(_name(arguments[0]), [-1, -1])]
+
+    def offer(self):
+        """Record the samples that this rank is about to send."""
+        seen = self.trainer.membership.seen
+        self._before = {"parent": seen.lineage, "before": list(seen.counts)}
+        self._owned = seen.readers.of(seen.replica)
+        self._offered = [sample for sample in self.samples if sample[0] in [-1, *self._owned]]
+        self.note("offer", parent=seen.lineage, samples=self._offered)
+
+    def commit(self):
+        """Record the state after an outer step, and forget the samples that it has committed."""
+        membership = self.trainer.membership
+        seen, state = membership.seen, membership.sync.digest() + membership.sync.optimizer_digest()
+        after = {"lineage": seen.lineage, "counts": seen.counts, "state": state, "step": self.trainer.step}
+        self.note("commit", outer_step=membership.manager.current_step(), own=self._offered, **self._before, **after)
+        kept = [shard for shard in self._owned if seen.reads(shard)]
+        self.samples = [
+            [shard, index] for shard, index in self.samples if shard in kept and index >= seen.counts[shard]
+        ]

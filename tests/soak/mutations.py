@@ -1,0 +1,65 @@
+"""Faults that earlier versions had, to show that the schedules find them: ``python -m tests.soak --without NAME``."""
+
+from __future__ import annotations
+
+import os
+
+from monarch_titan.control.restart import Restart
+from monarch_titan.training.membership import Membership
+from monarch_titan.training.rejoin import Rejoin
+from monarch_titan.training.state_transport import StateServer
+from monarch_titan.training.trainer import MonarchTrainer
+
+VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
+
+
+def _same_step():
+    """A replica that skips steps does not publish them, and only an outer step that saves aligns the steps."""
+    skip, align = Rejoin.skip_to, Membership._skip_to_furthest_peer
+
+    def skip_silently(self, step):
+        status = self._source.status()
+        skip(self, step)
+        self._source.update(step=status and status.step)
+
+    Rejoin.skip_to = skip_silently
+    Membership._skip_to_furthest_peer = lambda self: self.seen.agreed.saves and align(self)
+
+
+def _heal_twice():
+    """A served state is named after the outer step."""
+    send, receive = StateServer.send_checkpoint, StateServer.recv_checkpoint
+
+    def named_by_step(method):
+        def call(self, *, step, **keywords):
+            self.quorum_id = step
+            return method(self, step=step, **keywords)
+
+        return call
+
+    StateServer.send_checkpoint, StateServer.recv_checkpoint = named_by_step(send), named_by_step(receive)
+
+
+def _bad_copy():
+    """A replica restores its copy after a NaN."""
+    MonarchTrainer.diverged = lambda self, error: False
+
+
+def _newest_state():
+    """A copy wins over any checkpoint."""
+    choose = Restart._choose
+
+    async def choose_a_copy(self, stopped):
+        self._use_disk = self._use_disk and not self._newest_copies()
+        return await choose(self, stopped)
+
+    Restart._choose = choose_a_copy
+
+
+FIXES = {each.__name__[1:]: each for each in (_same_step, _heal_twice, _bad_copy, _newest_state)}
+
+
+def apply():
+    """Take the fix that the environment names out of this process."""
+    if name := os.environ.get(VARIABLE):
+        FIXES[name]()

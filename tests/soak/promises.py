@@ -1,0 +1,109 @@
+"""The promises of docs/failures.md, checked on the story of a schedule. Each check yields a sentence per breach."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+
+from monarch_titan.control.events import (
+    DataEnded,
+    OuterStep,
+    ReplicaFailed,
+    ReplicaFinished,
+    ReplicasDiffer,
+    ReplicaStarted,
+)
+from tests.soak.cluster import KILLED
+
+FOLLOW_UPS = "its copy in host memory is lost", "it failed when only some ranks had theirs"
+"""Failures that a kill at the wrong moment may add."""
+
+ENDS = "left to heal from", "monarch.min_replicas is", "replicas left"
+"""Reasons for which a run may fail. The same command must then continue it."""
+
+
+def broken(story):
+    """Return the breaches of all promises."""
+    path = story.folder / "audit.jsonl"
+    lines = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()] if path.exists() else []
+    checks = _equal_after_each_outer_step, _each_sample_once, _never_behind_a_checkpoint, _only_victims_fail, _ends_well
+    return list(dict.fromkeys(sentence for check in checks for sentence in check(story, lines)))
+
+
+def _of(kind, lines):
+    return [line for line in lines if line["kind"] == kind]
+
+
+def _events(story, kind):
+    return [event for event in story.events if isinstance(event, kind)]
+
+
+def _equal_after_each_outer_step(story, lines):
+    groups = defaultdict(list)
+    for line in _of("commit", lines):
+        groups[line["quorum"], line["outer_step"], line["rank"]].append(line)
+    for (_, outer_step, _), group in groups.items():
+        for name in ("step", "state", "lineage"):
+            if len(values := {line[name] for line in group}) > 1:
+                yield f"the replicas differ in their {name} after outer step {outer_step}: {sorted(values)}"
+
+
+def _each_sample_once(story, lines):
+    """The samples that an outer step counts are those in one member's weights, in order, and no others."""
+    offers = defaultdict(list)
+    for line in _of("offer", lines):
+        offers[line["quorum"], line["parent"], line["rank"]].append(line["samples"])
+    for line in _of("commit", lines):
+        where = f"outer step {line['outer_step']}"
+        for shard, (first, end) in enumerate(zip(line["before"], line["counts"], strict=True)):
+            offered = (
+                [i for s, i in each if s == shard] for each in offers[line["quorum"], line["parent"], line["rank"]]
+            )
+            if end < first or (first < end and list(range(first, end)) not in offered):
+                yield f"{where} counts samples {first} to {end} of shard {shard}, which no member has trained once"
+        for shard, index in line["own"]:
+            if shard < 0 or not line["before"][shard] <= index < line["counts"][shard]:
+                yield f"{where} does not count a sample of shard {shard} that replica {line['replica']} has sent"
+
+
+def _never_behind_a_checkpoint(story, lines):
+    parts, saved = Counter(), 0
+    for line in lines:
+        if line["kind"] == "save":
+            parts[key := (line["quorum"], line["step"])] += 1
+            saved = max(saved, line["outer_step"]) if parts[key] == line["parts"] else saved
+        elif line["kind"] == "commit" and line["outer_step"] <= saved:
+            yield f"outer step {line['outer_step']} is repeated, although outer step {saved} has a complete checkpoint"
+
+
+def _only_victims_fail(story, lines):
+    """A replica fails only if the schedule has hit it, or if it alone has the result of a broken exchange."""
+    names, differ = {}, {}
+    for event in story.events:
+        match event:
+            case ReplicaStarted():
+                names[event.replica] = event.hosts[0]
+            case ReplicasDiffer():
+                differ |= dict.fromkeys(event.wrong, event.what)
+                if event.what != "history" and not story.spoiled & {names[each] for each in event.wrong}:
+                    yield f"the replicas differ in their {event.what} after outer step {event.outer_step}"
+            case ReplicaFailed() if names.get(event.replica) not in story.spoiled and not differ.pop(event.replica, ""):
+                if not any(cause in event.cause for cause in (KILLED, *FOLLOW_UPS)):
+                    yield f"replica {event.replica} failed by itself ({event.log}): {event.cause}"
+
+
+def _ends_well(story, lines):
+    for end in story.ends:
+        if end not in ("succeeded", "stopped") and not any(reason in end for reason in ENDS):
+            yield f"the run ended as: {end}"
+    if story.ends[-1] != "succeeded":
+        yield f"the run has not succeeded after {len(story.ends)} starts"
+        return
+    step, steps = _events(story, ReplicaFinished)[-1].step, story.config.training.steps
+    if step != steps and not _events(story, DataEnded):
+        yield f"the run succeeded at step {step} of {steps}"
+    if _events(story, DataEnded) and story.config.monarch.global_batch != "fixed":
+        names = (json.loads(path.read_text(encoding="utf-8")) for path in story.folder.glob("batches_*.json"))
+        sizes = [min(map(len, shard)) for shard in zip(*names, strict=True)]
+        if (counts := [each for each in _events(story, OuterStep) if each.committed][-1].seen_batches) != sizes:
+            yield f"the data has {sizes} batches, and the run ended with {counts}"

@@ -1,0 +1,207 @@
+"""A rank's process: the real trainer, which asks its cluster at each moment whether a fault is due.
+
+The fork server imports this module, and its forks call ``main``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import os
+import pickle
+import threading
+import time
+import traceback
+from multiprocessing.connection import Client
+from types import SimpleNamespace
+
+import monarch_titan.actors.preload  # noqa: F401 (the CPU device, before anything of TorchTitan)
+
+# isort: split
+import torch
+import torchtitan.trainer
+
+from monarch_titan import titan, upstream
+from monarch_titan.control.checkpoints import RankManifest
+from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts
+from monarch_titan.control.data_positions import KnownPositions, of_rank
+from monarch_titan.control.events import SpareReady
+from monarch_titan.errors import one_line
+from monarch_titan.training import copy_state, peer_status, rejoin
+from monarch_titan.training.callbacks import Callbacks
+from monarch_titan.training.context import Assignment, ReplicaContext
+from monarch_titan.training.copy_slots import Snapshot
+from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.exchange import Exchange
+from monarch_titan.training.membership import Membership
+from monarch_titan.training.progress import Progress
+from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training.state_bytes import StateBytes
+from tests.soak import mutations
+from tests.soak.audit import Audit
+from tests.soak.schedule import Kind, Moment
+
+CLUSTER, TOKEN = "MONARCH_TITAN_SOAK_CLUSTER", "MONARCH_TITAN_SOAK_TOKEN"
+"""Variables with the socket of the cluster, and with the name under which it expects this process."""
+
+STEP_SECONDS = 0.04
+"""Added to each step, so that a returning replica can reserve a snapshot within a window."""
+
+
+def before(owner, name, call):
+    """Call ``call`` with the arguments of a method, before the method."""
+    method = getattr(owner, name)
+
+    @functools.wraps(method)
+    def wrapped(*arguments, **keywords):
+        call(*arguments)
+        return method(*arguments, **keywords)
+
+    setattr(owner, name, wrapped)
+
+
+class Rank:
+    """Does for a trainer what its actor does in a run."""
+
+    def __init__(self):
+        self._rank, self._lock, self._asking = int(os.environ["RANK"]), threading.Lock(), threading.Lock()
+        self._orders, self._moments = (self._connect(channel) for channel in ("orders", "moments"))
+        self._config, self._lighthouse, self._spare = self._orders.recv()
+        self._config = pickle.loads(self._config)
+        if self._config.monarch.ranks_per_replica == 1:  # FSDP has nothing to shard, and would double the time
+            self._config.model_spec.parallelize_fn = lambda model, **_: model
+        self._run_folder = self._config.dump_folder
+        self._config.dump_folder += f"/spare_{self._spare}"
+        self._place, self._positions = Assignment(Progress(self._config.monarch.recovery)), KnownPositions()
+        self._context = self._trainer = None
+
+    def _connect(self, channel):
+        connection = Client(os.environ[CLUSTER])
+        connection.send((os.environ[TOKEN], self._rank, channel))
+        return connection
+
+    def send(self, message):
+        with self._lock:
+            self._orders.send(message)
+
+    async def serve(self):
+        """Train on a thread, and follow orders until the cluster kills this process."""
+        self._instrument()
+        if self._spare is None:
+            await self._follow(*self._orders.recv())
+        elif self._rank == 0:
+            threading.Thread(
+                target=lambda: self._place.awaited.wait() and self.send(SpareReady(spare=self._spare))
+            ).start()
+        threading.Thread(target=self._train).start()
+        async with asyncio.TaskGroup() as group:
+            while True:
+                group.create_task(self._follow(*await asyncio.to_thread(self._orders.recv)))
+
+    async def _follow(self, number, order):
+        match order:
+            case Launch():
+                self._assign(order)
+            case DataPositions(positions):
+                self._positions.learn(of_rank(positions, self._rank))
+            case LighthouseRestarts(attempt):
+                self._context.lighthouse_attempt = attempt
+            case _:
+                await self._context.obey(order)
+        self.send(number)
+
+    def _assign(self, launch):
+        self._positions.learn(of_rank(launch.positions, self._rank))
+        self._context = ReplicaContext.of(
+            launch,
+            self._rank,
+            lighthouse=self._lighthouse,
+            lighthouse_attempt=launch.lighthouse_attempt,
+            hostname=upstream.LOOPBACK,
+            dump_folder=f"{self._run_folder}/replica_{launch.replica}",
+            report=self.send,
+            positions=self._positions,
+            progress=self._place.progress,
+        )
+        self._place.give(self._context)
+
+    def _train(self):
+        try:
+            titan.start_logging(self._config)
+            logging.getLogger("monarch_titan").setLevel(logging.INFO)
+            self._trainer = self._config.build(place=self._place)
+            self._at(Moment.START)
+            self._trainer.train()
+        except BaseException as error:  # noqa: BLE001 (as in the actor)
+            traceback.print_exc()
+            fault = self._trainer and self._trainer.state_fault(error)
+            self.send(Failure(cause=one_line(upstream.root_cause(error)), rank=self._rank, state_fault=fault))
+        else:
+            self.send(None)
+
+    # Moments
+
+    @property
+    def _audit(self):
+        return self._trainer.callbacks._callbacks[f"{Audit.__module__}.Audit"]
+
+    def _at(self, moment, kinds=()):
+        """Wait for the cluster, which may kill this process. ``kinds`` are further faults that it may order here."""
+        with self._asking:
+            self._moments.send((moment, kinds))
+            kind = self._moments.recv()
+        if kind is Kind.DIVERGE:
+            with torch.no_grad():
+                for weight in self._trainer.model_parts[0].parameters():
+                    weight.mul_(1e12)
+        if kind is Kind.CORRUPT:
+            self._trainer.membership.sync.fragments[0].globals[0].view(-1)[0] += 1.0
+
+    def _instrument(self):
+        def at(moment):
+            return lambda *_: self._at(moment)
+
+        before(copy_state, "load", at(Moment.RESTORE))
+        before(Callbacks, "heal", at(Moment.LOAD))
+        before(StateBytes, "__init__", at(Moment.SERVE))
+        before(Callbacks, "begin", at(Moment.BACK))
+        before(Callbacks, "step", lambda _: self._step())
+        before(Snapshot, "write", at(Moment.COPY))
+        before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
+        before(Exchange, "sum", at(Moment.EXCHANGE))
+        before(CommittedBatches, "write", lambda *_: self._audit.offer())
+        before(Membership, "report_position", lambda *_: self._commit())
+        before(RankManifest, "write", at(Moment.SAVE))
+        write = RankManifest.write
+        RankManifest.write = lambda manifest, folder: (write(manifest, folder), self._saved(manifest))
+
+    def _step(self):
+        time.sleep(STEP_SECONDS)
+        membership, context = self._trainer.membership, self._context
+        # Weights that diverge in the last step before an exchange or a checkpoint are beyond any recovery.
+        ordinary = membership.rejoin is not None and not (membership.committed or context.idle or context.save_now)
+        ordinary = ordinary and membership.sync.steps_to_quorum > 1 and membership.finite_data is None
+        ordinary = ordinary and self._trainer.step + 2 * membership.sync.interval < self._trainer.config.training.steps
+        self._at(Moment.STEP, (Kind.DIVERGE, Kind.CORRUPT) if ordinary else ())
+
+    def _commit(self):
+        if self._trainer.membership.committed:  # a checkpoint that is loaded reports its position, too
+            self._audit.commit()
+            self._at(Moment.COMMIT)
+
+    def _saved(self, manifest):
+        self._audit.note(
+            "save", outer_step=manifest.outer_step, parts=manifest.members * manifest.ranks, step=self._trainer.step
+        )
+
+
+def main():
+    upstream.bind_to_loopback()
+    mutations.apply()
+    # Windows take a second here, not minutes.
+    peer_status.MIN_REMAINING_SECONDS = rejoin.MIN_REMAINING_SECONDS = peer_status.LEAD_SECONDS = 2 * STEP_SECONDS
+    rejoin.NOTICE_SECONDS = (0.0, *rejoin.NOTICE_SECONDS[:3])
+    # TorchTitan's rank 0 sleeps for two seconds at the end.
+    torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda _: None)
+    asyncio.run(Rank().serve())
