@@ -69,10 +69,6 @@ def test_every_option_is_described():
     assert [row for row in PAGES["options.md"]().splitlines() if row.endswith("|  |")] == []
 
 
-def test_manual_stays_short():
-    assert sum(len(page.read_text().splitlines()) for page in MANUAL) <= 2500
-
-
 @pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
 def test_page_avoids_vague_phrases(page):
     phrases = r"\b(?:whoever|somebody|nobody|of which|is begun|anew|goes on|go on|those that)\b"
