@@ -13,8 +13,9 @@ from tests.integration.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
-RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz"]
-"""Written by commits 3c8985f and f89a996. The second exchanges FP8 between replicas, with error feedback."""
+RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz", "released_run_3.tar.xz"]
+"""Written by commits 3c8985f, f89a996 and 84bb2be. The second exchanges FP8 between replicas, with error feedback. The
+third has two ranks per replica, copies in host memory and healing within a window."""
 
 
 @pytest.mark.parametrize("name", RELEASED)

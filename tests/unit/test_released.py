@@ -1,4 +1,4 @@
-"""Programs, files and commands written for commits 3c8985f and f89a996 keep working."""
+"""Programs, files and commands written for commits 3c8985f, f89a996 and 84bb2be keep working."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import dataclasses
 import importlib
 import json
 import pickle
+import re
 import subprocess
 import sys
 import tomllib
@@ -20,6 +21,7 @@ from monarch_titan.config.loader import SECTIONS, find
 from monarch_titan.config.recipes import available, options, show
 from monarch_titan.config.sources import parse
 from monarch_titan.control import events
+from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options import sections
 from monarch_titan.options.overlay import apply
 from monarch_titan.released import RENAMED
@@ -27,6 +29,16 @@ from monarch_titan.released import RENAMED
 NAMES = {
     "monarch_titan": "load train ConfigError RunFailed __version__ Action Callback MonarchTrainer RecoveryPolicy",
     "monarch_titan.config.loader": "load",
+    "monarch_titan.control.recovery": "Action RecoveryPolicy",
+    "monarch_titan.control.requests": "Interrupted",
+    "monarch_titan.errors": "ConfigError RunFailed",
+    "monarch_titan.monitor.summary": "RunSummary",
+    "monarch_titan.options.data": "Source",
+    "monarch_titan.options.sections": """Base OuterOptimizer FaultTolerance Float8Comm Lighthouse Monarch Telemetry
+        Tracker""",
+    "monarch_titan.titan.byte_tokenizer": "ByteTokenizer",
+    "monarch_titan.titan.text_loader": "LocalTextDataLoader LocalTextDataset",
+    "monarch_titan.training.callbacks": "Callback",
     "monarch_titan.config.sections": "Base OuterOptimizer FaultTolerance Float8Comm Lighthouse Monarch",
     "monarch_titan.config_registry": "llama3_debug_diloco deepseek_v3_debug_diloco",
     "monarch_titan.control.controller": "RunFailed",
@@ -39,17 +51,19 @@ NAMES = {
     "monarch_titan.options.watching": "Telemetry Tracker",
     "monarch_titan.view.summary": "RunSummary",
     "monarch_titan.train": "__name__",
-    "monarch_titan.run": "train",
+    "monarch_titan.run": "train ConfigError Interrupted RunFailed",
     "monarch_titan.training.data": "LocalTextDataLoader",
     "monarch_titan.training.tokenizer": "ByteTokenizer",
     "monarch_titan.training.trainer": "MonarchTrainer",
 }
 OPTIONS = {
-    sections.Base: "module config flavor attn_backend moe_comm_backend converters",
+    sections.Base: "module config flavor attn_backend moe_comm_backend converters model revision train_from_scratch",
     sections.FaultTolerance: """enable semi_sync_method sync_steps num_fragments fragment_update_alpha
         fragment_sync_delay outer_optimizer.lr outer_optimizer.momentum outer_optimizer.nesterov
-        outer_optimizer.optimizer outer_optimizer.options process_group replicas_per_region process_group_timeout_ms""",
-    sections.Float8Comm: "all_gather reduce_scatter replicas dispatch format error_feedback min_numel skip",
+        outer_optimizer.optimizer outer_optimizer.options process_group replicas_per_region process_group_timeout_ms
+        outer_optimizer.ramp_momentum""",
+    sections.Float8Comm: """all_gather reduce_scatter replicas dispatch format error_feedback min_numel skip
+        between_replicas expert_dispatch""",
     sections.Monarch: """description scheduler address gpu num_replicas min_replicas global_batch share_validation
         spares max_replicas hosts_per_replica procs_per_host host_check fork_server check_replicas log_megabytes
         quorum_timeout_seconds callbacks callback_options slurm.partition slurm.account slurm.qos slurm.time
@@ -60,24 +74,37 @@ OPTIONS = {
         recovery.respawns recovery.max_failures recovery.backoff_seconds recovery.max_backoff_seconds
         recovery.commit_retries recovery.hang_seconds recovery.hang_steps recovery.straggler_factor
         recovery.pause_seconds recovery.policy faults.mtbf_seconds faults.kinds faults.schedule faults.seed
-        telemetry.prometheus telemetry.opentelemetry tracker.replicas""",
+        telemetry.prometheus telemetry.opentelemetry tracker.replicas controller_address network
+        controller_timeout_seconds target_gpu shard_validation require_gpus compare_replicas max_quorum_wait_seconds
+        kubernetes.kueue_queue kubernetes.pvc kubernetes.grace_seconds kubernetes.backoff_limit ssh.names ssh.ssh
+        lighthouse.max_join_wait_ms recovery.heal_within_window recovery.hang_timeout_seconds
+        recovery.hang_timeout_factor recovery.stall_timeout_seconds recovery.copy_interval recovery.copies""",
 }
 METHODS = {
     "Action": "START RESPAWN REALLOCATE GIVE_UP",
     "Callback": """on_begin on_step on_log on_validation on_outer_step on_heal on_end on_failure on_replicas state_dict
         load_state_dict log end_all save_all set_lr_factor lr_factor""",
     "MonarchTrainer": """Config.based_on train train_step forward_backward_step post_dataloading_process
-        should_continue_training state_dict load_state_dict log""",
-    "RecoveryPolicy": "next delay own",
+        should_continue_training state_dict load_state_dict log batch_generator close""",
+    "RecoveryPolicy": "next delay own load_policy",
 }
+SUMMARY = """all_failures data_ended elapsed failures finished lighthouse_failures loss loss_phrase mean_loss
+    mean_validation method notes outer_steps participants parts read remaining_seconds replicas resumed rows_left_out
+    seconds_at spares started status step steps tokens_per_second training validation"""
 EVENTS = {
     "RunStarted": """dump_folder num_replicas min_replicas ranks_per_replica steps method sync_steps device versions
-        spares""",
-    "LighthouseStarted": "address attempt pid",
+        spares rank_tokens notes""",
+    "LighthouseStarted": "address attempt pid host",
     "LighthouseFailed": "cause",
-    "Resumed": "step outer_step replicas ignored",
+    "Resumed": "step outer_step replicas ignored notes",
     "ReplicaStarted": "replica attempt pids actor_pid spare hosts",
     "ReplicaBehind": "replica",
+    "ReplicaRejoined": "replica outer_step step source",
+    "CopyRestored": "replica step outer_step",
+    "CopiesOff": "replica reason",
+    "DataEnded": "replica step",
+    "ControllerCutOff": "silent hosts timeout_seconds",
+    "ControllerReconnected": "seconds",
     "SpareStarted": "spare pids actor_pid",
     "SpareReady": "spare",
     "SpareFailed": "spare rank cause log action",
@@ -90,7 +117,7 @@ EVENTS = {
     "HostsLeftOut": "hosts reason",
     "Quorum": "replica quorum_id participants healing seconds",
     "OuterStep": """replica outer_step step participants committed contributed seconds bytes error first_batch
-        training_seconds seen_batches shard""",
+        training_seconds seen_batches shard weight""",
     "ReplicaState": "replica rank outer_step step healed global_parameters outer_optimizer optimizer lr",
     "ReplicasDiffer": "outer_step rank right wrong",
     "ReplicaSlow": "replica outer_step seconds others",
@@ -112,7 +139,7 @@ GROUPS = {
     "float8": "dense emulated linear off on",
     "float8_comm": "off on sharded",
     "model": """deepseek_v3_16b deepseek_v3_671b deepseek_v3_debug gpt_oss_120b gpt_oss_20b gpt_oss_debug llama3_405b
-        llama3_70b llama3_8b llama3_debug qwen3_30b_a3b qwen3_32b qwen3_debug qwen3_moe_debug""",
+        llama3_70b llama3_8b llama3_debug qwen3_30b_a3b qwen3_32b qwen3_debug qwen3_moe_debug smollm2_135m""",
     "replicas": "2x1 2x16x8 2x2 3x2 4x2x8 4x32x8 4x4x8 4x8",
 }
 COMMANDS = [
@@ -138,10 +165,27 @@ COMMANDS = [
     "logs outputs --replica 0 --rank 1 -f",
     "report outputs -o run.html",
     "host outputs",
+    "join outputs",
+    *(f"{command} --model NAME --data PATH a=b" for command in ("train", "validate", "plan", "manifests", "chaos")),
+    "recipes show --model NAME --data PATH",
+    "recipes copy --model NAME --data PATH new.toml",
+    "train FILE --d",
+    "plan FILE --host-mtbf-days 30",
+    *(f"plan FILE {flag} 2" for flag in ("--da", "--d", "--host", "--hos", "--ho")),
+    "manifests FILE --storage a=b",
+    "check FILE --output check.json a=b",
+    "convert old.toml --output new.toml",
+    "logs outputs --follow",
+    "report outputs --output run.html",
+    "export outputs --step 8 -o model --dtype bfloat16",
+    "export outputs --output model --dtype float16",
+    "export outputs --dtype float32",
+    "completion zsh",
+    "completion fish",
 ]
 RECIPES = """deepseek_v3_16b_float8 deepseek_v3_671b_float8 deepseek_v3_debug deepseek_v3_debug_float8 diloco_case_study
     gpt_oss_120b_diloco gpt_oss_20b_diloco gpt_oss_debug llama3_405b llama3_70b_diloco llama3_8b_diloco
-    llama3_debug qwen3_30b_a3b_diloco qwen3_32b_diloco qwen3_debug qwen3_moe_debug"""
+    llama3_debug qwen3_30b_a3b_diloco qwen3_32b_diloco qwen3_debug qwen3_moe_debug smollm2_135m"""
 
 
 @pytest.mark.parametrize("module", NAMES)
@@ -164,9 +208,33 @@ def test_methods(name):
     assert all(attrgetter(*METHODS[name].split())(getattr(mt, name)))
 
 
+def test_options_of_local_text(write):
+    sources = '[[data.sources]]\npath = "a.bin"\nweight = 2.0\nencoding = "latin-1"\ndtype = "uint16"'
+    write("a.bin", "ab" * 10_000)
+    model = 'hf_assets_path = "byte_tokenizer"\ntorchtitan.module = "llama3"\ntorchtitan.config = "llama3_debugmodel"'
+    file = write("run.toml", f'{model}\ndataloader.encoding = "utf-8"\n{sources}')
+    (source,) = mt.load(file).dataloader.sources
+    assert (source.path, source.weight, source.encoding, source.dtype) == ("a.bin", 2, "latin-1", "uint16")
+
+
+def test_summary_of_a_run():
+    assert set(SUMMARY.split()) <= set(dir(RunSummary()))
+
+
 @pytest.mark.parametrize("event", EVENTS)
 def test_events(event):
-    assert set(EVENTS[event].split()) <= {field.name for field in dataclasses.fields(getattr(events, event))}
+    """A line of ``events.jsonl`` with the released name and fields can be read, so newer fields have defaults."""
+    name, fields = re.sub(r"(?<=.)([A-Z])", r"_\1", event).lower(), {field: {} for field in EVENTS[event].split()}
+    read = events.from_json(json.dumps({"time": 1.0, "event": name, **fields}))
+    assert type(read) is getattr(events, event)
+    assert fields.keys() <= {field.name for field in dataclasses.fields(read)}
+
+
+@pytest.mark.parametrize("module", ["monarch_titan.actors.host", "monarch_titan.actors.host_agent"])
+def test_module_that_a_queued_job_runs(module, tmp_path):
+    command = [sys.executable, "-m", module, str(tmp_path / "missing"), "job"]
+    agent = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert agent.returncode == 1 and "cannot find the run's folder" in agent.stdout
 
 
 @pytest.mark.parametrize("command", COMMANDS)
