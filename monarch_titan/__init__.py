@@ -13,7 +13,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.released import MovedModules
+from monarch_titan.released import VERSION, MovedModules
 
 if TYPE_CHECKING:
     from monarch_titan.config.loader import load
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from monarch_titan.training.callbacks import Callback
     from monarch_titan.training.trainer import MonarchTrainer
 
-__version__ = "0.1.0"
+__version__ = VERSION
 
 sys.meta_path.append(MovedModules())
 sys.meta_path.insert(0, upstream.TorchaoKernels)

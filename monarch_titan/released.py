@@ -1,4 +1,4 @@
-"""Old names of released modules, options and commands, which keep working.
+"""This package's version, and the old names of released modules, options and commands, which keep working.
 
 An old name is translated where it enters the program. All other code, and all output, uses the new name only.
 """
@@ -15,6 +15,9 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+VERSION = "0.2.0"
+"""The same as in pyproject.toml."""
 
 MOVED = {
     "monarch_titan.config.sections": "monarch_titan.options.sections",

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import importlib.metadata
 import os
 import signal
 import sys
@@ -16,7 +15,7 @@ from typing import Any
 
 from rich.console import Console
 
-from monarch_titan import titan, upstream
+from monarch_titan import titan, upstream, versions
 from monarch_titan.config.checks import check, check_here, check_kubernetes
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
@@ -48,7 +47,7 @@ from monarch_titan.monitor.terminal import messages, shown
 from monarch_titan.options.given import require
 from monarch_titan.training.trainer import MonarchTrainer
 
-PACKAGES = ("torch", "torchtitan", "torchft", "torchmonarch")
+PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
 
 TIME_LIMIT, STOP_COMMAND = "the job's time limit", "monarch-titan stop"
 
@@ -339,7 +338,7 @@ def _host_requirements(config: MonarchTrainer.Config) -> dict[str, Any]:
 
 
 def _versions() -> dict[str, str]:
-    return {name: importlib.metadata.version(name) for name in PACKAGES}
+    return {name: version for name in PACKAGES if (version := versions.running(name))}
 
 
 def _handle_request(controller: Controller, stop_command: asyncio.Event, request: dict[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Compare installed packages with the tested version ranges in this package's metadata."""
+"""Look up installed packages, and compare them with the tested version ranges in this package's metadata."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.released import VERSION
 
 NAME = "monarch-titan"
 
@@ -70,6 +71,14 @@ def _installed(name: str) -> str | None:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:
         return None
+
+
+def running(name: str) -> str | None:
+    """Return the version of a package in this process, or None if it is not installed.
+
+    This package's own metadata may describe other code, as after an upgrade under a running process or in a clone.
+    """
+    return VERSION if name == NAME else _installed(name)
 
 
 def torchtitan() -> int:

@@ -15,6 +15,7 @@ from monarch_titan.actors.forkserver import MODULE_VARIABLE
 from monarch_titan.actors.process_exit import describe_exit
 from monarch_titan.control.timeouts import GPU_CHECK_SECONDS
 from monarch_titan.launch.contracts import host_name
+from monarch_titan.versions import running
 
 INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
 """Environment variables in which schedulers give the index of a host within its job."""
@@ -76,6 +77,7 @@ def unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
         if not Path(file).exists():
             return f"it cannot find {file}"
     for package, version in versions.items():
-        if (installed := importlib.metadata.version(package)) != version:
-            return f"it has {package} {installed}, but the controller has {version}"
+        if (own := running(package)) != version:
+            has = f"{package} {own}" if own else f"no {package}"
+            return f"it has {has}, but the controller has {version}"
     return None

@@ -1,12 +1,17 @@
-"""A host's identity, and the GPUs that it must have."""
+"""A host's identity, and the versions and GPUs that it must have."""
 
 import asyncio
+import importlib.metadata
 import json
 import socket
+import tomllib
+from pathlib import Path
 
 import pytest
 
-from monarch_titan.actors.host_check import GpuCheck, identity
+import monarch_titan as mt
+from monarch_titan import run
+from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
 
 
@@ -41,3 +46,22 @@ def test_host_without_gpus_is_refused_only_if_they_are_required(found, asked, fa
     report = json.dumps({"devices": ["H100"] * found, "wrong": []})
     _, reason = asyncio.run(GpuCheck().check(asked, {}, ["/bin/sh", "-c", 'echo "$0"', report]))
     assert reason is None if fault is None else fault in reason
+
+
+def test_host_must_run_the_controllers_version_whatever_its_metadata_says(monkeypatch):
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: "0.1.0")
+    assert unmet_requirement([], run._versions()) is None
+    refusal = f"it has monarch-titan {mt.__version__}, but the controller has 0.1.0"
+    assert unmet_requirement([], {"monarch-titan": "0.1.0"}) == refusal
+
+
+def test_agent_of_an_earlier_release_can_compare_the_versions():
+    """It looks each name up in its metadata, and names the first one that differs."""
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    assert next(iter(run._versions().items())) == (project["name"], project["version"])
+    assert project["version"] == mt.__version__ != "0.1.0"
+    assert all(map(importlib.metadata.version, run._versions()))
+
+
+def test_host_without_a_package_is_refused():
+    assert unmet_requirement([], {"absent": "1.0"}) == "it has no absent, but the controller has 1.0"
