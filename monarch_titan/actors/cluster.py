@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -14,16 +15,18 @@ from typing import TYPE_CHECKING, Any, cast
 import cloudpickle
 import monarch.actor
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.actors.forkserver import ForkServer, ForkServerError
+from monarch_titan.actors.grace_time import GraceTime
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
+from monarch_titan.control import sigterm
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
-from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted
+from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted, Step
 from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 from monarch_titan.training.copy_store import CopyStore
@@ -72,8 +75,14 @@ class MonarchCluster:
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
         self._hosted = None if config.monarch.scheduler == "local" else HostedLighthouse(launcher.address)
+        self._facts = titan.facts(config)
+        replicas = (folder / f"replica_{replica}" for replica in range(config.monarch.shards))
+        checkpoints = [replica / self._facts.checkpoint_folder for replica in replicas]
+        self._grace = GraceTime(checkpoints, config.monarch.recovery.stall_timeout_seconds)
+        self._cleanup = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> MonarchCluster:
+        self._cleanup.enter_context(sigterm.owning(upstream.socket_folder()))
         if self._fork_server is not None:
             self._fork_server.start()
         monarch_section = self._config.monarch
@@ -95,6 +104,7 @@ class MonarchCluster:
         self._copies.close()
         await asyncio.gather(*self._stopping)
         self._reserved.close()
+        await self._cleanup.aclose()
 
     async def forward_reports(self, receive: Callable[[Event | Report], None]) -> None:
         """Call ``receive`` with every message of the trainers; never returns."""
@@ -102,6 +112,8 @@ class MonarchCluster:
             message = await self._reports.recv()
             if isinstance(message, ReplicaStarted | SpareStarted):
                 self._exits.watch([*message.pids.values(), message.actor_pid])
+            elif isinstance(message, Step):
+                self._grace.note_step(message.step)
             receive(message)
 
     # Calls from the controller ---------------------------------------------------------------------------------------
@@ -110,6 +122,8 @@ class MonarchCluster:
         hosts = await self._launcher.allocate(name)
         if self._hosted is not None:
             self._hosted.offer(hosts)
+            if self._facts.checkpoints:
+                self._grace.keep(hosts)
         return hosts
 
     async def launch(self, launch: Launch, hosts: Allocation) -> ReplicaProcesses:
@@ -132,8 +146,9 @@ class MonarchCluster:
             log_bytes=self._config.monarch.log_megabytes * 10**6,
             probes=tuple(hosts.probes),
         )
+        per_host = self._config.monarch.procs_per_host
         processes = ReplicaProcesses(
-            hosts, self._config.monarch.procs_per_host, self._exits, self._stop_later, self._hosted
+            hosts, per_host, self._exits, self._stop_later, self._hosted, on_order=self._grace.note_order
         )
         async with self._starting:
             await processes.start(await self._starter.command(hosts), setup, launch, self._port)
@@ -199,4 +214,6 @@ class ProcessStarter:
                     raise
                 logger.warning("%s. Starting processes without it, which is slower.", error)
                 self._fork_server = None
-        return monarch.actor.default_bootstrap_cmd().with_env(environment)
+        command = monarch.actor.default_bootstrap_cmd().with_env(environment)
+        command.args = ["-m", "monarch_titan.actors.monarch_proc"]
+        return command

@@ -31,6 +31,7 @@ from setproctitle import getproctitle
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import MODULE_VARIABLE, READY, ForkServerError
 from monarch_titan.actors.process_exit import end_with_parent
+from monarch_titan.control import sigterm
 
 logger = logging.getLogger(__name__)
 
@@ -199,6 +200,7 @@ def run_proc(request: Request) -> int:
         if module := os.environ.pop(MODULE_VARIABLE, ""):
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         else:
+            sigterm.defer_to_owner()
             monarch_bootstrap_main()
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
@@ -270,6 +272,7 @@ def exit_when_closed(lifeline: socket.socket) -> Generator[None, None, None]:
 
 def main(path: str, *modules: str) -> int:
     """Serve on a new socket at ``path`` until the owner exits, then remove the socket and its folder."""
+    sigterm.defer_to_owner()
     lifeline = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as devnull:
         os.dup2(devnull.fileno(), 0)

@@ -3,6 +3,8 @@
 The agent connects to the controller, so a job's hosts need not be known in advance. Training continues while the
 controller is unreachable. If it has died or stays away, the trainers save a checkpoint. The agent then kills them,
 keeps its fork server and waits for a new controller.
+
+After SIGTERM, an agent that the controller has told to stay keeps serving until a checkpoint is saved. Any other leaves.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requiremen
 from monarch_titan.actors.orphans import LocalRanks
 from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.actors.process_exit import watched
+from monarch_titan.control import sigterm
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.files import lossy
 from monarch_titan.control.timeouts import CONTROLLER_WAIT_SECONDS
@@ -46,8 +49,19 @@ async def serve(folder: Path, job: str | None) -> int:
     if not folder.is_dir():
         print(f"this host cannot find the run's folder {folder}", flush=True)
         return 1
-    stop, loop = asyncio.Event(), asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, stop.set)
+    stop = asyncio.Event()
+
+    def on_sigterm() -> None:
+        sigterm.announce()
+        stop.set()
+
+    with sigterm.owning(upstream.socket_folder()):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, on_sigterm)
+        return await _serve_until(stop, folder, job)
+
+
+async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> int:
+    """Serve one controller after another, and return the exit code."""
     agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
     starting = starting_stamp(folder)
     copies = CopyStore(upstream.socket_folder(), shared=False)
@@ -185,12 +199,14 @@ class HostAgent:
             self._fork_server.start()
         await self._fork_server.ready()
 
-    async def _follow_orders(self, connection: Session, worker: subprocess.Popen[bytes]) -> str | None:
+    async def _follow_orders(self, connection: AgentSession, worker: subprocess.Popen[bytes]) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
         with contextlib.ExitStack() as stack:
+            stop = _Stop(self._stop, connection)
+            stack.callback(asyncio.create_task(stop.follow()).cancel)
             ends = {
                 "its Monarch worker exited": stack.enter_context(watched(worker.pid)),
-                "the job was stopped": self._stop,
+                "the job was stopped": stop.leave,
             }
             if self._fork_server.pid is not None:
                 ends["the fork server died"] = stack.enter_context(watched(self._fork_server.pid))
@@ -208,6 +224,8 @@ class HostAgent:
                     order = receiving.result()
                     if "release" in order:
                         return None
+                    if "stay" in order:
+                        stop.obey(stay=order["stay"])
                     if "watch" in order:
                         reporters = [
                             *(task for task in reporters if not task.done()),
@@ -229,6 +247,34 @@ class HostAgent:
     def close(self) -> None:
         """Stop the fork server and its processes."""
         self._fork_server.stop()
+
+
+class _Stop:
+    """Decides when an agent that has had SIGTERM leaves its session."""
+
+    def __init__(self, signalled: asyncio.Event, session: AgentSession) -> None:
+        self._signalled, self._session = signalled, session
+        self._free = asyncio.Event()
+        self._free.set()
+        self.leave = asyncio.Event()
+        """Set when the agent has to leave."""
+
+    def obey(self, *, stay: bool) -> None:
+        """Follow the controller's order to stay after SIGTERM, or not to."""
+        if stay:
+            self._free.clear()
+        else:
+            self._free.set()
+
+    async def follow(self) -> None:
+        """Wait for SIGTERM, report it if the agent stays, and finally set ``leave``."""
+        await self._signalled.wait()
+        if not self._free.is_set():
+            print(time.strftime("%X"), "SIGTERM: this host stays for a checkpoint", flush=True)
+            self._session.send(stopping=True)
+            self._session.hurry()
+            await self._free.wait()
+        self.leave.set()
 
 
 @contextlib.contextmanager

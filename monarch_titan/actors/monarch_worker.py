@@ -3,11 +3,13 @@
 import sys
 
 from monarch_titan.actors.process_exit import end_with_parent
+from monarch_titan.control import sigterm
 
 
 def main(address: str) -> None:
     """Serve at an address such as ``tcp://10.0.0.7:41439`` until the host agent exits."""
     end_with_parent()
+    sigterm.defer_to_owner()
     from monarch.actor import run_worker_loop_forever
 
     run_worker_loop_forever(address=address, ca="trust_all_connections")

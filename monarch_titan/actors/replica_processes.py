@@ -29,6 +29,7 @@ class ReplicaProcesses:
     Args:
         stop_later: stops a mesh in the background.
         lighthouse: None in a local run, whose lighthouse has a fixed address.
+        on_order: called with every order to the replica.
     """
 
     def __init__(
@@ -38,8 +39,10 @@ class ReplicaProcesses:
         exits: ProcessExits,
         stop_later: Callable[[Any], None],
         lighthouse: HostedLighthouse | None,
+        *,
+        on_order: Callable[[Order], None],
     ) -> None:
-        self._lighthouse = lighthouse
+        self._lighthouse, self._on_order = lighthouse, on_order
         self._is_spare = False
         self._hosts, self._procs_per_host, self._exits, self._stop_later = hosts, procs_per_host, exits, stop_later
         self._trainers: Any = None
@@ -108,6 +111,7 @@ class ReplicaProcesses:
 
     async def tell(self, order: Order) -> None:
         """Send an order, and wait until it is answered or the replica is stopped."""
+        self._on_order(order)
         with contextlib.suppress(Exception):  # run() reports the failure
             await first_result(awaited(self._actor.tell.call_one(order)), self._stopped.wait())
 

@@ -20,8 +20,9 @@ from collections.abc import Awaitable, Callable, Generator
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.control import sigterm
 from monarch_titan.control.files import write_atomically
-from monarch_titan.control.timeouts import ANSWER_SECONDS
+from monarch_titan.control.timeouts import ANSWER_SECONDS, SIGTERM_ECHO_SECONDS
 
 logger = logging.getLogger(__name__)
 
@@ -157,8 +158,15 @@ async def interruptible(run: Awaitable[None], end: Callable[[signal.Signals], bo
     """
     loop, task = asyncio.get_running_loop(), asyncio.ensure_future(run)
     received: list[signal.Signals] = []
+    echo_until = 0.0
 
     def stop(number: signal.Signals) -> None:
+        nonlocal echo_until
+        if number == signal.SIGTERM:
+            if loop.time() < echo_until:
+                return
+            sigterm.announce()
+            echo_until = loop.time() + SIGTERM_ECHO_SECONDS
         received.append(number)
         if len(received) > 1 or not end(number):
             task.cancel()

@@ -1,6 +1,7 @@
 """Before a scheduler's time limit, a replica moves to other hosts, or the run saves a checkpoint.
 
-The checkpoint cannot wait for the limit itself: SLURM then sends SIGTERM to every process, including the trainers.
+The checkpoint does not wait for the SIGTERM at the limit, because the grace time after it is short: 30 s by default on
+SLURM. A SIGTERM that comes without warning, as in a preemption, makes the run save at once.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from monarch_titan.control.contracts import Allocation, Order, SaveNow
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.control.tasks import ConditionSignal, first_result
 from monarch_titan.control.timeouts import SAVE_MARGIN_SECONDS
 
 
@@ -48,12 +49,20 @@ async def move_or_save(
     tell_all: Callable[[Order], Awaitable[None]],
     longest: float,
 ) -> None:
-    """Near the hosts' time limit, mark a replica to leave after an outer step. Cancel this call when it has left."""
+    """Let a replica leave its hosts before their time limit. All replicas save if it is late, or the hosts get SIGTERM.
+
+    Cancel this call when the replica has left.
+    """
+    await first_result(hosts.stopping(), _move(record, hosts, changes, longest))
+    await tell_all(SaveNow())
+    record.attempt.expiring = True
+    changes.notify()
+
+
+async def _move(record: ReplicaRecord, hosts: Allocation, changes: ConditionSignal, longest: float) -> None:
+    """Near the time limit, mark a replica to leave after an outer step. Return when a checkpoint is due instead."""
     left = await hosts.near_time_limit()
     record.committed.clear()
     record.attempt.moves = True
     changes.notify()
-    await asyncio.sleep(left - save_margin(left, longest))
-    await tell_all(SaveNow())  # it is still here: its window is long, or no peer has the state
-    record.attempt.expiring = True
-    changes.notify()
+    await asyncio.sleep(left - save_margin(left, longest))  # it stays if its window is long, or no peer has the state

@@ -120,6 +120,13 @@ predecessor. A file server keeps the lock of a dead node for a while."""
 IMPORT_SECONDS = 600.0
 """Timeout of the fork server's imports, which may come from a slow disk. A failed import is reported at once."""
 
+SIGTERM_SPREAD_SECONDS = 3.0
+"""Time within which a SIGTERM to all processes has to reach each of them. A process that gets one alone dies after this
+time, and a host stays for at least this time."""
+
+SIGTERM_ECHO_SECONDS = 0.5
+"""Time within which the controller counts two SIGTERMs as one, because a wrapper such as ``uv run`` forwards its own."""
+
 FORK_SERVER_STOP_SECONDS = 5.0
 """Time that the fork server gets to exit before it is killed."""
 

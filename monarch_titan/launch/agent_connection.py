@@ -6,7 +6,8 @@ empty object is a heartbeat. The keys are released, because a job can outlive it
 1. Agent: ``word`` (the token), ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
 2. Controller: ``start``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
-4. Controller, at any time: ``watch``, ``signal`` or ``release``. Agent: ``pid`` with ``code``, or ``leaves``.
+4. Controller, at any time: ``watch``, ``signal``, ``stay`` (whether to serve on after SIGTERM) or ``release``.
+   Agent: ``pid`` with ``code``, ``stopping`` (it has had SIGTERM and stays), or ``leaves``.
 
 Message 2 also has ``session`` and ``timeout``, and message 1 the ``previous`` session, if any. To continue a session,
 the agent opens with ``word``, ``resume`` and ``received``, and the controller answers ``received``: None if it is over.
@@ -169,6 +170,8 @@ class Host:
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     """Set when the host has dropped off the data network."""
+    stopping: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when its agent has had SIGTERM and stays for a checkpoint."""
     probe: Probe | None = None
     """Its probe server; None if its agent is of an earlier version."""
     exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import upstream
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.events import Event
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.control.tasks import ConditionSignal, first_result
 from monarch_titan.launch.agent_connection import (
     AgentConnection,
     ConnectionLost,
@@ -203,6 +203,8 @@ class AgentLauncher:
             while "leaves" not in (message := await session.receive()):
                 if "pid" in message:
                     host.record_exit(**message)
+                if "stopping" in message:
+                    host.stopping.set()
             cause = message["leaves"]
         except ConnectionLost as error:
             cause = str(error)
@@ -266,8 +268,11 @@ class JobHosts:
         return await self._launcher.queue.near_time_limit(self._job)
 
     async def stopping(self) -> None:
-        """Never returns: the controller gets this host's signals itself."""
-        await asyncio.get_running_loop().create_future()
+        await first_result(*(host.stopping.wait() for host in self._members))
+
+    def stay_after_sigterm(self, *, stay: bool) -> None:
+        for host in self._members:
+            host.connection.send(stay=stay)
 
     async def release(self, *, bad: bool = False) -> None:
         job, self._job = self._job, None

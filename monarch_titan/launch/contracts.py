@@ -145,6 +145,9 @@ class MeshAllocation(Allocation, Protocol):
     async def diagnose_links(self, cause: str) -> str:
         """Add the result of a link test to the cause of a failed start. A host that fails the test counts as lost."""
 
+    def stay_after_sigterm(self, *, stay: bool) -> None:
+        """Tell the agents whether to keep serving once they have had SIGTERM. By default they leave."""
+
     async def wait_for_exit(self, host: int, pid: int) -> None:
         """Wait until the agent of the host with this index reports the exit of a process."""
 

@@ -133,6 +133,9 @@ class LocalHost:
         """Never returns: the controller gets this host's signals itself."""
         await asyncio.get_running_loop().create_future()
 
+    def stay_after_sigterm(self, *, stay: bool) -> None:
+        """Do nothing: this host has no agent."""
+
     async def release(self, *, bad: bool = False) -> None:
         devices, self._devices = self._devices, ()
         if devices:

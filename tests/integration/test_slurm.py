@@ -14,12 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.control.checkpoints import ResumePoint, newest
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,
     ReplicaFailed,
     ReplicaLeft,
     ReplicaStarted,
+    Resumed,
     RunFinished,
     RunStarted,
     Step,
@@ -29,6 +31,7 @@ from monarch_titan.launch.slurm import Slurm
 from monarch_titan.options import schedulers
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import SWITCH, ip
+from tests.integration.sigterm import ENDLESS, assert_read_once, saved_steps
 from tests.integration.slurm import MISSING, Cluster, slurm, wait_until
 from tests.integration.warm import ROOT, warmed
 
@@ -60,9 +63,9 @@ def cluster(started_cluster: Cluster) -> Generator[Cluster]:
 def run_on(cluster: Cluster, tmp_path: Path) -> Callable[..., TrainingRun]:
     """Starts a run on the cluster's controller, as on a login node."""
 
-    def run_on(*options: str) -> TrainingRun:
+    def run_on(*options: str, warm: bool = True) -> TrainingRun:
         options = ("monarch.scheduler=slurm", "fault_tolerance.sync_steps=5", PATIENT, *options)
-        return TrainingRun(tmp_path, *options, namespace=SWITCH, environment=cluster.environment)
+        return TrainingRun(tmp_path, *options, warm=warm, namespace=SWITCH, environment=cluster.environment)
 
     return run_on
 
@@ -197,6 +200,60 @@ def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint(cluster,
     assert (finished.status, finished.reason) == ("interrupted", "SIGTERM"), run.terminal()
     last = max(event.step for event in run.events(Step))
     assert len(list(run.folder.glob(f"replica_*/checkpoint/step-{last}/.metadata"))) == 2, run.terminal()
+
+
+def test_scancel_of_the_controller_and_its_jobs_saves_and_the_same_command_continues(cluster, run_on, tmp_path):
+    """The first run is not warm, because SLURM would not know the processes of a warm one."""
+    train = run_on(*ENDLESS, warm=False).command
+    script = f"#!/bin/sh\nexec {shlex.join(train[train.index(sys.executable) :])}\n"
+    (tmp_path / "controller.sh").write_text(script)
+    sbatch = ["sbatch", "--wait", "--output=terminal.txt", "controller.sh"]
+    with TrainingRun(tmp_path, command=sbatch, namespace=SWITCH, environment=cluster.environment) as run:
+        for replica in range(2):
+            run.wait_for_step(replica, 3)
+        cluster.ask("scancel", *cluster.jobs())
+        cluster.wait_until_idle()
+    (finished,) = run.events(RunFinished)
+    assert (finished.status, finished.reason) == ("interrupted", "SIGTERM"), run.terminal()
+    last = max(event.step for event in run.events(Step))
+    assert saved_steps(run) == [last, last]
+    with run_on(*ENDLESS) as run:
+        for replica in range(2):
+            run.wait_for_step(replica, last + 1)
+        run.process.terminate()
+        assert run.finish() == 128 + signal.SIGTERM, run.terminal()
+        ended(run, cluster)
+    assert [(event.step, event.replicas) for event in run.events(Resumed)] == [(last, [0, 1])]
+    assert not run.events(ReplicaFailed)
+    assert_read_once(run)
+
+
+def newest_checkpoint(run: TrainingRun) -> ResumePoint:
+    return newest([run.folder / f"replica_{replica}" / "checkpoint" for replica in range(2)])
+
+
+def test_scancel_of_the_jobs_alone_saves_before_their_hosts_leave(cluster, run_on):
+    with run_on(*ENDLESS, "monarch.spares=1") as run:
+        run.wait_until(lambda: len(run.events(HostsLent)) == 3)
+        for replica in range(2):
+            run.wait_for_step(replica, 3)
+        reached = min(run.events(Step)[-2:], key=lambda event: event.step).step
+        cluster.ask("scancel", *cluster.jobs())
+        first = run.wait_for(ReplicaFailed)
+        saved = newest_checkpoint(run)
+    assert saved.step >= reached and saved.replicas == [0, 1]
+    assert first.cause.endswith(": the job was stopped")
+
+
+def test_scancel_of_the_jobs_saves_while_the_controller_is_suspended(cluster, run_on):
+    with run_on(*ENDLESS) as run:
+        for replica in range(2):
+            run.wait_for_step(replica, 3)
+        os.kill(int((run.folder / "run.lock").read_text()), signal.SIGSTOP)
+        cluster.ask("scancel", *cluster.jobs())
+        cluster.wait_until_idle()
+        saved = newest_checkpoint(run)
+    assert saved.step >= 3 and saved.replicas == [0, 1]
 
 
 @pytest.fixture

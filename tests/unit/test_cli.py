@@ -20,6 +20,7 @@ from monarch_titan.control import checkpoints, requests
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
 from monarch_titan.control.faults import Fault, Faults
 from monarch_titan.control.requests import interruptible, terminable
+from monarch_titan.control.timeouts import SIGTERM_ECHO_SECONDS
 from monarch_titan.errors import ConfigError
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -154,13 +155,29 @@ def test_first_signal_lets_a_run_end_by_itself_and_the_second_stops_it():
     async def saving(count):
         for _ in range(count):
             os.kill(os.getpid(), signal.SIGTERM)
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(SIGTERM_ECHO_SECONDS + 0.1)
         told.append("saved")
 
     for count in (1, 2):
         with pytest.raises(run.Interrupted):
             asyncio.run(interruptible(saving(count), lambda number: told.append(number) or True))
     assert told == [signal.SIGTERM, "saved", signal.SIGTERM]
+
+
+@pytest.mark.usefixtures("terminal")
+def test_sigterm_that_a_wrapper_forwards_is_no_second_signal(monkeypatch):
+    monkeypatch.setattr(requests, "SIGTERM_ECHO_SECONDS", 60)
+    told = []
+
+    async def saving():
+        for _ in range(2):
+            os.kill(os.getpid(), signal.SIGTERM)
+            await asyncio.sleep(0.01)
+        told.append("saved")
+
+    with pytest.raises(run.Interrupted):
+        asyncio.run(interruptible(saving(), lambda number: True))
+    assert told == ["saved"]
 
 
 def test_a_closed_terminal_does_not_stop_a_run_that_nohup_started(monkeypatch):
