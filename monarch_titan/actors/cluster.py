@@ -23,6 +23,7 @@ from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
+from monarch_titan.actors.watchdog import Watchdog
 from monarch_titan.control import sigterm
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
@@ -86,12 +87,15 @@ class MonarchCluster:
         if self._fork_server is not None:
             self._fork_server.start()
         monarch_section = self._config.monarch
-        self._exits = ProcessExits(self._fork_server)
+        watchdog = Watchdog()  # for processes on this host
+        variables = await self._cleanup.enter_async_context(watchdog.watching(upstream.socket_folder()))
+        self._exits = ProcessExits(self._fork_server, watchdog.killed)
         monarch.actor.unhandled_fault_hook = self._exits.on_fault
         self._starter = ProcessStarter(
             self._fork_server,
             required=bool(monarch_section.fork_server),
             single_rank=monarch_section.shards * monarch_section.ranks_per_replica + monarch_section.spares == 1,
+            variables=variables,
         )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
@@ -190,10 +194,19 @@ class ProcessStarter:
     Args:
         required: whether to fail if the fork server cannot start, rather than continue without it.
         single_rank: whether the run has only one rank, which may use all cores.
+        variables: environment variables for the processes on the controller's host.
     """
 
-    def __init__(self, fork_server: ForkServer | None, *, required: bool, single_rank: bool) -> None:
+    def __init__(
+        self,
+        fork_server: ForkServer | None,
+        *,
+        required: bool,
+        single_rank: bool,
+        variables: dict[str, str] | None = None,
+    ) -> None:
         self._fork_server, self._required, self._single_rank = fork_server, required, single_rank
+        self._variables = variables or {}
 
     async def command(self, hosts: MeshAllocation | None = None) -> Any:
         """Return the bootstrap command for ``hosts``, or for the controller's host, once the fork server is ready."""
@@ -204,7 +217,7 @@ class ProcessStarter:
             return command
         # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
         environment = {} if self._single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
-        environment.update({} if hosts is None else hosts.environment)
+        environment.update(self._variables | ({} if hosts is None else hosts.environment))
         if self._fork_server is not None:
             try:
                 await self._fork_server.ready()

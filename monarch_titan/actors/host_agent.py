@@ -4,7 +4,7 @@ The agent connects to the controller, so a job's hosts need not be known in adva
 controller is unreachable. If it has died or stays away, the trainers save a checkpoint. The agent then kills them,
 keeps its fork server and waits for a new controller.
 
-After SIGTERM, an agent that the controller has told to stay keeps serving until a checkpoint is saved. Any other leaves.
+After SIGTERM, an agent that the controller has told to stay serves on until a checkpoint is saved. Any other leaves.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requiremen
 from monarch_titan.actors.orphans import LocalRanks
 from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.actors.process_exit import watched
+from monarch_titan.actors.watchdog import HUNG, Watchdog
 from monarch_titan.control import sigterm
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.files import lossy
@@ -111,7 +112,7 @@ class HostAgent:
         self._folder, self._job, self._stop = folder, job, stop
         self._log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
         self._fork_server = ForkServer(["monarch_titan.actors.preload"], self._log)
-        self._gpus = GpuCheck()
+        self._gpus, self._watchdog = GpuCheck(), Watchdog()
         self.faulty = False
         """Whether this host has failed its check."""
         self._session = ""
@@ -163,8 +164,9 @@ class HostAgent:
             print(time.strftime("%X"), f"the controller: {reason}; the trainers save and stop", flush=True)
             await ranks.save()
 
-        async with ranks.listening() as variables:
-            with lease.held(), _worker(address, environment | variables | monarch_timeouts(timeout)) as (port, worker):
+        async with ranks.listening() as for_ranks, self._watchdog.watching(upstream.socket_folder()) as for_actors:
+            variables = for_ranks | for_actors | monarch_timeouts(timeout)
+            with lease.held(), _worker(address, environment | variables) as (port, worker):
                 connection.send(address=address, port=port, **ready)
                 session = AgentSession(
                     connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save
@@ -242,7 +244,7 @@ class HostAgent:
         """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()
-        connection.send(pid=pid, code=await self._fork_server.exit_code(pid))
+        connection.send(pid=pid, code=HUNG if pid in self._watchdog.killed else await self._fork_server.exit_code(pid))
 
     def close(self) -> None:
         """Stop the fork server and its processes."""

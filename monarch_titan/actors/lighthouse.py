@@ -19,6 +19,7 @@ from monarch_titan.actors.process_exit import (
     stop_mesh,
 )
 from monarch_titan.actors.relay import Relay
+from monarch_titan.actors.watchdog import send_heartbeats
 from monarch_titan.control.tasks import first_result
 from monarch_titan.control.timeouts import TELL_SECONDS
 from monarch_titan.launch.contracts import MeshAllocation, reserved_port
@@ -95,6 +96,7 @@ class LighthouseActor(Actor):
             quorum_tick_ms=options.quorum_tick_ms,
             heartbeat_timeout_ms=options.heartbeat_timeout_ms,
         )
+        self.heartbeats = asyncio.create_task(send_heartbeats())  # not before the import, which may be slow
         return port
 
     @concurrent_endpoint

@@ -15,14 +15,15 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Generator, Iterable
+from collections.abc import Awaitable, Container, Generator, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from monarch_titan import upstream
+from monarch_titan.actors.watchdog import HUNG
 from monarch_titan.control.files import COLOURS
-from monarch_titan.control.timeouts import REPORT_SECONDS, STOP_SECONDS
+from monarch_titan.control.timeouts import FROZEN_SECONDS, REPORT_SECONDS, STOP_SECONDS
 from monarch_titan.launch.contracts import host_name
 
 if TYPE_CHECKING:
@@ -67,10 +68,11 @@ class ProcessExits:
 
     Args:
         fork_server: the fork server of the controller's host, if there is one.
+        hung: ids of the processes that the watchdog of the controller's host has killed.
     """
 
-    def __init__(self, fork_server: ForkServer | None) -> None:
-        self._fork_server = fork_server
+    def __init__(self, fork_server: ForkServer | None, hung: Container[int] = ()) -> None:
+        self._fork_server, self._hung = fork_server, hung
         self._loop = asyncio.get_running_loop()
         self._children = ChildExitCodes()
         self._last_report: tuple[float, int] | None = None
@@ -91,6 +93,8 @@ class ProcessExits:
         if code is None and pid is not None:
             if hosts is not None and hosts.start is not None:
                 code = await hosts.exit_code(pid)  # the agent asks the fork server of its host
+            elif pid in self._hung:
+                return HUNG
             elif (server := self._used_fork_server) is not None:
                 return await server.exit_code(pid)
             else:
@@ -113,6 +117,7 @@ class ProcessExits:
 
         The actor runs on the first of ``hosts``, or beside the controller.
         """
+        pid: int | None = None
         try:
             namespace, pid = await actor.process.call_one()
             local = namespace == pid_namespace()
@@ -129,10 +134,16 @@ class ProcessExits:
                     await asyncio.gather(call, death, return_exceptions=True)
         except Exception as error:
             _, code = upstream.read_process_report(str(error))
+            if pid is not None and code in (None, -signal.SIGKILL) and await self._has_hung(pid, hosts):
+                code = HUNG
             # Monarch's messages end with the cause, whereas errors.one_line takes the first line.
             last_line = (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
             raise ActorDied(last_line if code is None else describe_exit(code)) from error
         raise ActorDied(await self.describe(DeadProcess(pid=pid), hosts))
+
+    async def _has_hung(self, pid: int, hosts: MeshAllocation | None) -> bool:
+        """Return whether a watchdog has killed a process. Monarch may report the death before the agent does."""
+        return pid in self._hung if hosts is None or hosts.start is None else await hosts.exit_code(pid) == HUNG
 
     def on_fault(self, failure: MeshFailure) -> None:
         """Monarch's ``unhandled_fault_hook``, called from any thread. The default hook would stop the program."""
@@ -163,6 +174,8 @@ class ProcessExits:
 
 def describe_exit(code: int) -> str:
     """Put an exit code into words. Negative codes are signals, as in ``subprocess``."""
+    if code == HUNG:
+        return f"it hung: no heartbeat for {FROZEN_SECONDS:.0f} s"
     if code >= 0:
         return f"its process exited with code {code}"
     names = {number.value: number.name for number in signal.Signals}

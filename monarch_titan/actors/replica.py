@@ -32,6 +32,7 @@ from monarch_titan.actors.process_exit import (
 from monarch_titan.actors.relay import Relay
 from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
+from monarch_titan.actors.watchdog import send_heartbeats
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
@@ -100,6 +101,7 @@ class ReplicaActor(Actor):
     @concurrent_endpoint
     async def run(self) -> RootCause | None:
         """Train on all ranks. Return None once all are released, or the root cause of a failure."""
+        self.heartbeats = asyncio.create_task(send_heartbeats())
         if not self.setup.lighthouse:
             port = await self.lighthouse.listen(upstream.LOOPBACK)
             self.setup = dataclasses.replace(self.setup, lighthouse=f"http://{upstream.LOOPBACK}:{port}")

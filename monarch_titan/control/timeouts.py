@@ -10,7 +10,7 @@ from typing import NamedTuple
 # Hosts and the controller
 
 HEARTBEAT_SECONDS = 0.5
-"""Interval of the heartbeats between a host and the controller."""
+"""Interval of the heartbeats between a host and the controller, and of replica actors and the lighthouse."""
 
 PROBE_AFTER_SECONDS = 1.0
 """Silence after which the other end is probed, to tell a busy host from an unreachable one."""
@@ -125,10 +125,14 @@ SIGTERM_SPREAD_SECONDS = 3.0
 time, and a host stays for at least this time."""
 
 SIGTERM_ECHO_SECONDS = 0.5
-"""Time within which the controller counts two SIGTERMs as one, because a wrapper such as ``uv run`` forwards its own."""
+"""Time within which the controller counts two SIGTERMs as one: a wrapper such as ``timeout`` forwards its own."""
 
 FORK_SERVER_STOP_SECONDS = 5.0
 """Time that the fork server gets to exit before it is killed."""
+
+FROZEN_SECONDS = 30.0
+"""Silence after which a replica actor or the lighthouse counts as hung, and is killed. Time in which its whole host
+stands still does not count."""
 
 STOP_SECONDS = 20.0
 """Timeout for stopping a replica's processes. Monarch needs several seconds if a process is frozen."""
@@ -219,6 +223,7 @@ ORDERS = (
     Order("LEASE_RENEWAL_SECONDS", "LEASE_SECONDS", "hosts are stopped while they save"),
     Order("SILENCE_SECONDS", "LEASE_SECONDS", "a new controller does not wait for the previous hosts"),
     Order("POD_REPLACEMENT_SECONDS", "CONTROLLER_WAIT_SECONDS", "a replaced controller finds no hosts"),
+    Order("HEARTBEAT_SECONDS", "FROZEN_SECONDS", "healthy replica actors are killed"),
     Order("REPORT_SECONDS", "REMOTE_CAUSE_SECONDS", "a failure is blamed on the wrong rank"),
     Order(
         "monarch.recovery.stall_timeout_seconds",

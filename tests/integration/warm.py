@@ -25,6 +25,8 @@ PATH = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])
 CLIENT = Path(__file__).with_name("warm_client.py")
 NAMESPACE = "MONARCH_TITAN_TEST_NAMESPACE"
 """Variable with the name of the network namespace in which a warm command runs, empty for that of the tests."""
+FROZEN_SECONDS = "MONARCH_TITAN_TEST_FROZEN_SECONDS"
+"""Variable with a lower limit for the watchdogs of a warm run."""
 
 _server: ForkServer | None = None
 

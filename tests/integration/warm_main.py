@@ -19,12 +19,12 @@ import monarch_titan.monitor.report
 import monarch_titan.monitor.terminal
 import monarch_titan.run  # noqa: F401
 from monarch_titan import upstream
-from monarch_titan.actors import forkserver
+from monarch_titan.actors import forkserver, watchdog
 from monarch_titan.gpu_check import check, devices
 from monarch_titan.launch import job_queue
 from monarch_titan.launch.local import LocalLauncher
 from tests.integration.network import address, enter
-from tests.integration.warm import CLIENT, NAMESPACE
+from tests.integration.warm import CLIENT, FROZEN_SECONDS, NAMESPACE
 
 monarch_main = upstream.monarch_bootstrap_main
 
@@ -40,6 +40,7 @@ def main() -> None:
     os.chdir(here)
     if os.environ.get(NAMESPACE):
         LocalLauncher.address = address()
+    watchdog.FROZEN_SECONDS = float(os.environ.get(FROZEN_SECONDS, watchdog.FROZEN_SECONDS))
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
     forkserver.SERVER, job_queue.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, job_queue.AGENT[-1]]
     check.TRAIN = [*warm, *check.TRAIN[2:]]

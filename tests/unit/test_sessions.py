@@ -168,6 +168,26 @@ def test_one_unreachable_host_is_lost_at_once_and_stops_without_saving(play, eve
     assert events == []
 
 
+def test_stopped_job_does_not_wait_for_the_timeout_before_it_saves(play):
+    async def scenario(hosts):
+        set_links(hosts, up=False)
+        began = now()
+        hosts[0].agent.hurry()
+        await asyncio.sleep(2 * REJOIN_SECONDS)
+        assert hosts[0].saved_at > began + REJOIN_SECONDS - 1 and not hosts[1].saved_at
+
+    play(scenario)
+
+
+def test_stopped_job_that_the_controller_has_given_up_does_not_end_the_run(play):
+    async def scenario(hosts):
+        hosts[0].up = False
+        hosts[0].agent.hurry()
+        assert await hosts[0].stopped == DISMISSED and not hosts[0].saved_at
+
+    play(scenario)
+
+
 @pytest.mark.parametrize(("count", "dead"), [(1, 1), (3, 2)])
 def test_dead_hosts_without_enough_witnesses_are_lost_when_their_leases_expire(play, count, dead):
     async def scenario(hosts):

@@ -1,0 +1,53 @@
+"""A frozen replica actor or lighthouse is killed by its own host, and training continues."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import time
+from pathlib import Path
+
+import pytest
+
+from monarch_titan.control.events import LighthouseFailed, OuterStep, ReplicaFailed
+from tests.integration.away import SSH
+from tests.integration.harness import TrainingRun
+from tests.integration.network import SWITCH, network
+from tests.integration.warm import FROZEN_SECONDS
+
+pytestmark = pytest.mark.integration
+
+OPTIONS = (
+    *("monarch.num_replicas=2", "training.steps=100000", "fault_tolerance.sync_steps=5"),
+    *("dataloader.batch_seconds=0.1", "monarch.host_check=none"),
+)
+ENVIRONMENT = {FROZEN_SECONDS: "5", "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY": "4m"}
+"""A low limit, and no help from Monarch's polling."""
+
+AS_ROOT = pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces")
+
+
+def wait_for_both(run: TrainingRun) -> None:
+    since = time.time()
+    run.wait_for(OuterStep, lambda step: step.time > since and step.committed and step.participants == 2)
+
+
+@pytest.mark.parametrize("where", ["forked", "spawned", pytest.param("cluster", marks=AS_ROOT)])
+def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where: str) -> None:
+    with contextlib.ExitStack() as stack:
+        options, namespace = [*OPTIONS, f"monarch.fork_server={str(where != 'spawned').lower()}"], ""
+        if where == "cluster":
+            names, namespace = stack.enter_context(network(2)), SWITCH
+            options += ["monarch.scheduler=ssh", f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}"]
+        run = stack.enter_context(TrainingRun(tmp_path, *options, namespace=namespace, environment=ENVIRONMENT))
+        wait_for_both(run)
+        os.kill(run.lighthouse_pid(), signal.SIGSTOP)
+        os.kill(run.started(1).actor_pid, signal.SIGSTOP)
+        lighthouse, replica = run.wait_for(LighthouseFailed, timeout=45), run.wait_for(ReplicaFailed, timeout=45)
+        assert lighthouse.cause.startswith("it hung: no heartbeat for ")
+        assert replica.cause.startswith("its replica actor died: it hung: no heartbeat for ")
+        if where != "spawned":  # whose restart takes long, and is the same as after any failure
+            wait_for_both(run)
+        assert [event.replica for event in run.events(ReplicaFailed)] == [1]
