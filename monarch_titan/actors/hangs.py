@@ -3,22 +3,62 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
+
+from monarch.actor import Channel
 
 from monarch_titan import upstream
 from monarch_titan.actors.process_exit import awaited
 from monarch_titan.actors.stacks import MISSING, dump_stacks
-from monarch_titan.control.tasks import run_in_thread
+from monarch_titan.control.tasks import first_result, run_in_thread
 from monarch_titan.control.timeouts import FLIGHT_RECORDER_SECONDS, LINK_SECONDS, STACK_SECONDS
 from monarch_titan.launch.probe import Probe
+from monarch_titan.training.progress import Heartbeat
 
-T = TypeVar("T")
-
-# Interval at which each rank is polled for a heartbeat.
+# Interval at which each rank sends a heartbeat.
 HEARTBEAT_SECONDS = 1.0
+
+
+class _Heartbeats:
+    """The newest heartbeat of a rank.
+
+    All of them arrive at one port, because Monarch 0.7 leaks 1.5 kB for the reply port of each endpoint call.
+    """
+
+    _newest: Heartbeat
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._arrived = trainer, asyncio.Event()
+
+    async def receive(self) -> None:
+        """Receive heartbeats until Monarch reports that the rank has died."""
+        port, receiver = Channel.open()
+
+        async def keep_newest() -> None:
+            while True:
+                self._newest = await receiver.recv()
+                self._arrived.set()
+
+        with contextlib.suppress(Exception):  # the ReplicaActor diagnoses a death
+            await first_result(awaited(self._trainer.send_heartbeats.call_one(port, HEARTBEAT_SECONDS)), keep_newest())
+
+    async def next(self, limit: float) -> Heartbeat:
+        """Return a heartbeat that is newer than the last one returned.
+
+        Raises TimeoutError after ``limit`` seconds, not counting time while this host was suspended.
+        """
+        for _ in range(math.ceil(limit / HEARTBEAT_SECONDS) + 1):  # the first round is the wait until it is due
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HEARTBEAT_SECONDS):
+                    await self._arrived.wait()
+            if self._arrived.is_set():
+                self._arrived.clear()
+                return self._newest
+        raise TimeoutError
 
 
 async def hung_rank(
@@ -36,12 +76,14 @@ async def hung_rank(
     """
     stuck: asyncio.Queue[tuple[str, float]] = asyncio.Queue()
     in_long_phase = set(ranks)
-    monitors = [
-        asyncio.create_task(
-            _monitor_rank(trainers.slice(gpus=rank), rank, stall_timeout_seconds, in_long_phase, stuck, on_trained)
-        )
-        for rank in ranks
-    ]
+
+    async def monitor_while_alive(rank: int) -> str:
+        heartbeats = _Heartbeats(trainers.slice(gpus=rank))
+        monitor = _monitor_rank(heartbeats, rank, stall_timeout_seconds, in_long_phase, stuck, on_trained)
+        cause = await first_result(heartbeats.receive(), monitor)
+        return await asyncio.Future() if cause is None else cause  # a dead rank has not hung
+
+    monitors = [asyncio.create_task(monitor_while_alive(rank)) for rank in ranks]
     stuck_step = asyncio.create_task(stuck.get())
     try:
         await asyncio.wait([stuck_step, *monitors], return_when=asyncio.FIRST_COMPLETED)
@@ -59,7 +101,7 @@ async def hung_rank(
 
 
 async def _monitor_rank(
-    trainer: Any,
+    heartbeats: _Heartbeats,
     rank: int,
     stall_timeout_seconds: float,
     in_long_phase: set[int],
@@ -72,12 +114,9 @@ async def _monitor_rank(
     because the other ranks wait for it in a collective.
     """
     try:
-        # This call returns right after the imports, so a rank that hangs just then has still sent a heartbeat.
-        heartbeat = await _with_timeout(trainer.first_heartbeat.call_one(), stall_timeout_seconds)
+        heartbeat = await heartbeats.next(stall_timeout_seconds)
     except TimeoutError:
         return f"it hung: its libraries were not loaded within {stall_timeout_seconds:.0f} s"
-    except Exception:
-        return await asyncio.Future()
     late = False
     while True:
         if heartbeat.may_take_long and not heartbeat.late:
@@ -88,35 +127,20 @@ async def _monitor_rank(
         if longest := heartbeat.longest or 0.0:
             on_trained()
         if late and not was_late:
-            await asyncio.sleep(longest)  # let a step finish that a suspended host or a late batch has delayed
+            # Let a step finish that a suspended host or a late batch has delayed, and a heartbeat say so.
+            await asyncio.sleep(longest + HEARTBEAT_SECONDS)
         elif late:
             usual = f"; the longest recent one took {longest:.1f} s" if longest else ""
             await stuck.put((f"it hung: {heartbeat.seconds:.0f} s in a step{usual}", longest))
-        await asyncio.sleep(HEARTBEAT_SECONDS)
         try:
-            heartbeat = await _with_timeout(trainer.heartbeat.call_one(), heartbeat.silence)
+            heartbeat = await heartbeats.next(heartbeat.silence)
         except TimeoutError:
             return f"it hung: no heartbeat for {heartbeat.silence:.0f} s"
-        except Exception:
-            return await asyncio.Future()
-
-
-async def _with_timeout(call: Awaitable[T], limit: float) -> T:
-    """Await a call. Raises TimeoutError after ``limit`` seconds, not counting time while this host was suspended."""
-    answer = asyncio.ensure_future(awaited(call))
-    try:
-        for _ in range(math.ceil(limit / HEARTBEAT_SECONDS)):
-            await asyncio.wait([answer], timeout=HEARTBEAT_SECONDS)
-            if answer.done():
-                return answer.result()
-        raise TimeoutError
-    finally:
-        answer.cancel()
 
 
 async def silent_ranks(trainers: Any, ranks: list[int], timeout: float) -> list[int]:
     """Return the ranks that do not answer within ``timeout`` seconds."""
-    calls = (awaited(trainers.slice(gpus=rank).heartbeat.call_one()) for rank in ranks)
+    calls = (awaited(trainers.slice(gpus=rank).process.call_one()) for rank in ranks)
     answers = await asyncio.gather(*(asyncio.wait_for(call, timeout) for call in calls), return_exceptions=True)
     return [rank for rank, answer in zip(ranks, answers, strict=True) if isinstance(answer, Exception)]
 

@@ -172,17 +172,18 @@ class TrainerActor(Actor):
                 await self.context.obey(order)
 
     @concurrent_endpoint
-    async def heartbeat(self) -> Any:
-        """Rotate the log if needed, and return a Heartbeat, or None while the libraries are loading."""
-        if self.log is not None:
-            self.log.turn()
-        return None if self.assignment is None else self.assignment.progress.heartbeat()
+    async def send_heartbeats(self, port: Any, interval: float) -> None:
+        """Send a Heartbeat every ``interval`` seconds, and rotate the log if needed. Never returns.
 
-    @concurrent_endpoint
-    async def first_heartbeat(self) -> Any:
-        """Wait until the libraries are loaded and return the first heartbeat."""
+        The first one follows the imports at once, so a rank that hangs just then has still sent its limits.
+        """
+        port.return_undeliverable = False  # a heartbeat that came back from a closed port would fail this actor
         await asyncio.to_thread(self.loaded.wait)
-        return self.assignment.progress.heartbeat()
+        while True:
+            port.send(self.assignment.progress.heartbeat())
+            if self.log is not None:
+                self.log.turn()
+            await asyncio.sleep(interval)
 
     @concurrent_endpoint
     async def leave_quorum(self) -> None:

@@ -151,30 +151,33 @@ class Trainers:
         self.answers, self.then = answers, then
 
     def slice(self, gpus):
-        answers = [self.answers[gpus]]
+        async def send_heartbeats(port, interval):
+            given = self.answers[gpus]
+            while given != "loading":
+                if given == "dead":
+                    raise RuntimeError("its process is gone")
+                if given == "slow":
+                    for _ in range(2):
+                        await asyncio.sleep(0.01)
+                port.put_nowait({"silence": heartbeat(limit=0.05), "slow": heartbeat()}.get(given, given))
+                if given == "silence":
+                    break
+                given = self.then or given
+                await asyncio.sleep(interval)
+            await asyncio.Event().wait()
 
-        async def answer():
-            first = bool(answers)
-            given = answers.pop() if answers else self.then or self.answers[gpus]
-            if given == "loading" or (given == "silence" and not first):
-                await asyncio.Event().wait()
-            if given == "silence":
-                return heartbeat(limit=0.05)
-            if given == "slow":
-                for _ in range(2):
-                    await asyncio.sleep(0.01)
-                return heartbeat()
-            if given == "dead":
-                raise RuntimeError("its process is gone")
-            return given
+        return SimpleNamespace(send_heartbeats=SimpleNamespace(call_one=send_heartbeats))
 
-        endpoint = SimpleNamespace(call_one=answer)
-        return SimpleNamespace(first_heartbeat=endpoint, heartbeat=endpoint)
+
+def open_channel():
+    queue = asyncio.Queue()
+    return queue, SimpleNamespace(recv=queue.get)
 
 
 @pytest.fixture(autouse=True)
 def fast(monkeypatch):
     monkeypatch.setattr(hangs, "HEARTBEAT_SECONDS", 0.01)
+    monkeypatch.setattr(hangs, "Channel", SimpleNamespace(open=open_channel))
 
 
 def hung(*answers, then=None, within=30.0, silence=0.05, stands_still=0.0):

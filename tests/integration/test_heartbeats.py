@@ -1,0 +1,20 @@
+"""Heartbeats between real Monarch processes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.warm import ROOT
+
+pytestmark = pytest.mark.integration
+
+
+def test_heartbeats_leak_nothing_rotate_the_log_and_survive_their_watcher() -> None:
+    command = [sys.executable, "-m", "tests.integration.heartbeats", "3000"]
+    found = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=300).splitlines()[-1])
+    assert found["watcher"] < 200 and found["trainer"] < 200, "bytes per heartbeat"
+    assert found["rotated"] and not found["silent"]
