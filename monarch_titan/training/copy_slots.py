@@ -28,6 +28,8 @@ GROWTH_BYTES = 2**20
 """Slots grow in multiples of this size, because the size of a dataloader's state varies."""
 STAGING_BYTES, LANES = 2**25, 4
 """Size and number of the pinned buffers between a GPU and a slot. One thread cannot keep up with the GPU's link."""
+UNMAP_BYTES = 2**24
+"""Size of the pieces in which a slot is unmapped."""
 
 
 def _round_up(size: int, unit: int) -> int:
@@ -142,7 +144,7 @@ class RankSlots:
             with closing_descriptor(connection.receive_descriptor()) as descriptor:
                 inode = os.fstat(descriptor).st_ino
                 if not self.is_mapped(label.slot, snapshot.size) or self._inodes[label.slot] != inode:
-                    self._mapped[label.slot], self._inodes[label.slot] = _map(descriptor), inode
+                    self._mapped[label.slot], self._inodes[label.slot] = _Mapping(descriptor, 0), inode
             snapshot.write(self._mapped[label.slot])
             connection.send()
             connection.receive()
@@ -180,8 +182,16 @@ class RankSlots:
                     connection.receive_bytes(descriptor, file["size"])
                 if not connection.receive()["intact"]:
                     raise OSError(f"the copy of step {label.step} was overwritten")
-                return _Unpickler(_map(descriptor)).load()
+                return _Unpickler(_Mapping(descriptor, 0)).load()
 
 
-def _map(descriptor: int) -> mmap.mmap:
-    return mmap.mmap(descriptor, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+class _Mapping(mmap.mmap):
+    """The memory of a slot, which never keeps the rank's other threads from sending heartbeats.
+
+    Mapping or unmapping all pages in one call stops every thread that needs the GIL or allocates memory. So pages are
+    mapped when torch first touches them, and unmapped in pieces.
+    """
+
+    def __del__(self) -> None:
+        for start in range(0, len(self), UNMAP_BYTES):
+            self.madvise(mmap.MADV_DONTNEED, start, UNMAP_BYTES)  # the file keeps its contents
