@@ -103,12 +103,12 @@ class MonarchCluster:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        if self._fork_server is not None:
-            self._fork_server.stop()  # also kills the processes that Monarch would wait for
-        self._copies.close()
-        await asyncio.gather(*self._stopping)
-        self._reserved.close()
-        await self._cleanup.aclose()
+        async with self._cleanup:
+            if self._fork_server is not None:
+                self._fork_server.stop()  # also kills the processes that Monarch would wait for
+            self._copies.close()
+            await asyncio.gather(*self._stopping)
+            self._reserved.close()
 
     async def forward_reports(self, receive: Callable[[Event | Report], None]) -> None:
         """Call ``receive`` with every message of the trainers; never returns."""
