@@ -34,13 +34,16 @@ M = TypeVar("M", bound="torchft.Manager")
 
 MONARCH_POLL = "HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY"
 ORPHAN_TIMEOUT, WATCHDOG_TIMEOUT = "HYPERACTOR_MESH_ORPHAN_TIMEOUT", "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT"
-FORKED_POLL = "60s"
-"""Polling interval with fork servers, which report exits immediately, so that polling only has to find frozen actors.
-Monarch 0.7 leaks 10 kB per replica and poll: gigabytes a day at the interval below."""
+RUN_POLL_SECONDS = 3600
+"""Polling interval in a training run, which notices dead and frozen processes by itself. Monarch 0.7 leaks 10 kB per
+replica and poll in the controller: gigabytes a day at the interval below."""
+
+UNPOLLED_SECONDS = 4 * RUN_POLL_SECONDS
+"""Time without a poll after which Monarch gives an actor up. It must span several polls, or a late one would end a
+healthy replica."""
 
 MONARCH_ENVIRONMENT = {
-    # Interval at which Monarch polls its processes; costs an eighth of a core with four replicas. The default of 10 s
-    # would dominate the recovery time.
+    # Interval at which Monarch polls its processes outside a training run. A call to a dead process fails only then.
     MONARCH_POLL: "500ms",
     # Time after which an unresponsive process counts as failed. With 1 s, Monarch gives up on busy processes (32
     # trainers on two cores). Local exits are seen immediately (actors/process_exit.py), so this matters only for other
@@ -49,11 +52,10 @@ MONARCH_ENVIRONMENT = {
     "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "10s",
     # Grace period before a stopping process is killed. The default is 10 s.
     "HYPERACTOR_PROCESS_EXIT_TIMEOUT": "2s",
-    # An actor that is not polled for this long exits as an orphan. The default of 60 s equals FORKED_POLL, so a
-    # slightly late poll would end a healthy replica.
-    ORPHAN_TIMEOUT: "10m",
-    # A mesh that is silent for this long counts as lost. The default of 2 minutes is only two polls.
-    WATCHDOG_TIMEOUT: "5m",
+    # An actor that is not polled for this long exits as an orphan. The default is 60 s.
+    ORPHAN_TIMEOUT: f"{UNPOLLED_SECONDS}s",
+    # A mesh that is silent for this long counts as lost. The default is 2 minutes.
+    WATCHDOG_TIMEOUT: f"{UNPOLLED_SECONDS}s",
 }
 
 
@@ -100,11 +102,12 @@ def monarch_cluster_timeouts(*, cut: float, save: float) -> dict[str, str]:
         save: further seconds for which actors must survive without the controller.
     """
     answers = ("GET_PROC_STATE", "GET_ACTOR_STATE", "PROC_SPAWN", "ACTOR_SPAWN")
-    lives = ("HYPERACTOR_MESSAGE_DELIVERY_TIMEOUT", "HYPERACTOR_CHANNEL_RECONNECT_TIMEOUT", ORPHAN_TIMEOUT)
+    lives = ("HYPERACTOR_MESSAGE_DELIVERY_TIMEOUT", "HYPERACTOR_CHANNEL_RECONNECT_TIMEOUT")
     return {
         **{f"HYPERACTOR_MESH_{name}_MAX_IDLE": f"{cut:.0f}s" for name in answers},
         **dict.fromkeys(lives, f"{cut + save:.0f}s"),
-        WATCHDOG_TIMEOUT: f"{2 * cut + save:.0f}s",  # a poll waits for two answers
+        # These count from the last poll before the cut, and a poll waits for two answers.
+        **dict.fromkeys((ORPHAN_TIMEOUT, WATCHDOG_TIMEOUT), f"{UNPOLLED_SECONDS + 2 * cut + save:.0f}s"),
     }
 
 
@@ -114,8 +117,8 @@ def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
     Monarch 0.7 reads its variables once, on import, and children inherit them: call this before the first import.
 
     Args:
-        forks: whether a fork server starts all processes.
-        here: whether all processes are on this host.
+        forks: whether this is a training run in which a fork server starts all processes.
+        here: whether this is a training run with all processes on this host.
     """
     for name in TORCHFT_ENVIRONMENT:
         os.environ.pop(name, None)
@@ -128,8 +131,8 @@ def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
     os.environ["XDG_RUNTIME_DIR"] = socket_folder()
     if "monarch" in sys.modules:
         return
-    overrides = ({MONARCH_POLL: FORKED_POLL} if forks else {}) | (LOCAL_START_TIMEOUTS if here else {})
-    for name, value in (MONARCH_ENVIRONMENT | overrides).items():
+    poll = {MONARCH_POLL: f"{RUN_POLL_SECONDS}s"} if forks or here else {}
+    for name, value in (MONARCH_ENVIRONMENT | poll | (LOCAL_START_TIMEOUTS if here else {})).items():
         os.environ.setdefault(name, value)
 
 

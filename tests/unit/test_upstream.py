@@ -418,8 +418,6 @@ KNOBS = {
     "HYPERACTOR_MESH_SUPERVISION_WATCHDOG_TIMEOUT": "supervision_watchdog_timeout",
 }
 
-LONG = {name: upstream.MONARCH_ENVIRONMENT[name] for name in (upstream.ORPHAN_TIMEOUT, upstream.WATCHDOG_TIMEOUT)}
-
 MONARCH_CONFIG = """
 import json, os
 from monarch_titan import upstream
@@ -433,11 +431,15 @@ print(json.dumps({name: str(value) for name, value in before.items()}))
 """
 
 
+def seconds(duration):
+    return int(duration[:-1]) * {"s": 1, "m": 60, "h": 3600}[duration[-1]]
+
+
 def test_monarch_reads_its_supervision_knobs_from_the_environment_at_import():
     config = json.loads(python(MONARCH_CONFIG))
     for name, value in upstream.MONARCH_ENVIRONMENT.items():
         if KNOBS[name] is not None:
-            assert config[KNOBS[name]] == value
+            assert seconds(config[KNOBS[name]]) == seconds(value)
     assert not [name for name in config if "poll_freq" in name], (
         "monarch.config.configure() can set all knobs now: set_monarch_environment() can be deleted in favour of it."
     )
@@ -461,7 +463,7 @@ def test_monarch_asks_seldom_where_a_fork_server_knows(monkeypatch):
     monkeypatch.setattr(os, "environ", environment := {})
     upstream.set_monarch_environment(forks=True)
     assert environment == upstream.MONARCH_ENVIRONMENT | {
-        upstream.MONARCH_POLL: upstream.FORKED_POLL,
+        upstream.MONARCH_POLL: f"{upstream.RUN_POLL_SECONDS}s",
         "RUST_LOG": "error",
         "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
         "XDG_RUNTIME_DIR": upstream.socket_folder(),
@@ -475,12 +477,32 @@ def test_processes_of_a_busy_machine_have_time_to_start():
     assert [json.loads(python(MONARCH_CONFIG))[name] for name in names] == ["30s"] * 3, "for hosts that may be gone"
 
 
-def test_actor_is_asked_several_times_before_it_takes_itself_for_an_orphan():
+@pytest.fixture(params=["local", "local without a fork server", "cluster"])
+def run_environment(request, monkeypatch):
+    """Monarch's variables in the controller of a run."""
+    cluster = request.param == "cluster"
+    monkeypatch.delitem(sys.modules, "monarch", raising=False)
+    monkeypatch.setattr(os, "environ", upstream.monarch_cluster_timeouts(cut=780, save=3600) if cluster else {})
+    upstream.set_monarch_environment(forks="without" not in request.param, here=not cluster)
+    return os.environ
+
+
+def test_actor_is_asked_several_times_before_it_takes_itself_for_an_orphan(run_environment):
     """With the same interval for both, one answer that is a little late ends a sound replica."""
-    seconds = {name: int(value[:-1]) * {"s": 1, "m": 60}[value[-1]] for name, value in LONG.items()}
-    asked = int(upstream.FORKED_POLL.removesuffix("s"))
-    idle = 2 * int(upstream.MONARCH_ENVIRONMENT["HYPERACTOR_MESH_GET_PROC_STATE_MAX_IDLE"].removesuffix("s"))
-    assert min(seconds.values()) > 3 * (asked + idle)
+    limits = [seconds(run_environment[name]) for name in (upstream.ORPHAN_TIMEOUT, upstream.WATCHDOG_TIMEOUT)]
+    idle = 2 * seconds(run_environment["HYPERACTOR_MESH_GET_PROC_STATE_MAX_IDLE"])
+    assert min(limits) > 3 * (seconds(run_environment[upstream.MONARCH_POLL]) + idle)
+
+
+def test_actor_outlasts_a_cut_that_begins_just_before_a_poll():
+    timeouts = upstream.monarch_cluster_timeouts(cut=10**5, save=10**6)
+    for name in (upstream.ORPHAN_TIMEOUT, upstream.WATCHDOG_TIMEOUT):
+        assert seconds(timeouts[name]) > upstream.RUN_POLL_SECONDS + 10**5 + 10**6
+
+
+def test_week_of_polling_leaks_little(run_environment):
+    polls, replicas, bytes_each = 7 * 86_400 / seconds(run_environment[upstream.MONARCH_POLL]), 8, 10_000
+    assert polls * replicas * bytes_each < 50e6
 
 
 def test_sockets_have_a_folder_of_their_own_with_a_short_name(monkeypatch, tmp_path):
