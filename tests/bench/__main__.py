@@ -21,6 +21,7 @@ BENCHES = [
     "healing",
     "copies",
     "control_plane",
+    "growth",
     "compare",
     "recovery",
     "faults",

@@ -1,0 +1,147 @@
+"""How much the processes of a run grow over a long time: ``make bench-growth``.
+
+Each row is one local run with the real controller and actors, in a process of its own, because Monarch reads its
+polling interval at import. Heartbeats and polls come at shortened intervals, to replicas that only vote. The steps are
+those of real trainers with a tiny model. Growth is that of anonymous resident memory after a warm-up, and the largest
+among the processes of a kind.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+import monarch_titan as mt
+from monarch_titan import upstream
+from monarch_titan.control.events import Event, LighthouseStarted, Metrics, ReplicaStarted, Step
+from monarch_titan.control.requests import Interrupted
+from tests.bench import members
+from tests.bench.common import DEBUG, Tables, run, short_run
+
+KINDS = ("replica's actor", "trainer", "controller", "lighthouse")
+REPLICAS = {"heartbeats": 1, "polls": 8, "steps": 2}
+WARM_UP = {"heartbeats": 5000, "polls": 20, "steps": 200}
+HEARTBEAT_SECONDS, POLL_SECONDS = 0.001, 1
+"""The shortened intervals. The next poll is timed from the end of the last, so this one must be far longer than it."""
+
+
+@dataclass(kw_only=True, slots=True)
+class Config(members.Config):
+    """Builds a member that reports every thousandth heartbeat as a metric."""
+
+    def build(self, **kwargs: Any) -> Any:
+        member, counter = members.Member(self, **kwargs), itertools.count(1)
+        heartbeat = member.context.progress.heartbeat
+
+        def counted() -> Any:
+            if (count := next(counter)) % 1000 == 0:
+                member.context.report(Metrics(replica=member.context.replica, step=0, values={"heartbeats": count}))
+            return heartbeat()
+
+        member.context.progress.heartbeat = counted
+        return member
+
+
+class Growth:
+    """An observer that measures the processes after the warm-up and ``count`` units later, and then ends the run."""
+
+    def __init__(self, unit: str, count: int) -> None:
+        self._unit, self._count = unit, count
+        self._pids = {os.getpid(): "controller"}
+        self._before: tuple[float, dict[int, int]] | None = None
+        self._began = 0.0
+        self.megabytes: dict[str, float] = {}
+
+    def __call__(self, event: Event) -> None:
+        match event:
+            case LighthouseStarted():
+                self._pids[event.pid] = "lighthouse"
+            case ReplicaStarted():
+                self._pids |= {event.actor_pid: "replica's actor", **dict.fromkeys(event.pids.values(), "trainer")}
+                self._began = time.monotonic()
+            case Metrics() if self._unit == "heartbeats":
+                self._reached(event.values["heartbeats"])
+            case Step() if self._unit == "polls":
+                self._reached((time.monotonic() - self._began) / POLL_SECONDS)
+            case Step() if self._unit == "steps":
+                self._reached(event.step)
+
+    def _reached(self, units: float) -> None:
+        if self._before is None and units >= WARM_UP[self._unit]:
+            self._before = units, {pid: _anonymous_bytes(pid) for pid in self._pids}
+        if self._before is not None and not self.megabytes and units >= self._before[0] + self._count:
+            grown = [(self._pids[pid], _anonymous_bytes(pid) - size) for pid, size in self._before[1].items()]
+            self.megabytes = {kind: max(size for each, size in grown if each == kind) / 1e6 for kind in KINDS}
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _anonymous_bytes(pid: int) -> int:
+    memory = psutil.Process(pid).memory_info()
+    return memory.rss - memory.shared
+
+
+def _shorten_heartbeats() -> None:
+    upstream.set_monarch_environment(forks=True, here=True)
+    from monarch_titan.actors import replica_processes
+
+    class Hasty(replica_processes.ReplicaActor):
+        def __init__(self, *arguments: Any) -> None:
+            from monarch_titan.actors import hangs
+
+            hangs.HEARTBEAT_SECONDS = HEARTBEAT_SECONDS
+            super().__init__(*arguments)
+
+    replica_processes.ReplicaActor = Hasty
+
+
+def measure(unit: str, count: int, folder: Path) -> dict[str, float]:
+    """Train in this process, and return kind of process -> its growth in MB."""
+    options = [f"dump_folder={folder}", f"monarch.num_replicas={REPLICAS[unit]}", "monarch.procs_per_host=1"]
+    if unit == "steps":
+        (file := folder / "tiny.toml").write_text(short_run("tests.integration.tiny", 10**9))
+        config = mt.load(file, *options, "torchtitan.config=llama3", "training.seq_len=32", "checkpoint.enable=false")
+    else:
+        config = Config.based_on(mt.load(DEBUG, *options, "checkpoint.enable=false"))
+    if unit == "polls":
+        os.environ[upstream.MONARCH_POLL] = f"{POLL_SECONDS}s"
+    if unit == "heartbeats":
+        _shorten_heartbeats()
+    growth = Growth(unit, count)
+    with contextlib.suppress(Interrupted):
+        mt.train(config, observers=[growth])
+    return growth.megabytes
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--heartbeats", type=int, default=100_000, help="of one rank; 0 leaves the row out")
+    parser.add_argument("--polls", type=int, default=7 * 86_400 // upstream.RUN_POLL_SECONDS, help="default: a week's")
+    parser.add_argument("--steps", type=int, default=1000, help="with an outer step every 20")
+    parser.add_argument("--here", choices=REPLICAS, help=argparse.SUPPRESS)
+    given = vars(parser.parse_args())
+    if unit := given["here"]:
+        with tempfile.TemporaryDirectory() as folder:
+            print("growth", json.dumps(measure(unit, given[unit], Path(folder))))
+        return
+    tables = Tables(__spec__.name)
+    tables.begin("over", "replicas", *KINDS, title="Growth in MB:")
+    for unit in filter(given.get, REPLICAS):
+        printed = run([sys.executable, "-m", __spec__.name, f"--here={unit}", f"--{unit}={given[unit]}"], 3600)
+        grown = json.loads(printed.partition("growth ")[2].splitlines()[0])
+        tables.row(f"{given[unit]:,} {unit}", REPLICAS[unit], *(round(grown[kind], 1) for kind in KINDS))
+
+
+if __name__ == "__main__":
+    main()
