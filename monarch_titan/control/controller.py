@@ -27,6 +27,7 @@ from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
+    TOO_FEW_REPLICAS,
     CopiesOff,
     CopyKept,
     Event,
@@ -249,7 +250,7 @@ class Controller:
         if not (self._saves and self._barrier.request_early_end()):
             self._fail_with(self._failing)
         elif self._failing is reason:
-            self._log(RunEnding(reason="too few replicas"))
+            self._log(RunEnding(reason=TOO_FEW_REPLICAS))
 
     async def _keep_state(self) -> None:
         await self._restart.keep()

@@ -22,6 +22,9 @@ from typing import Any, ClassVar
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.fingerprint import Fingerprint
 
+TOO_FEW_REPLICAS = "too few replicas"
+"""The reason of a ``RunEnding`` that no user has asked for."""
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Event:
@@ -56,7 +59,7 @@ class RunStarted(Event):
     device: str
     """``cpu``, ``cuda`` or another of TorchTitan's device types; on a cluster, the scheduler."""
     versions: dict[str, str]
-    """Package name -> version, for torch, torchtitan, torchft and torchmonarch."""
+    """Package name -> version, for torch, torchtitan, torchft, torchmonarch and, since 0.2.0, monarch-titan."""
     spares: int = 0
     """Number of hot spares."""
     rank_tokens: int = 0

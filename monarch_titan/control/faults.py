@@ -18,6 +18,7 @@ from monarch_titan.control.events import (
     ReplicaFailed,
     ReplicaLeft,
     ReplicaStarted,
+    Restarted,
     Step,
 )
 
@@ -110,6 +111,8 @@ class Injector:
                 self._hosts[event.replica] = event.hosts
             case ReplicaFailed() | ReplicaLeft():  # its process ids may soon be reused
                 self._pids.pop(event.replica, None)
+            case Restarted():
+                self._pids.clear()
             case LighthouseStarted():
                 self._lighthouse, self._lighthouse_host = event.pid, event.host
             case OuterStep(committed=True):

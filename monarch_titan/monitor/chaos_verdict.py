@@ -67,6 +67,8 @@ class Soak:
                 self._failure_times.append(event.time)
             case events.OuterStep(committed=True):
                 self._commits.setdefault(event.outer_step, []).append(event)
+            case events.Restarted():  # later outer steps are undone
+                self._commits = {step: each for step, each in self._commits.items() if step <= event.outer_step}
             case events.ReplicasDiffer():
                 self._different.add(event.outer_step)
 

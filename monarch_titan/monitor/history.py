@@ -73,7 +73,7 @@ class History:
             case events.RunStarted():
                 self._reset()
                 self._resumes_at = 0
-            case events.Resumed():
+            case events.Resumed() | events.Restarted(source="checkpoint"):
                 self._resumes_at = event.step
             case events.HostsLent():
                 self._devices.update(zip(event.hosts, event.devices, strict=False))

@@ -179,7 +179,7 @@ class RunMetrics:
         yield _gauge("start_timestamp_seconds", "Start time of the run", started.time)
         yield _gauge("run_status", "1 for the current status of the run", _one_hot(STATUSES, self._status), "status")
         yield _gauge("replicas_wanted", "Target number of replicas", self._wanted)
-        yield _gauge("replicas_needed", "Minimum number of live replicas for the run to continue", self._needed)
+        yield _gauge("replicas_needed", "monarch.min_replicas, or by default a majority of the replicas", self._needed)
         yield _gauge("replicas_in_quorum", "Replicas in the newest quorum", run.participants or 0)
         yield _gauge("spares_wanted", "Target number of hot spares", started.spares)
         ready = sum(state is State.READY for state in run.spares.values())

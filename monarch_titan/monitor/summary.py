@@ -115,6 +115,8 @@ class ReplicaSummary:
     outer_failures: int = 0
     """Outer steps that it took part in and that did not commit."""
     failures: list[Failure] = field(default_factory=list)
+    heals: bool = False
+    """Whether its current or next attempt starts without a state."""
     healed: bool = False
     """Whether the state came from a peer since the last committed outer step."""
     faults: list[events.FaultInjected] = field(default_factory=list)
@@ -362,7 +364,8 @@ class RunSummary:
                 after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
                 self._note(event, "bad", f"replica {event.replica} lost after {after}")
             case events.ReplicaLeft():
-                self._replica(event.replica).state = State.LEFT
+                replica = self._replica(event.replica)
+                replica.state, replica.heals = State.LEFT, True
                 why = ": its hosts are near their time limit, so it moves to others" if event.moves else ""
                 self._note(event, "good", f"replica {event.replica} has left{why}")
             case events.Scaled():
@@ -382,6 +385,11 @@ class RunSummary:
                     process = "actor" if event.rank is None else f"rank {event.rank}"
                     target = f"replica {event.replica} {process} (pid {event.pid})"
                 self._note(event, "warning", f"fault injected: {event.signal} to {target} at step {event.step}")
+            case events.ReplicasDiffer():
+                wrong = f"{'replica' if len(event.wrong) == 1 else 'replicas'} {', '.join(map(str, event.wrong))}"
+                action = f"restarting {wrong}" if event.right else "none is known to be right"
+                what = f"in their {event.what or 'state'} after outer step {event.outer_step}"
+                self._note(event, "bad", f"replicas differ {what}: {action}")
             case events.ReplicaSlow():
                 times = f"{event.seconds:.1f} s for outer step {event.outer_step}, the others {event.others:.1f} s"
                 self._note(event, "warning", f"replica {event.replica} is slow: {times}")
@@ -399,10 +407,13 @@ class RunSummary:
                 self._note(event, "good", f"lighthouse is back at {event.address}")
             case events.Resumed():
                 self._add_resumed(event)
+            case events.Restarted():
+                self._add_restarted(event)
             case events.ObserverFailed():
                 self._note(event, "bad", f"{event.observer} receives no more events: {event.error}; training continues")
             case events.RunEnding():
-                action = "all replicas save and end after their current step; repeat it to stop without saving"
+                action = "all replicas save and end after their current step"
+                action += "" if event.reason == events.TOO_FEW_REPLICAS else "; repeat it to stop without saving"
                 self._note(event, "warning", f"{event.reason}: {action}")
             case events.RunFinished():
                 self._end(event)
@@ -449,6 +460,17 @@ class RunSummary:
         for line in event.notes:
             self._note(event, "warning", line)
 
+    def _add_restarted(self, event: events.Restarted) -> None:
+        source = "the copies in memory" if event.source == "copies" else "the checkpoint"
+        where = f"{source} of step {event.step}" if event.step else "step 0, because it has no checkpoint yet"
+        self._note(event, "warning", f"no replica has a state: the run restarts from {where}")
+        self.step, self._first_step = event.step, None
+        for number in event.stopped:
+            self._replica(number).state = State.RESPAWNING
+        for number, replica in self.replicas.items():
+            replica.heals = number not in event.replicas
+            replica.outer_step = min(replica.outer_step, event.outer_step)
+
     def _add_step(self, event: events.Step) -> None:
         replica = self._replica(event.replica)
         if not math.isfinite(event.loss) and (replica.loss is None or math.isfinite(replica.loss)):
@@ -463,7 +485,7 @@ class RunSummary:
             self._first_step = event.time, event.step
         if replica.state is State.STARTING:
             # A restarted replica's steps do not count until it has healed.
-            heals = replica.attempts > 1 and len(self.replicas) > 1 and self.method != "none"
+            heals = replica.heals and len(self.replicas) > 1 and self.method != "none"
             replica.state = State.HEALING if heals else State.TRAINING
         elif replica.state is State.HEALING and self.method == "none":
             replica.state, replica.reports_from = State.TRAINING, event.step
@@ -544,6 +566,7 @@ class RunSummary:
         replica.failures.append(Failure(event=event, since=since, injected=bool(faults)))
         self._awaiting_peer_commit.append(replica.failures[-1])
         replica.faults.clear()
+        replica.heals = True
         replica.state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
         replica.recent_tokens = replica.recent_seconds = 0.0
         process = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
