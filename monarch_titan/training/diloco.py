@@ -292,10 +292,12 @@ class OuterSync:
         return last, ramped_momentum(self._config, last, total_steps)
 
     def _write_fingerprint(self, part: torch.Tensor, fragment: Fragment) -> None:
-        (step, momentum), checksum = self._planned_end(), fragment.checksum()
+        """Cover all fragments: before its turn, a wrong one could reach a checkpoint or a healing peer."""
+        (step, momentum), checksums = self._planned_end(), [part.checksum() for part in self.fragments]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
-        changed = fragment.committed_checksum not in (None, checksum)
-        self._comparison.write(part, step=step, settings=settings, checksum=checksum, changed=changed)
+        before = (part.committed_checksum for part in self.fragments)
+        changed = any(then not in (None, now) for then, now in zip(before, checksums, strict=True))
+        self._comparison.write(part, step=step, settings=settings, checksum=sum(checksums), changed=changed)
 
     def _finish(self) -> None:
         """Complete the pending outer step, retrying with a new quorum if it fails."""
