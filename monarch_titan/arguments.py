@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import codecs
-import importlib.metadata
 import itertools
 import locale
 import os
@@ -97,7 +96,7 @@ class Version(argparse.Action):
     """The ``--version`` action, which looks up the version only on demand."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> NoReturn:
-        print(f"{PROGRAM} {importlib.metadata.version('monarch-titan')}")
+        print(f"{PROGRAM} {versions.running(versions.NAME)}")
         parser.exit()
 
 

@@ -255,10 +255,9 @@ def _resumed(checkpoint: ResumePoint) -> Resumed:
 async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, events: EventLog) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
     monarch, checkpoints = config.monarch, titan.facts(config).checkpoints
-    forks = monarch.fork_server is not False and monarch.scheduler == "local"
     if monarch.scheduler != "local":
         os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
-    upstream.set_monarch_environment(forks=forks or monarch.scheduler != "local", here=monarch.scheduler == "local")
+    upstream.set_monarch_environment(forks=True, here=monarch.scheduler == "local")
     from monarch_titan.launch.launcher import launcher, tls_environment
 
     os.environ.update(tls_environment(monarch))
@@ -266,7 +265,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
 
     async with (
         launcher(monarch, folder, _host_requirements(config), events) as hosts,
-        MonarchCluster(config, folder, hosts, events, forks=forks) as cluster,
+        MonarchCluster(config, folder, hosts, events, preload=monarch.fork_server is not False) as cluster,
     ):
         injector = Injector(monarch.faults, events, hosts.signal)
         events.react(injector)

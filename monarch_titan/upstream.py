@@ -117,8 +117,8 @@ def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
     Monarch 0.7 reads its variables once, on import, and children inherit them: call this before the first import.
 
     Args:
-        forks: whether this is a training run in which a fork server starts all processes.
-        here: whether this is a training run with all processes on this host.
+        forks: whether a fork server starts all processes and reports their exits, as in a training run.
+        here: whether all processes are on this host.
     """
     for name in TORCHFT_ENVIRONMENT:
         os.environ.pop(name, None)
@@ -131,7 +131,7 @@ def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
     os.environ["XDG_RUNTIME_DIR"] = socket_folder()
     if "monarch" in sys.modules:
         return
-    poll = {MONARCH_POLL: f"{RUN_POLL_SECONDS}s"} if forks or here else {}
+    poll = {MONARCH_POLL: f"{RUN_POLL_SECONDS}s"} if forks else {}
     for name, value in (MONARCH_ENVIRONMENT | poll | (LOCAL_START_TIMEOUTS if here else {})).items():
         os.environ.setdefault(name, value)
 
@@ -515,6 +515,22 @@ def end_workers_with_their_trainer() -> None:
     torch_worker.ManagerWatchdog.is_alive = is_alive  # type: ignore[method-assign]
     for module in (torch_worker, torchdata_worker):
         module.MP_STATUS_CHECK_INTERVAL = WORKER_POLL_SECONDS
+
+
+def after_worker_signal_handlers(callback: Callable[[], None]) -> None:
+    """Call ``callback`` in each dataloader worker once torch has installed its signal handlers.
+
+    Torch 2.13 makes a worker die of SIGTERM, and its only hook after that, ``worker_init_fn``, belongs to the user.
+    """
+    from torch.utils.data._utils import signal_handling
+
+    install = signal_handling._set_worker_signal_handlers
+
+    def install_and_call() -> None:
+        install()
+        callback()
+
+    signal_handling._set_worker_signal_handlers = install_and_call  # type: ignore[assignment]
 
 
 def replica_store() -> Any:

@@ -27,7 +27,7 @@ from monarch_titan.actors.watchdog import Watchdog
 from monarch_titan.control import sigterm
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
-from monarch_titan.control.events import Event, LighthouseStarted, ReplicaStarted, Report, SpareStarted, Step
+from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
 from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 from monarch_titan.training.copy_store import CopyStore
@@ -57,7 +57,8 @@ class MonarchCluster:
 
     Args:
         folder: the run's folder.
-        forks: whether to run a fork server on this host.
+        preload: whether the fork server of a local run imports the trainers' libraries. It runs in any case, because
+            only a parent gets exit codes.
         log: receives every event, in order.
     """
 
@@ -68,14 +69,15 @@ class MonarchCluster:
         launcher: MeshLauncher,
         log: Callable[[Event], None],
         *,
-        forks: bool,
+        preload: bool,
     ) -> None:
         self._config, self._folder, self._launcher, self._log = config, folder, launcher, log
         self._pickled = cloudpickle.dumps(config)
-        self._fork_server = ForkServer(["monarch_titan.actors.preload"], folder / "forkserver.log") if forks else None
+        modules, local = ["monarch_titan.actors.preload"] if preload else [], config.monarch.scheduler == "local"
+        self._fork_server = ForkServer(modules, folder / "forkserver.log") if local else None
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
-        self._hosted = None if config.monarch.scheduler == "local" else HostedLighthouse(launcher.address)
+        self._hosted = None if local else HostedLighthouse(launcher.address)
         self._facts = titan.facts(config)
         replicas = (folder / f"replica_{replica}" for replica in range(config.monarch.shards))
         checkpoints = [replica / self._facts.checkpoint_folder for replica in replicas]
@@ -114,9 +116,7 @@ class MonarchCluster:
         """Call ``receive`` with every message of the trainers; never returns."""
         while True:
             message = await self._reports.recv()
-            if isinstance(message, ReplicaStarted | SpareStarted):
-                self._exits.watch([*message.pids.values(), message.actor_pid])
-            elif isinstance(message, Step):
+            if isinstance(message, Step):
                 self._grace.note_step(message.step)
             receive(message)
 
@@ -192,7 +192,7 @@ class ProcessStarter:
     """Chooses the command with which Monarch starts a process.
 
     Args:
-        required: whether to fail if the fork server cannot start, rather than continue without it.
+        required: whether to fail if the fork server cannot preload the libraries, rather than start it without them.
         single_rank: whether the run has only one rank, which may use all cores.
         variables: environment variables for the processes on the controller's host.
     """
@@ -218,15 +218,14 @@ class ProcessStarter:
         # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
         environment = {} if self._single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
         environment.update(self._variables | ({} if hosts is None else hosts.environment))
-        if self._fork_server is not None:
-            try:
-                await self._fork_server.ready()
-                return self._fork_server.bootstrap(environment)
-            except ForkServerError as error:
-                if self._required or self._fork_server.has_served:
-                    raise
-                logger.warning("%s. Starting processes without it, which is slower.", error)
-                self._fork_server = None
-        command = monarch.actor.default_bootstrap_cmd().with_env(environment)
-        command.args = ["-m", "monarch_titan.actors.monarch_proc"]
-        return command
+        server = self._fork_server
+        assert server is not None, "hosts without an agent belong to a local run"
+        try:
+            await server.ready()
+        except ForkServerError as error:
+            if self._required or server.has_served or not server.modules:
+                raise
+            logger.warning("%s. Each process imports its own libraries, which is slower.", error)
+            server.start_without_modules()
+            await server.ready()
+        return server.bootstrap(environment)

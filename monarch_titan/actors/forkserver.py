@@ -67,6 +67,11 @@ class ForkServer:
         self.stop()
         self._server = _ServerProcess(self.modules, self.log)
 
+    def start_without_modules(self) -> None:
+        """Start a server that imports nothing. Its procs start slowly, but it still reports their exit codes."""
+        self.modules = ()
+        self.start()
+
     @property
     def has_served(self) -> bool:
         """Whether the server has ever been ready."""

@@ -30,7 +30,9 @@ class GraceTime:
     def __init__(self, folders: Sequence[Path], longest: float) -> None:
         self._folders, self._longest = folders, longest
         self._keepers: set[asyncio.Task[object]] = set()
-        self._step = self._step_to_save = 0
+        self._step = 0
+        self._step_to_save: asyncio.Future[int] | None = None
+        """The lowest step that the last requested checkpoint can have."""
         self._run_ends = False
 
     def note_step(self, step: int) -> None:
@@ -40,10 +42,16 @@ class GraceTime:
     def note_order(self, order: Order) -> None:
         """Record an order to a replica."""
         match order:
-            case SaveNow():
-                self._step_to_save = self._step
+            case SaveNow() if self._step:
+                self._step_to_save = asyncio.ensure_future(run_in_thread(self._first_unsaved_step))
             case EndEarly():
                 self._run_ends = True
+
+    def _first_unsaved_step(self) -> int:
+        """Return the last reported step, or the step after the newest checkpoint: not every step is reported."""
+        with contextlib.suppress(OSError):
+            return max([self._step, *(step + 1 for step in checkpoints.checkpoint_steps(self._folders))])
+        return self._step
 
     def keep(self, hosts: MeshAllocation) -> None:
         """Keep these hosts after a SIGTERM, from now until they are lost or released."""
@@ -56,7 +64,8 @@ class GraceTime:
         await asyncio.sleep(SIGTERM_SPREAD_SECONDS)  # other hosts and the controller may get the signal later
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._longest):
-                while not await run_in_thread(lambda: is_saved(self._folders, self._step_to_save)):
+                step = 0 if self._step_to_save is None else await asyncio.shield(self._step_to_save)
+                while not await run_in_thread(lambda: is_saved(self._folders, step)):
                     await asyncio.sleep(POLL_SECONDS)
         if not self._run_ends:  # the end of the run releases all hosts
             hosts.stay_after_sigterm(stay=False)

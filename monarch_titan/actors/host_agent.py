@@ -110,8 +110,8 @@ class HostAgent:
 
     def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
         self._folder, self._job, self._stop = folder, job, stop
-        self._log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
-        self._fork_server = ForkServer(["monarch_titan.actors.preload"], self._log)
+        log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
+        self._fork_server = ForkServer(["monarch_titan.actors.preload"], log)
         self._gpus, self._watchdog = GpuCheck(), Watchdog()
         self.faulty = False
         """Whether this host has failed its check."""
@@ -195,8 +195,7 @@ class HostAgent:
     async def _start_fork_server(self, *, preload: bool) -> None:
         """Start the server unless it runs. It is needed even without preloading: only a parent gets exit codes."""
         if not preload and self._fork_server.modules:
-            self._fork_server.stop()
-            self._fork_server = ForkServer([], self._log)
+            self._fork_server.start_without_modules()
         if self._fork_server.pid is None:
             self._fork_server.start()
         await self._fork_server.ready()

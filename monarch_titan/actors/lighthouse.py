@@ -21,7 +21,7 @@ from monarch_titan.actors.process_exit import (
 from monarch_titan.actors.relay import Relay
 from monarch_titan.actors.watchdog import send_heartbeats
 from monarch_titan.control.tasks import first_result
-from monarch_titan.control.timeouts import TELL_SECONDS
+from monarch_titan.control.timeouts import IMPORT_SECONDS, TELL_SECONDS
 from monarch_titan.launch.contracts import MeshAllocation, reserved_port
 from monarch_titan.options.sections import Lighthouse
 
@@ -44,10 +44,10 @@ class LighthouseProcess:
     async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> None:
         """Start the server at ``hostname:port``; port 0 selects a free one. Stops the process if that fails."""
         try:
-            self.port = await self._actor.start.call_one(hostname, port, min_replicas, options)
-            namespace, self.pid = await self._actor.process.call_one()
+            async with asyncio.timeout(IMPORT_SECONDS):  # Monarch notices a death only when it polls
+                self.port = await self._actor.start.call_one(hostname, port, min_replicas, options)
+                namespace, self.pid = await self._actor.process.call_one()
             self.host = "" if self._hosts is None else namespace.partition(" ")[0]
-            self._exits.watch([self.pid])
         except BaseException:
             await self.stop()
             raise

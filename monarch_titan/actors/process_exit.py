@@ -13,9 +13,8 @@ import os
 import re
 import signal
 import sys
-import threading
 import time
-from collections.abc import Awaitable, Container, Generator, Iterable
+from collections.abc import Awaitable, Container, Generator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -67,14 +66,13 @@ class ProcessExits:
     """Finds out, in the controller, how any process of the run died.
 
     Args:
-        fork_server: the fork server of the controller's host, if there is one.
+        fork_server: the fork server of the controller's host; None on a cluster.
         hung: ids of the processes that the watchdog of the controller's host has killed.
     """
 
     def __init__(self, fork_server: ForkServer | None, hung: Container[int] = ()) -> None:
         self._fork_server, self._hung = fork_server, hung
         self._loop = asyncio.get_running_loop()
-        self._children = ChildExitCodes()
         self._last_report: tuple[float, int] | None = None
         """Time and exit code of Monarch's latest report that had an exit code."""
         self._reported = asyncio.Event()
@@ -82,7 +80,7 @@ class ProcessExits:
     async def describe(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> str:
         """Return how a process died, such as "killed by SIGKILL". Without ``hosts``, it ran beside the controller."""
         if (code := await self._exit_code(process, hosts)) is None:
-            server_died = (server := self._used_fork_server) is not None and server.pid is None
+            server_died = self._fork_server is not None and self._fork_server.pid is None
             return "the fork server died, and all processes with it" if server_died else "its process is gone"
         out_of_memory = code == -signal.SIGKILL and process.out_of_memory
         return describe_exit(code) + (" when its host had run out of memory" if out_of_memory else "")
@@ -95,22 +93,9 @@ class ProcessExits:
                 code = await hosts.exit_code(pid)  # the agent asks the fork server of its host
             elif pid in self._hung:
                 return HUNG
-            elif (server := self._used_fork_server) is not None:
-                return await server.exit_code(pid)
-            else:
-                code = await self._children.get(pid)
+            elif self._fork_server is not None:
+                return await self._fork_server.exit_code(pid)
         return await self._reported_code() if code is None else code
-
-    @property
-    def _used_fork_server(self) -> ForkServer | None:
-        """The fork server, unless it failed to start and the run continued without it."""
-        return self._fork_server if self._fork_server is not None and self._fork_server.has_served else None
-
-    def watch(self, pids: Iterable[int]) -> None:
-        """Start to collect the exit codes of new processes, unless the fork server does."""
-        if self._used_fork_server is None:
-            for pid in pids:
-                self._children.watch(pid)
 
     async def run_actor(self, actor: Any, hosts: MeshAllocation | None = None) -> Any:
         """Return the result of an actor's ``run`` endpoint. Raises ActorDied as soon as its process exits.
@@ -220,31 +205,6 @@ def watched(pid: int) -> Generator[asyncio.Event]:
     finally:
         loop.remove_reader(descriptor)
         os.close(descriptor)
-
-
-class ChildExitCodes:
-    """Exit codes of child processes that Monarch reaps without reporting them. A very busy host may miss one."""
-
-    def __init__(self) -> None:
-        self._codes: dict[int, int] = {}
-
-    def watch(self, pid: int) -> None:
-        """Wait for the child's exit on a thread, without reaping it."""
-        threading.Thread(target=self._wait, args=(pid,), name=f"end of {pid}", daemon=True).start()
-
-    def _wait(self, pid: int) -> None:
-        with contextlib.suppress(ChildProcessError):  # it runs on another host, or has been reaped already
-            ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-            if ended is not None:
-                self._codes[pid] = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
-
-    async def get(self, pid: int) -> int | None:
-        """Return the exit code of a child that has just exited, or None if it was missed."""
-        for _ in range(20):
-            if pid in self._codes:
-                return self._codes[pid]
-            await asyncio.sleep(0.02)
-        return None
 
 
 def last_lines(log: Path) -> list[str]:

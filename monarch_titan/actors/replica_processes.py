@@ -20,6 +20,7 @@ from monarch_titan.actors.replica import ReplicaActor, RootCause
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
 from monarch_titan.control.tasks import cancel, first_result
+from monarch_titan.control.timeouts import START_SECONDS
 from monarch_titan.launch.contracts import MeshAllocation
 
 
@@ -67,7 +68,16 @@ class ReplicaProcesses:
 
     async def run(self) -> Failure | None:
         """Train. Return None once all ranks are released, or why the replica failed."""
-        return await first_result(self._run(), self._lost_as_spare())
+        return await first_result(self._run(), self._lost_as_spare(), self._never_started())
+
+    async def _never_started(self) -> Failure:
+        """Return if a process dies or freezes before its id is known. Monarch notices that only when it polls."""
+        with contextlib.suppress(Exception):  # _run() reports the failure
+            try:
+                await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
+            except TimeoutError:
+                return Failure(cause=f"it hung: its processes did not start within {START_SECONDS:.0f} s")
+        return await asyncio.Future()
 
     async def _lost_as_spare(self) -> Failure:
         """Return when a spare loses a host. The controller itself watches the hosts of a replica."""

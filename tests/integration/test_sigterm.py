@@ -45,6 +45,19 @@ def test_all_replicas_save_one_step_and_the_same_command_continues(tmp_path: Pat
     assert_read_once(run)
 
 
+def test_dataloader_workers_outlast_it(tmp_path: Path) -> None:
+    with TrainingRun(tmp_path, *ENDLESS, "monarch.num_replicas=1", "dataloader.num_workers=1") as run:
+        run.wait_for_step(0, 3)
+        others = all_but_controller(run)
+        terminate(*others)
+        time.sleep(1)
+        assert set(others) <= set(run.processes())
+        run.process.terminate()
+        assert run.finish(120) == 143, run.terminal()
+        assert run.left_over() == []
+    assert saved_steps(run)[0] == run.events(Step)[-1].step and not run.events(ReplicaFailed)
+
+
 def test_one_rank_dies_of_it(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *ENDLESS) as run:
         run.wait_for_step(1, 2)

@@ -21,6 +21,7 @@ from monarch_titan.control.events import (
     ReplicaFailed,
     ReplicaLeft,
     ReplicaStarted,
+    Restarted,
     Resumed,
     RunFinished,
     RunStarted,
@@ -232,7 +233,7 @@ def newest_checkpoint(run: TrainingRun) -> ResumePoint:
     return newest([run.folder / f"replica_{replica}" / "checkpoint" for replica in range(2)])
 
 
-def test_scancel_of_the_jobs_alone_saves_before_their_hosts_leave(cluster, run_on):
+def test_scancel_of_the_jobs_alone_saves_and_the_run_continues_in_new_jobs(cluster, run_on):
     with run_on(*ENDLESS, "monarch.spares=1") as run:
         run.wait_until(lambda: len(run.events(HostsLent)) == 3)
         for replica in range(2):
@@ -241,8 +242,16 @@ def test_scancel_of_the_jobs_alone_saves_before_their_hosts_leave(cluster, run_o
         cluster.ask("scancel", *cluster.jobs())
         first = run.wait_for(ReplicaFailed)
         saved = newest_checkpoint(run)
+        restarted = run.wait_for(Restarted)
+        for replica in range(2):
+            run.wait_for(Step, lambda event, replica=replica: event.replica == replica and event.time > restarted.time)
     assert saved.step >= reached and saved.replicas == [0, 1]
     assert first.cause.endswith(": the job was stopped")
+    assert (restarted.source, restarted.step, restarted.replicas) == ("checkpoint", saved.step, [0, 1])
+    assert min(event.step for event in run.events(Step) if event.time > restarted.time) == saved.step + 1
+    for shard, committed in enumerate(run.events(OuterStep)[-1].seen_batches):
+        first_life, *_, last_life = run.samples(shard)
+        assert last_life[0] == first_life[committed], "it continues with the next sample"
 
 
 def test_scancel_of_the_jobs_saves_while_the_controller_is_suspended(cluster, run_on):

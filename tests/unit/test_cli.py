@@ -330,7 +330,7 @@ def test_report_of_a_folder_that_holds_no_run(tmp_path, capsys):
 
 
 def test_version(monkeypatch, capsys):
-    monkeypatch.setattr("importlib.metadata.version", {"monarch-titan": "1.2.3"}.get)
+    monkeypatch.setattr("monarch_titan.versions.VERSION", "1.2.3")
     with pytest.raises(SystemExit) as end:
         main(["--version"])
     assert end.value.code == 0

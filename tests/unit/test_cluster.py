@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import torch
 
 from monarch_titan.actors.cluster import ProcessStarter, concurrent_launches
+from monarch_titan.actors.forkserver import ForkServer, ForkServerError
 from monarch_titan.actors.forkserver_main import reseed
 from monarch_titan.options.sections import Monarch
 
@@ -26,10 +28,28 @@ def test_ranks_that_share_a_machine_have_a_thread_each_unless_the_user_says_some
 
     async def command():
         hosts = SimpleNamespace(environment={"A": "b"}, start=None)
-        return await ProcessStarter(None, required=False, single_rank=single_rank).command(hosts)
+        server = SimpleNamespace(ready=AsyncMock(), bootstrap=lambda environment: environment)
+        return await ProcessStarter(server, required=False, single_rank=single_rank).command(hosts)
 
-    environment = asyncio.run(command()).env
+    environment = asyncio.run(command())
     assert (environment["A"], environment.get("OMP_NUM_THREADS")) == ("b", given)
+
+
+@pytest.mark.parametrize("required", [False, True])
+def test_server_that_cannot_preload_starts_without_its_modules_unless_they_are_required(required, tmp_path):
+    server = ForkServer(["no_such_module"], tmp_path / "log")
+    server.bootstrap = lambda environment: server.modules
+
+    async def commands():
+        starter = ProcessStarter(server, required=required, single_rank=False)
+        return await asyncio.gather(starter.command(), starter.command(), return_exceptions=True)
+
+    server.start()
+    try:
+        first, second = asyncio.run(commands())
+    finally:
+        server.stop()
+    assert isinstance(first, ForkServerError) if required else first == second == ()
 
 
 @pytest.mark.parametrize(("exported", "threads"), [("3", 3), ("4,2", 4), (None, len(os.sched_getaffinity(0)))])

@@ -68,6 +68,18 @@ def test_hosts_leave_when_all_ranks_of_all_members_have_saved(play, folders):
     play(scenario)
 
 
+def test_periodic_checkpoint_of_the_last_reported_step_is_not_the_requested_one(play, folders):
+    async def scenario(grace, hosts):
+        for replica in range(2):
+            for rank in range(2):
+                seal(folders[replica], 7, rank)
+        grace.note_order(SaveNow())
+        await asyncio.sleep(10)
+        assert hosts.stays
+
+    play(scenario)
+
+
 @pytest.mark.parametrize(("order", "seconds"), [(None, 0), (SaveNow(), LONGEST)], ids=["spare", "never saved"])
 def test_hosts_leave_without_a_checkpoint(play, order, seconds):
     async def scenario(grace, hosts):

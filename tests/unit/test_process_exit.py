@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
-import subprocess
-import sys
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -15,7 +12,6 @@ from monarch_titan.actors import process_exit
 from monarch_titan.actors.process_exit import (
     LAST_BYTES,
     LAST_LINES,
-    ChildExitCodes,
     DeadProcess,
     MemoryKills,
     ProcessExits,
@@ -65,19 +61,8 @@ def test_process_that_dies_is_not_told_of_memory_that_ran_out_long_ago(monkeypat
     assert asyncio.run(asyncio.wait_for(forgotten(), 10))
 
 
-@pytest.mark.parametrize("code", [3, -signal.SIGKILL])
-def test_how_a_child_ended_is_known_and_left_to_whoever_waits_for_it(code):
-    ends = f"import os, sys; sys.stdin.read(); os.kill(os.getpid(), {max(0, -code)}); sys.exit({code})"
-    codes, child = ChildExitCodes(), subprocess.Popen([sys.executable, "-c", ends], stdin=subprocess.PIPE)
-    codes.watch(child.pid)
-    asyncio.run(asyncio.sleep(0.1))
-    child.stdin.close()
-    assert asyncio.run(codes.get(child.pid)) == code
-    assert child.wait(20) == code
-
-
-def fork_server(code, *, pid=1, has_served=True):
-    return SimpleNamespace(exit_code=AsyncMock(return_value=code), pid=pid, has_served=has_served)
+def fork_server(code, *, pid=1):
+    return SimpleNamespace(exit_code=AsyncMock(return_value=code), pid=pid)
 
 
 def agent(code):
@@ -92,7 +77,7 @@ def agent(code):
         ({"out_of_memory": True}, fork_server(-9), None, "", "killed by SIGKILL when its host had run out of memory"),
         ({"out_of_memory": True}, fork_server(-11), None, "", "killed by SIGSEGV"),
         ({}, fork_server(None, pid=None), None, "", "the fork server died, and all processes with it"),
-        ({}, fork_server(None, pid=None, has_served=False), None, "", "its process is gone"),
+        ({}, fork_server(None), None, "", "its process is gone"),
         ({}, None, agent(-11), "Killed(sig=6", "killed by SIGSEGV"),
         ({}, None, agent(None), "Killed(sig=6", "killed by SIGABRT"),
         ({"pid": None}, fork_server(-9), None, "Killed(sig=6", "killed by SIGABRT"),

@@ -477,13 +477,13 @@ def test_processes_of_a_busy_machine_have_time_to_start():
     assert [json.loads(python(MONARCH_CONFIG))[name] for name in names] == ["30s"] * 3, "for hosts that may be gone"
 
 
-@pytest.fixture(params=["local", "local without a fork server", "cluster"])
+@pytest.fixture(params=["local", "cluster"])
 def run_environment(request, monkeypatch):
     """Monarch's variables in the controller of a run."""
     cluster = request.param == "cluster"
     monkeypatch.delitem(sys.modules, "monarch", raising=False)
     monkeypatch.setattr(os, "environ", upstream.monarch_cluster_timeouts(cut=780, save=3600) if cluster else {})
-    upstream.set_monarch_environment(forks="without" not in request.param, here=not cluster)
+    upstream.set_monarch_environment(forks=True, here=not cluster)
     return os.environ
 
 
@@ -703,3 +703,12 @@ def test_owner_is_what_a_configuration_builds():
     assert compat.owner(ByteTokenizer.Config) is ByteTokenizer
     assert isinstance(ByteTokenizer.Config().build(), BaseTokenizer)
     assert not hasattr(ByteTokenizer.Config, "owner"), "TorchTitan has a public name for it now: delete compat.owner()."
+
+
+def test_dataloader_worker_installs_its_signal_handlers_through_the_module():
+    """Contract of upstream.after_worker_signal_handlers."""
+    import torch.utils.data._utils.worker as torch_worker
+    import torchdata.stateful_dataloader.worker as torchdata_worker
+
+    for module in (torch_worker, torchdata_worker):
+        assert "signal_handling._set_worker_signal_handlers()" in inspect.getsource(module._worker_loop)
