@@ -101,7 +101,8 @@ def events(folder: Path, kind: str) -> list[dict]:
 @pytest.mark.timeout(3600)
 def test_a_job_trains_heals_continues_and_exports(program, job):
     fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']"
-    run(program, "train", "my.toml", fault, "monarch.recovery.copy_interval=0", folder=job)
+    heals = ("monarch.recovery.copy_interval=0", "monarch.min_replicas=2")  # from its peer, which waits for it
+    run(program, "train", "my.toml", fault, *heals, folder=job)
     assert [event["replica"] for event in events(job, "replica_failed")] == [1]
     assert any(event["healing"] for event in events(job, "quorum") if event["replica"] == 1)
 

@@ -19,16 +19,26 @@ WAIT_SECONDS = 90
 def cues(*entries):
     """Return the options of a run with these cues, each as (replica, attempt, moment, step, *actions).
 
-    A cue is played once, at the first such moment at or after its step. Moments: ``begin``,
+    A cue is played once, at the first such moment at or after its step. Moments: ``built``, ``begin``,
     ``step``, ``exchange``, ``heal``. Actions: ``die``, ``diverge``, ``corrupt``, ``say WORD``, ``hear WORD``.
     """
     text = json.dumps(json.dumps(entries))
     return f"monarch.callbacks=['{__name__}.Cues']", f"monarch.callback_options.Cues.entries={text}"
 
 
+def back_by(step, victim=1):
+    """Return the options with which replica 0 waits at a step until the victim has restarted."""
+    return cues((victim, 1, "built", 0, "say back"), (0, 0, "step", step, "hear back"))
+
+
 class Cues(mt.Callback):
     def __init__(self, entries):
         self._entries = json.loads(entries)
+
+    def __setattr__(self, name, value):
+        super().__setattr__(name, value)
+        if name == "trainer":
+            self._play("built")
 
     def state_dict(self):
         return {"replica": self.trainer.context.replica}

@@ -30,6 +30,12 @@ from tests.integration.warm import NAMESPACE, PATH, warmed
 SMALL = Path(__file__).with_name("small.toml")
 """A run of it takes about 10 s on two cores, 15 more where it does not start warm."""
 
+PEER_WAITS = "monarch.min_replicas=2"
+"""Of two replicas, neither commits alone. Otherwise the survivor may finish a short run before its peer is back."""
+
+NO_COPIES = "monarch.recovery.copy_interval=0"
+"""For a test of healing or checkpoints. Otherwise the timing decides whether a replica returns from its copy."""
+
 E = TypeVar("E", bound=Event)
 
 

@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
 )
 from tests.accelerator.__main__ import build
 from tests.integration import warm
-from tests.integration.harness import TrainingRun
+from tests.integration.harness import PEER_WAITS, TrainingRun
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_rejoin import rejoin_and_stop
 from tests.integration.warm import ROOT
@@ -133,7 +133,7 @@ def test_all_that_replicas_do_beside_training_works_there(tmp_path: Path, device
         *(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter", "between_replicas")),
         *("validator.enable=true", "validator.freq=10", "validator.steps=2", "validator.dataloader.dataset=local_text"),
         *("checkpoint.interval=10", "checkpoint.last_save_model_only=true"),
-        "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']",
+        *("monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']", PEER_WAITS),
     )
     with TrainingRun(tmp_path, *options, environment=device) as run:
         assert run.finish(300) == 0, run.terminal()

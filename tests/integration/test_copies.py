@@ -18,7 +18,7 @@ from monarch_titan.control.events import (
     ReplicaState,
     Step,
 )
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.harness import PEER_WAITS, TrainingRun, kill
 from tests.integration.network import PREFIX, SWITCH, network
 from tests.integration.test_hosts import SSH
 
@@ -57,7 +57,7 @@ def test_single_replica_continues_bit_for_bit(tmp_path: Path, option: str) -> No
 
 def test_killed_replica_keeps_the_steps_of_its_window(tmp_path: Path) -> None:
     """The peer cannot commit alone, so the copy stays valid however long the restart takes."""
-    options = ("monarch.num_replicas=2", "monarch.recovery.copy_interval=4")
+    options = ("monarch.num_replicas=2", PEER_WAITS, "monarch.recovery.copy_interval=4")
     with TrainingRun(tmp_path, *options, "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 18']") as run:
         assert run.finish() == 0, run.terminal()
     assert [(event.step, event.outer_step) for event in run.events(CopyRestored)] == [(17, 1)]

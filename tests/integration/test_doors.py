@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, RunFinished, RunStarted, Step, Validation
-from tests.integration.harness import TrainingRun
+from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
@@ -22,8 +22,8 @@ FLAGS = {
     "fault_tolerance.sync_steps": "4",
 }
 OVERRIDES = [f"{key}={value}" for key, value in FLAGS.items()]
-SPAWNED = ["monarch.fork_server=false", "debug.seed=null", "monarch.recovery.copy_interval=0"]
-SPAWNED += ["monarch.recovery.heal_within_window=false"]
+SPAWNED = ["monarch.fork_server=false", "debug.seed=null", PEER_WAITS, NO_COPIES]
+SPAWNED += ["monarch.recovery.heal_within_window=false"]  # the losses are compared step by step
 SPAWNED += ["monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"]
 TITAN = ["--module", "monarch_titan", "--config", "llama3_debug_diloco"]
 TITAN += [word for key, value in FLAGS.items() for word in (f"--{key}", value)]

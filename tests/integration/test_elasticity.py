@@ -13,6 +13,7 @@ from monarch_titan.control.events import (
     OuterStep,
     ReplicaFailed,
     ReplicaLeft,
+    ReplicaRejoined,
     ReplicaStarted,
     ReplicaState,
     SpareReady,
@@ -49,7 +50,7 @@ def test_spare_takes_a_place_and_replicas_join_and_leave(tmp_path: Path) -> None
         again = run.wait_for(ReplicaStarted, lambda event: (event.replica, event.attempt) == (1, 1))
         assert (again.spare, again.pids, again.actor_pid) == (0, spare.pids, spare.actor_pid)
         back = run.wait_for(OuterStep, lambda event: event.replica == 1 and event.time > again.time and event.committed)
-        assert not back.contributed and back.participants == 2
+        assert back.participants == 2 and (not back.contributed or run.events(ReplicaRejoined))
 
         assert scale(run, 4).startswith("2: monarch-titan: error: the number of replicas must be at most 3")
         assert scale(run, 3) == "0: monarch-titan: from 2 to 3 replicas"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicaState
-from tests.integration.harness import TrainingRun
+from tests.integration.harness import PEER_WAITS, TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +35,7 @@ num_replicas = 2
 compare_replicas = "outer_step"
 faults.schedule = ["SIGKILL replica 1 rank 0 at step 3"]
 """)
-    with TrainingRun(tmp_path, *options, config=file) as run:
+    with TrainingRun(tmp_path, *options, PEER_WAITS, config=file) as run:
         assert run.finish() == 0, run.terminal()
         assert [failure.replica for failure in run.events(ReplicaFailed)] == [1]
         states = {(state.outer_step, state.replica): state.global_parameters for state in run.events(ReplicaState)}

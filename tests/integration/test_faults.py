@@ -16,6 +16,7 @@ from monarch_titan.control.events import (
     OuterStep,
     Quorum,
     ReplicaFailed,
+    ReplicaRejoined,
     ReplicasDiffer,
     ReplicaStarted,
 )
@@ -97,7 +98,7 @@ def test_replica_fails_and_is_back(story: Story, fault: str) -> None:
     assert (back.replica, back.attempt) == (VICTIM, failed.attempt + 1)
     steps = [step for step in of(OuterStep, events) if step.replica == VICTIM and step.time > back.time]
     first, *others = [step.contributed for step in steps if step.committed]
-    assert not first and all(others), "it heals, then takes part"
+    assert bool(of(ReplicaRejoined, events)) >= first and all(others), "it heals or rejoins, then takes part"
 
 
 @pytest.mark.parametrize("fault", [*FAULTS, LIGHTHOUSE])

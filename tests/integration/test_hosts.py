@@ -18,7 +18,7 @@ from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed,
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from monarch_titan.launch.job_queue import agent_command
 from tests.integration.away import SSH
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.harness import PEER_WAITS, TrainingRun, kill
 from tests.integration.network import INTERFACE, PREFIX, SWITCH, address, ip, network
 from tests.integration.warm import ROOT, warmed
 
@@ -27,7 +27,13 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces"),
 ]
 
-TWO = ("monarch.scheduler=ssh", "monarch.num_replicas=2", "fault_tolerance.sync_steps=5", "training.steps=20")
+TWO = (
+    "monarch.scheduler=ssh",
+    "monarch.num_replicas=2",
+    PEER_WAITS,
+    "fault_tolerance.sync_steps=5",
+    "training.steps=20",
+)
 
 
 def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> None:

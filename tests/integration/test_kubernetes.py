@@ -11,7 +11,7 @@ import yaml
 from monarch_titan.cli import main
 from monarch_titan.control.events import HostsAwaited, ReplicaFailed, ReplicaStarted
 from monarch_titan.control.requests import lock_folder
-from tests.integration.harness import SMALL, TrainingRun
+from tests.integration.harness import PEER_WAITS, SMALL, TrainingRun
 from tests.integration.kubernetes import INVALID, MISSING, NAMESPACE, kubernetes
 
 pytestmark = pytest.mark.integration
@@ -28,7 +28,8 @@ def reaches(config: Path) -> dict[str, str]:
 
 def test_replicas_train_in_pods_and_heal_when_one_is_evicted(tmp_path: Path) -> None:
     with kubernetes(tmp_path) as (nodes, config):
-        options = (*OPTIONS, "monarch.kubernetes.image=ours", "dataloader.batch_seconds=0.1", "training.steps=20")
+        options = (*OPTIONS, "monarch.kubernetes.image=ours", "dataloader.batch_seconds=0.1")
+        options += (PEER_WAITS, "training.steps=80")  # the pod trains on for some seconds after its SIGTERM
         with TrainingRun(tmp_path, *options, environment=reaches(config)) as run:
             run.wait_for_step(1, 6)
             victim = next(name for name in nodes.running if "replica1" in name)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from monarch_titan.control.events import Metrics, ReplicaFailed, Step, Validation
-from tests.integration.harness import TrainingRun
+from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
@@ -75,7 +75,8 @@ def test_parts_of_the_manual_train_and_the_second_model_survives_its_replica(tmp
         "training.steps=20",
         "fault_tolerance.sync_steps=4",
         "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 10']",
-        "monarch.recovery.copy_interval=0",
+        PEER_WAITS,
+        NO_COPIES,
         f"dataloader.dataset_path={tmp_path / 'questions.jsonl'}",
     )
     with TrainingRun(tmp_path, *options, *SMALL, config=tmp_path / "my.toml") as run:

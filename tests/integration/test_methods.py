@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, Quorum, ReplicaFailed
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.cues import back_by
+from tests.integration.harness import NO_COPIES, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 
 VICTIM = 1
-# Steps take long enough for the victim to be back before the end, and leave it the processor.
+# Sleeping steps leave the processor to the victim.
 SLEEPING = ("training.steps=25", "fault_tolerance.sync_steps=5", "dataloader.batch_seconds=0.15")
 
 
@@ -24,15 +25,15 @@ def kill_at(*steps: int) -> str:
 @pytest.mark.parametrize(("method", "workers"), [("none", 0), ("local_sgd", 2)])
 def test_other_methods_heal_too(tmp_path: Path, method: str, workers: int) -> None:
     options = (f"fault_tolerance.semi_sync_method={method}", f"dataloader.num_workers={workers}")
-    steps = 25 + 15 * workers  # they take long to start, and the victim is to be back before the end
-    with TrainingRun(tmp_path, *SLEEPING, *options, kill_at(7), f"training.steps={steps}") as run:
+    with TrainingRun(tmp_path, *SLEEPING, *options, kill_at(7), *back_by(17)) as run:
         run.assert_ended_well(survivors=(0, 2))
         assert len(run.events(ReplicaFailed)) == 1
 
 
 def test_fragments_heal_too(tmp_path: Path) -> None:
     windows = ("training.steps=37", "fault_tolerance.sync_steps=6", "fault_tolerance.num_fragments=2")
-    with TrainingRun(tmp_path, *SLEEPING, *windows, "fault_tolerance.fragment_sync_delay=2", kill_at(9)) as run:
+    fault = (kill_at(9), *back_by(25), NO_COPIES)
+    with TrainingRun(tmp_path, *SLEEPING, *windows, "fault_tolerance.fragment_sync_delay=2", *fault) as run:
         run.assert_ended_well(survivors=(0, 2), delay=2)
         assert run.committed()[0] == list(range(1, 15)), "the last two are for the one step that remains"
         assert len(set(run.last_models())) == 1
@@ -42,7 +43,7 @@ def test_fragments_heal_too(tmp_path: Path) -> None:
 
 def test_healed_replica_reads_on_after_the_last_committed_sample(tmp_path: Path) -> None:
     """It dies once in a window and once after the last outer step, when it can only heal from peers that wait."""
-    with TrainingRun(tmp_path, *SLEEPING, kill_at(7), "training.steps=37") as run:
+    with TrainingRun(tmp_path, *SLEEPING, kill_at(7), *back_by(27), NO_COPIES, "training.steps=37") as run:
         run.wait_for(OuterStep, lambda event: event.replica == VICTIM and event.outer_step == 8 and event.committed)
         kill(run.started(VICTIM).pids[0])
         run.assert_ended_well(survivors=(0, 2))

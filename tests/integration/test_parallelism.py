@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed
-from tests.integration.harness import TrainingRun
+from tests.integration.harness import PEER_WAITS, TrainingRun
 from tests.integration.ranks import Ranks
 
 pytestmark = pytest.mark.integration
@@ -219,7 +219,7 @@ def test_pipeline_of_tensors_heals_part_by_part(tmp_path: Path) -> None:
     options = (
         "torchtitan.config=llama3_deeper",
         "monarch.num_replicas=2",
-        "monarch.min_replicas=1",
+        PEER_WAITS,
         "monarch.procs_per_host=4",
         "parallelism.pipeline_parallel_schedule=1F1B",
         "training.disable_cuda_graphs=true",

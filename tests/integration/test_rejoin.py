@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from monarch_titan.control.events import OuterStep, Quorum, ReplicaFailed, ReplicaRejoined, Step
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.harness import NO_COPIES, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 
@@ -23,7 +23,7 @@ def kill_and_await_return(run: TrainingRun, replica: int) -> ReplicaRejoined:
 def rejoin_and_stop(folder: Path, **arguments: Any) -> None:
     """Heal within a window that only a stop ends, with FP8 and a sync delay. ``arguments`` go to TrainingRun."""
     options = (
-        *("monarch.num_replicas=2", "monarch.procs_per_host=2", "monarch.recovery.heal_within_window=true"),
+        *("monarch.num_replicas=2", "monarch.procs_per_host=2", NO_COPIES),
         *("training.steps=10000", "fault_tolerance.sync_steps=5000", "fault_tolerance.fragment_sync_delay=2"),
         *("float8_comm.between_replicas=true", "float8_comm.all_gather=true", "float8_comm.min_numel=0"),
         "dataloader.batch_seconds=0.3",
@@ -46,7 +46,7 @@ def test_replicas_rejoin_within_a_window_and_stay_equal(tmp_path: Path) -> None:
     options = (
         "monarch.num_replicas=2",
         "monarch.procs_per_host=2",
-        "monarch.recovery.heal_within_window=true",
+        NO_COPIES,
         "monarch.recovery.hang_timeout_seconds=60",
         f"training.steps={2 * INTERVAL}",
         f"fault_tolerance.sync_steps={2 * INTERVAL}",

@@ -11,7 +11,7 @@ import pytest
 from monarch_titan.control.checkpoints import newest
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Resumed, Step
 from monarch_titan.training.data_position import patience
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 
@@ -113,7 +113,7 @@ def test_fewer_replicas_go_on_in_all_of_the_data(killed: TrainingRun, again: Cal
 def test_replica_that_dies_right_after_a_restart_reads_nothing_twice(
     killed: TrainingRun, again: Callable[..., TrainingRun]
 ) -> None:
-    with again("training.steps=40", "dataloader.batch_seconds=0.1") as run:
+    with again("training.steps=40", "dataloader.batch_seconds=0.1", PEER_WAITS) as run:
         kill(*run.wait_for(ReplicaStarted, lambda event: event.replica == 1).pids.values())
         run.wait_until(lambda: "step-10" not in _folders(run, 1))
         kill(*run.started(1).pids.values())
@@ -139,7 +139,7 @@ def test_run_killed_while_saving_resumes_from_what_was_whole(tmp_path: Path) -> 
 
 
 def test_only_replica_goes_on_from_its_newest_checkpoint(tmp_path: Path) -> None:
-    with TrainingRun(tmp_path, *CHECKPOINTED, "monarch.num_replicas=1") as run:
+    with TrainingRun(tmp_path, *CHECKPOINTED, "monarch.num_replicas=1", NO_COPIES) as run:
         run.wait_for(OuterStep, lambda event: event.step == 15)
         kill(run.started(0).pids[0])
         assert run.finish() == 0, run.terminal()

@@ -15,7 +15,8 @@ from monarch_titan.control.events import (
     RunFinished,
     Step,
 )
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.cues import cues
+from tests.integration.harness import NO_COPIES, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 
@@ -78,7 +79,11 @@ def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_p
     """Replicas 0 and 1 are of one region, and 2 is of another."""
     fault = "dataloader.faults=['SIGKILL at connect 1']"  # in the first quorum with the one that is back
     regions = ("fault_tolerance.replicas_per_region=2", "float8_comm.between_replicas=true", "float8_comm.min_numel=0")
-    with TrainingRun(tmp_path, f"dataloader.shard={VICTIM}", fault, TIMEOUT, "training.steps=70", *regions) as run:
+    returns = [(replica, 1, "built", 0, f"say {replica}") for replica in (0, VICTIM)]
+    waits = cues(*returns, (2, 0, "step", 35, "hear 0"), (2, 0, "step", 55, f"hear {VICTIM}"))
+    with TrainingRun(
+        tmp_path, f"dataloader.shard={VICTIM}", fault, TIMEOUT, "training.steps=70", *regions, *waits
+    ) as run:
         run.wait_for_step(0, 11)
         kill(*run.started(0).pids.values())
         run.assert_ended_well(survivors=(2,))
@@ -105,7 +110,7 @@ def test_replica_that_never_recovers_is_given_up_and_the_others_finish(tmp_path:
 
 def test_run_whose_replicas_all_fail_ends_at_once_with_the_cause(tmp_path: Path) -> None:
     fault = ("dataloader.shard=0", "dataloader.faults=['raise at batch 3']")
-    with TrainingRun(tmp_path, "monarch.num_replicas=1", "checkpoint.enable=false", *fault) as run:
+    with TrainingRun(tmp_path, "monarch.num_replicas=1", "checkpoint.enable=false", NO_COPIES, *fault) as run:
         assert run.finish() == 1
         last = run.terminal().strip().splitlines()[-1]
         assert last.startswith("monarch-titan: error: replica 0 rank 0 failed"), last

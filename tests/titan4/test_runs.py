@@ -28,7 +28,7 @@ from monarch_titan.control.events import (
     Validation,
 )
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.integration.harness import TrainingRun, kill
+from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_elasticity import scale
 from tests.integration.test_rejoin import rejoin_and_stop
@@ -65,7 +65,7 @@ def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
         *(f"monarch.callback_options.Plan.{option}" for option in ("slower=1", "saves=4", "ends=6")),
         *("validator.enable=true", "validator.freq=15", "validator.steps=-1"),
         *("validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={write_texts(tmp_path, 7)}"),
-        *("dataloader.shard=3", "dataloader.faults=['SIGKILL at batch 12']"),
+        *("dataloader.shard=3", "dataloader.faults=['SIGKILL at batch 12']", NO_COPIES),
     )
     with TrainingRun(tmp_path, *options, config=SMALL) as run:
         run.assert_ended_well(survivors=(0,))
@@ -205,7 +205,7 @@ mode = "selective"
 def test_old_file_trains_and_heals_without_checkpoints(tmp_path):
     (file := tmp_path / "old.toml").write_text(OLD_FILE)
     options = ("monarch.num_replicas=2", "monarch.compare_replicas=outer_step", "fault_tolerance.sync_steps=2")
-    with TrainingRun(tmp_path, *options, "checkpoint.enable=false", kill_at(3), config=file) as run:
+    with TrainingRun(tmp_path, *options, "checkpoint.enable=false", kill_at(3), PEER_WAITS, config=file) as run:
         run.assert_ended_well(survivors=(0,))
     first, *_, last = (event for event in run.events(Step) if event.replica == 0)
     assert (last.step, last.tokens) == (6, TOKENS) and last.loss < first.loss - 1

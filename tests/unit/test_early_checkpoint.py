@@ -36,6 +36,7 @@ def test_replicas_that_cut_a_window_learn_the_step_of_the_furthest(delay, furthe
         replica.seen.request = lambda: GlobalRequest(steps_cut=replica.sync.steps_cut)
         for step in range(1, steps + 1):
             assert not replica.outcomes
+            replica.progress = step, 0
             replica.sync.end_step(cut=step >= min(steps, 11 - delay))  # no effect during a delayed exchange
 
     pair = replicas(2, sync_steps=10, fragment_sync_delay=delay)

@@ -11,7 +11,7 @@ from monarch_titan import cli, titan
 from monarch_titan.arguments import GROUPS
 from monarch_titan.config.checks import check_here
 from monarch_titan.config.loader import load
-from monarch_titan.config.notes import mixture_notes, survivor_notes
+from monarch_titan.config.notes import mixture_notes
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import local_gpu
 
@@ -27,12 +27,6 @@ LEGACY = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 def test_cluster_saves_checkpoints_unless_they_are_turned_off(tmp_path, text, options, saves):
     (tmp_path / "run.toml").write_text(text)
     assert titan.facts(load(tmp_path / "run.toml", *options.split())).checkpoints == saves
-
-
-@pytest.mark.parametrize(("replicas", "minimum", "notes"), [(2, "null", 1), (2, 1, 0), (3, "null", 0)])
-def test_two_replicas_get_a_note_that_the_survivor_waits(replicas, minimum, notes):
-    config = load("llama3_debug", f"monarch.num_replicas={replicas}", f"monarch.min_replicas={minimum}")
-    assert len(survivor_notes(config)) == notes
 
 
 def test_missing_tokenizer_names_the_download_command():

@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -22,6 +23,7 @@ from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.copy_slots import RankSlots, Snapshot
 from monarch_titan.training.copy_store import CopyStore, Label, request, socket_path
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
+from monarch_titan.training.diloco import OuterSync
 from monarch_titan.training.host_memory import cgroup_headroom
 from monarch_titan.upstream import LOOPBACK
 
@@ -265,3 +267,22 @@ def test_tokens_up_to_the_restored_copy_count_as_committed():
     ):
         tokens(event)
     assert tokens.total == 30
+
+
+@pytest.mark.parametrize(("given", "chosen", "due"), [(None, 7, True), (None, 11, False), (7, 7, False)])
+def test_automatic_interval_within_a_window_restarts_after_an_outer_step(host, given, chosen, due):
+    sync = Mock(spec=OuterSync, exchanging=False, interval=10)
+    rank = Rank(interval=given, membership=SimpleNamespace(sync=sync, committed=True))
+    rank.copies._interval = chosen
+    assert rank.copies._is_due() == due
+    rank.membership.committed = False
+    assert not rank.copies._is_due()
+
+
+def test_controller_learns_of_a_copy_in_the_step_that_writes_it(host):
+    assert [report.step for report in Rank(interval=4).train(6).reports] == [1, 5]
+
+
+def test_copy_from_before_the_checkpoint_is_not_restored(host):
+    with pytest.raises(CopyLost):
+        Rank().train(3).restarted(needs_copy=True, min_copy_step=4)

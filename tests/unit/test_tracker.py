@@ -284,7 +284,7 @@ def test_replica_logs_by_itself_on_request_only(replicas, monkeypatch):
     )
     config = load("llama3_debug", "metrics.enable_tensorboard=true", f"monarch.tracker.replicas={replicas}")
     config.fault_tolerance.enable = False
-    MonarchTrainer(config, place=Mock(wait=lambda: Mock(dump_folder="replica_1")))
+    MonarchTrainer(config, place=Mock(wait=lambda: Mock(dump_folder="replica_1", heals=False)))
     assert started == [(True, "replica_1")] * replicas
 
 
