@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -19,26 +20,21 @@ WAIT_SECONDS = 90
 def cues(*entries):
     """Return the options of a run with these cues, each as (replica, attempt, moment, step, *actions).
 
-    A cue is played once, at the first such moment at or after its step. Moments: ``built``, ``begin``,
-    ``step``, ``exchange``, ``heal``. Actions: ``die``, ``diverge``, ``corrupt``, ``say WORD``, ``hear WORD``.
+    A cue is played once, at the first such moment at or after its step. Moments: ``begin``, ``step``, ``exchange``,
+    ``heal``. Actions: ``die``, ``diverge``, ``corrupt``, ``say WORD``, ``hear WORD``, ``expect REPLICA`` (to return).
     """
     text = json.dumps(json.dumps(entries))
     return f"monarch.callbacks=['{__name__}.Cues']", f"monarch.callback_options.Cues.entries={text}"
 
 
 def back_by(step, victim=1):
-    """Return the options with which replica 0 waits at a step until the victim has restarted."""
-    return cues((victim, 1, "built", 0, "say back"), (0, 0, "step", step, "hear back"))
+    """Return the options with which replica 0 waits at a step until the victim is back, or waits to heal."""
+    return cues((0, 0, "step", step, f"expect {victim}"))
 
 
 class Cues(mt.Callback):
     def __init__(self, entries):
         self._entries = json.loads(entries)
-
-    def __setattr__(self, name, value):
-        super().__setattr__(name, value)
-        if name == "trainer":
-            self._play("built")
 
     def state_dict(self):
         return {"replica": self.trainer.context.replica}
@@ -77,8 +73,15 @@ class Cues(mt.Callback):
             case "say":
                 said.touch()
             case "hear":
-                deadline = time.monotonic() + WAIT_SECONDS
-                with self.trainer.context.progress.waiting():
-                    while not said.exists():
-                        assert time.monotonic() < deadline, f"{word} was not said"
-                        time.sleep(0.02)
+                self._wait_until(said.exists)
+            case "expect":
+                events = Path(self.trainer.context.dump_folder).with_name("events.jsonl")
+                back = re.compile(rf'"replica_(behind|rejoined)", "replica": {word}\b')
+                self._wait_until(lambda: back.search(events.read_text(encoding="utf-8")))
+
+    def _wait_until(self, holds):
+        deadline = time.monotonic() + WAIT_SECONDS
+        with self.trainer.context.progress.waiting():
+            while not holds():
+                assert time.monotonic() < deadline, "a cue has not come"
+                time.sleep(0.05)

@@ -79,8 +79,7 @@ def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_p
     """Replicas 0 and 1 are of one region, and 2 is of another."""
     fault = "dataloader.faults=['SIGKILL at connect 1']"  # in the first quorum with the one that is back
     regions = ("fault_tolerance.replicas_per_region=2", "float8_comm.between_replicas=true", "float8_comm.min_numel=0")
-    returns = [(replica, 1, "built", 0, f"say {replica}") for replica in (0, VICTIM)]
-    waits = cues(*returns, (2, 0, "step", 35, "hear 0"), (2, 0, "step", 55, f"hear {VICTIM}"))
+    waits = cues((2, 0, "step", 35, "expect 0"), (2, 0, "step", 55, f"expect {VICTIM}"))
     with TrainingRun(
         tmp_path, f"dataloader.shard={VICTIM}", fault, TIMEOUT, "training.steps=70", *regions, *waits
     ) as run:
