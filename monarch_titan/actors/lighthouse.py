@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 from datetime import timedelta
 from typing import Any
@@ -21,7 +22,7 @@ from monarch_titan.actors.process_exit import (
 from monarch_titan.actors.relay import Relay
 from monarch_titan.actors.watchdog import send_heartbeats
 from monarch_titan.control.tasks import first_result
-from monarch_titan.control.timeouts import IMPORT_SECONDS, TELL_SECONDS
+from monarch_titan.control.timeouts import IMPORT_SECONDS, START_SECONDS, TELL_SECONDS
 from monarch_titan.launch.contracts import MeshAllocation, reserved_port
 from monarch_titan.options.sections import Lighthouse
 
@@ -44,13 +45,18 @@ class LighthouseProcess:
     async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> None:
         """Start the server at ``hostname:port``; port 0 selects a free one. Stops the process if that fails."""
         try:
-            async with asyncio.timeout(IMPORT_SECONDS):  # Monarch notices a death only when it polls
-                self.port = await self._actor.start.call_one(hostname, port, min_replicas, options)
-                namespace, self.pid = await self._actor.process.call_one()
-            self.host = "" if self._hosts is None else namespace.partition(" ")[0]
+            async with asyncio.timeout(START_SECONDS):  # until its id is known, nothing notices its death
+                self._namespace, self.pid = await self._actor.process.call_one()
+            self.host = "" if self._hosts is None else self._namespace.partition(" ")[0]
+            start = functools.partial(self._actor.start.call_one, hostname, port, min_replicas, options)
+            async with asyncio.timeout(IMPORT_SECONDS):
+                self.port = await self._exits.call(start, self._process, self._hosts)
         except BaseException:
             await self.stop()
             raise
+
+    async def _process(self) -> tuple[str, int]:
+        return self._namespace, self.pid
 
     async def admit(self) -> int:
         """Return a port through which one replica reaches the server."""
@@ -64,7 +70,7 @@ class LighthouseProcess:
     async def run(self) -> str:
         """Wait until the process dies, and return the cause."""
         try:
-            await self._exits.run_actor(self._actor, self._hosts)
+            await self._exits.call(self._actor.run.call_one, self._process, self._hosts)
         except ActorDied as death:
             return str(death)
         return "it returned"

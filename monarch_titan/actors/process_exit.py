@@ -14,7 +14,7 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Container, Generator
+from collections.abc import Awaitable, Callable, Container, Generator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -97,17 +97,24 @@ class ProcessExits:
                 return await self._fork_server.exit_code(pid)
         return await self._reported_code() if code is None else code
 
-    async def run_actor(self, actor: Any, hosts: MeshAllocation | None = None) -> Any:
-        """Return the result of an actor's ``run`` endpoint. Raises ActorDied as soon as its process exits.
+    async def call(
+        self,
+        endpoint: Callable[[], Awaitable[T]],
+        process: Callable[[], Awaitable[tuple[str, int]]],
+        hosts: MeshAllocation | None = None,
+    ) -> T:
+        """Return the result of a call to an actor. Raises ActorDied as soon as its process exits.
 
-        The actor runs on the first of ``hosts``, or beside the controller.
+        Args:
+            process: returns the actor's PID namespace and process id.
+            hosts: the actor runs on the first of them, or else beside the controller.
         """
         pid: int | None = None
         try:
-            namespace, pid = await actor.process.call_one()
+            namespace, pid = await process()
             local = namespace == pid_namespace()
             with watched(pid) if local else contextlib.nullcontext(asyncio.Event()) as exited:
-                call = asyncio.create_task(awaited(actor.run.call_one()))
+                call = asyncio.create_task(awaited(endpoint()))
                 death = asyncio.create_task(exited.wait() if hosts is None or local else hosts.wait_for_exit(0, pid))
                 try:
                     await asyncio.wait([call, death], return_when=asyncio.FIRST_COMPLETED)

@@ -89,7 +89,9 @@ class ReplicaProcesses:
         if self._lighthouse is not None:
             background.append(asyncio.create_task(self._lighthouse.serve(self._actor.route.call_one)))
         try:
-            root: RootCause | None = await self._exits.run_actor(self._actor, self._hosts)
+            root: RootCause | None = await self._exits.call(
+                self._actor.run.call_one, self._actor.process.call_one, self._hosts
+            )
         except ActorDied as death:
             return Failure(cause=f"its replica actor died: {death}")
         finally:

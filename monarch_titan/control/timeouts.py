@@ -128,7 +128,8 @@ SIGTERM_ECHO_SECONDS = 0.5
 """Time within which the controller counts two SIGTERMs as one: a wrapper such as ``timeout`` forwards its own."""
 
 START_SECONDS = 120.0
-"""Time that a replica's new processes get to report their ids. Until then nothing else notices their death."""
+"""Time that a new lighthouse, or a replica's new processes, get to report their ids. Until then nothing else notices
+their death."""
 
 FORK_SERVER_STOP_SECONDS = 5.0
 """Time that the fork server gets to exit before it is killed."""

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from monarch_titan.actors import process_exit
+from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.process_exit import (
     LAST_BYTES,
     LAST_LINES,
@@ -92,6 +94,25 @@ def test_cause_comes_from_the_best_source(monkeypatch, facts, server, hosts, rep
         return await exits.describe(DeadProcess(**{"pid": 7, **facts}), hosts)
 
     assert asyncio.run(describe()) == cause
+
+
+def test_lighthouse_that_dies_while_it_starts_is_noticed_at_once():
+    """Monarch would leave the call pending until its next poll."""
+
+    async def start(child):
+        async def die(*_):
+            child.kill()
+            await asyncio.Future()
+
+        process = AsyncMock(return_value=(process_exit.pid_namespace(), child.pid))
+        actor = SimpleNamespace(process=SimpleNamespace(call_one=process), start=SimpleNamespace(call_one=die))
+        hosts = Mock(start=None, lost=asyncio.Future, **{"hosts.extent.labels": []})
+        hosts.hosts.slice().spawn_procs.return_value = Mock(spawn=lambda *_: actor, stop=AsyncMock())
+        lighthouse = LighthouseProcess(None, ProcessExits(fork_server(-9)), hosts)
+        await asyncio.wait_for(lighthouse.start("", 0, 1, None), 20)
+
+    with subprocess.Popen(["sleep", "60"]) as child, pytest.raises(process_exit.ActorDied, match="SIGKILL"):
+        asyncio.run(start(child))
 
 
 def test_last_lines_omit_routine_lines_of_torchft(tmp_path):
