@@ -301,7 +301,9 @@ def build_controller(
     cluster: Cluster, config: MonarchTrainer.Config, checkpoints: RunCheckpoints, log: Callable[[Event], None]
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
-    monarch, first = config.monarch, checkpoints.first
+    monarch, facts, first = config.monarch, titan.facts(config), checkpoints.first
+    # Several replicas that save nothing would repeat the whole run without being asked to.
+    restarts = facts.checkpoints and (monarch.num_replicas == 1 or not facts.load_only)
     return Controller(
         cluster,
         num_replicas=monarch.num_replicas,
@@ -311,7 +313,7 @@ def build_controller(
         log=log,
         outer_steps=config.fault_tolerance.enable,
         load_step=first.step or None,
-        checkpoints=checkpoints if titan.facts(config).checkpoints else None,
+        checkpoints=checkpoints if restarts else None,
         without_state=set(range(monarch.shards)) - set(first.replicas) if first.step else (),
         spares=monarch.spares,
         hosted_lighthouse=monarch.scheduler != "local",

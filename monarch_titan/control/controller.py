@@ -371,7 +371,7 @@ class Controller:
         self._end_attempt(record)
         action, cause = self._next_action(record, failure)
         # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
-        harmless = fault is StateFault.DIVERGED and sum(each.wanted for each in self._records) == 1
+        harmless = fault is StateFault.DIVERGED and self._restart.single
         record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=record.hosts is None)
         if action is not Action.RESPAWN:
             record.copies.location = None  # its hosts are released, and may be faulty

@@ -74,6 +74,11 @@ class Restart:
         """Whether there is a saved state to restart from."""
         return bool(self._newest_copies()) or (self._checkpoints is not None and self._use_disk)
 
+    @property
+    def single(self) -> bool:
+        """Whether the run has one replica."""
+        return sum(record.wanted for record in self._records) == 1
+
     def note_failure(self, fault: StateFault | None, *, host_lost: bool, ending: bool) -> None:
         """Decide whether a return to a checkpoint is worthwhile, should this failure have taken the last state.
 
@@ -86,8 +91,7 @@ class Restart:
         self._hosts_failed |= host_lost or fault is StateFault.COPY_LOST
         progressed = max(record.furthest for record in self._records) > self._furthest
         worthwhile = fault is not StateFault.DIVERGED and (progressed or self._hosts_failed)
-        single = sum(record.wanted for record in self._records) == 1
-        self._use_disk = (single or worthwhile) and not (ending and host_lost)
+        self._use_disk = (self.single or worthwhile) and not (ending and host_lost)
 
     def _candidates(self) -> list[ReplicaRecord]:
         return [record for record in self._records if record.wanted and not record.lost]
@@ -109,7 +113,7 @@ class Restart:
     async def _choose(self, stopped: list[int]) -> bool:
         """Give the newest saved state to the replicas that have a part of it. Returns whether there is one."""
         checkpoint, saved = None, 0
-        if self._checkpoints is not None and self._use_disk:
+        if self._checkpoints is not None:  # even if it may not be loaded, a checkpoint rules out older copies
             saved = await self._checkpoints.last_step()
             if not self._newest_copies() or saved > self._copy_step():
                 checkpoint = await self._checkpoints.newest()
@@ -117,7 +121,7 @@ class Restart:
         if (chosen := self._newest_copies()) and self._copy_step() >= saved:
             source, step, outer_step = "copies", self._copy_step(), chosen[0].copies.outer_step
             origin = Origin(from_copy=True, step=saved)
-        elif checkpoint is not None and (chosen := self._with_part_of(checkpoint)):
+        elif checkpoint is not None and self._use_disk and (chosen := self._with_part_of(checkpoint)):
             source, step, outer_step = "checkpoint", checkpoint.step, checkpoint.outer_step
             origin, self._furthest = Origin(step=step), max(record.furthest for record in self._records)
             self._ledger.add(checkpoint.ledger)
@@ -125,6 +129,8 @@ class Restart:
             return False
         for record in self._records:
             record.outer_step = min(record.outer_step, outer_step)
+            if not (self.single or origin.from_copy):  # or all failures of a long replay would count as consecutive
+                record.furthest = min(record.furthest, step)
             if record not in chosen or not origin.from_copy:
                 record.copies.location = None  # it may belong to outer steps that are now repeated
         for record in chosen:

@@ -189,9 +189,12 @@ def _action(schedule: Schedule, in_a_row: int) -> Action:
 
 def _failures_in_a_row(cluster: Cluster, replica: int) -> Iterator[tuple[float, ReplicaFailed, int]]:
     in_a_row = furthest = 0
-    lost = False
+    lost, wanted = False, cluster.schedule.num_replicas
     for logged in cluster.log:
+        wanted = logged.event.to_replicas if isinstance(logged.event, Scaled) else wanted
         match logged.event:
+            case Restarted() as event if wanted > 1:
+                furthest = min(furthest, event.step)
             case ReplicaLost() as event if event.replica == replica:
                 lost = True
             case Scaled() as event if replica < event.to_replicas and (lost or replica >= event.from_replicas):

@@ -50,8 +50,11 @@ def _newest_state():
     choose = Restart._choose
 
     async def choose_a_copy(self, stopped):
-        self._use_disk = self._use_disk and not self._newest_copies()
-        return await choose(self, stopped)
+        checkpoints, self._checkpoints = self._checkpoints, None if self._newest_copies() else self._checkpoints
+        try:
+            return await choose(self, stopped)
+        finally:
+            self._checkpoints = checkpoints
 
     Restart._choose = choose_a_copy
 

@@ -7,7 +7,7 @@ from monarch_titan.control.copies import CopyLocation, StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import CopyKept, ReplicaFailed, Restarted, RunEnding, ShardOpened, TrainerFinished
 from monarch_titan.control.requests import Refused
-from tests.unit.control.harness import Saved, fail, policy, settle, train
+from tests.unit.control.harness import RESPAWN, Saved, fail, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())
 MAJORITY = {"replicas_needed": lambda replicas: replicas // 2 + 1}
@@ -77,6 +77,27 @@ def test_all_queue_again_and_continue_from_the_checkpoint_when_their_hosts_are_l
     run = train(scenario, checkpoints=Saved(ledger=ledger))
     assert run.reason is None and sources(run) == [20] * 3 and len(run.hosts) == 12
     assert run[1].launch.positions[1][0][20] == "saved"
+
+
+def test_run_that_may_not_return_to_its_checkpoint_does_not_return_to_an_older_copy_either():
+    async def scenario(run):
+        copy(run[0], 5)
+        await fail(run, 0)
+        run[1].fail("NaN", state_fault=StateFault.DIVERGED)
+
+    run = train(scenario, checkpoints=Saved(), **TWO)
+    assert run.reason.endswith("left to heal from: NaN") and not run.events(Restarted)
+
+
+def test_outer_steps_that_are_repeated_after_a_return_reset_the_failure_count():
+    async def scenario(run):
+        for replica in range(2):
+            run[replica].commit(9)
+        await fail_all(run)
+        run[1].commit(2)
+        await fail(run, 1)
+
+    assert train(scenario, checkpoints=Saved(), policy=policy(max_failures=2), **TWO).actions(1).count(RESPAWN) == 2
 
 
 def test_error_that_all_repeat_ends_the_run_after_one_return_to_the_checkpoint():
