@@ -17,6 +17,7 @@ replicas, so it distinguishes parts written by different runs.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import itertools
@@ -66,6 +67,8 @@ class RankManifest:
     """Name -> size in bytes and SHA-256."""
     members: int = 0
     """Number of replicas expected to save a part; 0 if unknown."""
+    within_window: bool = False
+    """Whether training ended before the outer step, so that the parameters are this replica's own."""
 
     @classmethod
     def of(cls, folder: Path, names: Sequence[str], **values: int | str) -> RankManifest:
@@ -75,7 +78,10 @@ class RankManifest:
 
     def write(self, folder: Path) -> None:
         """Write the manifest atomically."""
-        write_atomically(manifest_path(folder, self.rank), json.dumps(dataclasses.asdict(self)))
+        fields = dataclasses.asdict(self)
+        if not self.within_window:
+            del fields["within_window"]  # 0.1.0 rejects a manifest with this key
+        write_atomically(manifest_path(folder, self.rank), json.dumps(fields))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -185,14 +191,18 @@ def newest(
 def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
     """Return one replica's folder of the step that ``newest`` selects, and the reasons for skipping newer steps.
 
-    Only that replica's files are read, because all replicas hold the same weights.
+    Only that replica's files are read, because all replicas hold the same weights. Steps within a window, where
+    they do not, are skipped.
     """
     corrupt: dict[Path, CheckpointCorrupt] = {}
 
     def manifests_of(part: Path) -> list[RankManifest]:
         if part in corrupt:
             raise corrupt[part]
-        return _verified(part, read=False)
+        manifests = _verified(part, read=False)
+        if manifests[0].within_window:
+            raise CheckpointCorrupt("it was saved within a window; continue the run to average the replicas")
+        return manifests
 
     while (point := newest(folders, step, manifests_of=manifests_of)).step:
         part = step_folder(folders[point.replicas[0]], point.step)
@@ -306,6 +316,14 @@ def saved_step(run: Path) -> int:
     manifests = run.glob(f"replica_*/**/step-*/{manifest_path(Path(), 0)}")
     steps = [manifest.parent for manifest in manifests if not ASIDE.search(manifest.parents[1].name)]
     return max((int(match[1]) for step in steps if (match := STEP.fullmatch(step.name))), default=0)
+
+
+def is_within_window(run: Path, step: int) -> bool:
+    """Return whether a run has saved this step before its outer step."""
+    with contextlib.suppress(CheckpointCorrupt):
+        parts = (manifest.parent for manifest in run.glob(f"replica_*/**/step-{step}/{manifest_path(Path(), 0)}"))
+        return any(read_manifest(part, 0).within_window for part in parts if not ASIDE.search(part.parent.name))
+    return False
 
 
 def checkpoint_steps(folders: Iterable[Path], since: float = 0.0) -> list[int]:

@@ -27,21 +27,28 @@ class CommittedTokens:
         self._windows: dict[int, _Window] = {}
         self._failed: dict[int, _Window] = {}
         self._commits_every_step = False
+        self._furthest = self._repeated = 0
+        """The last committed step, and the last one that a restart of all replicas has undone. Each counts once."""
 
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.RunStarted():
                 self.total, self._windows, self._failed = 0, {}, {}
+                self._furthest = self._repeated = 0
                 self._commits_every_step = event.method == "none"  # gradients are averaged in the step itself
-            case events.Step():
+            case events.Restarted():
+                self._repeated = self._furthest if self._furthest > event.step else self._repeated
+            case events.Step() if event.step > self._repeated:
                 window = self._windows.setdefault(event.replica, _Window())
                 if self._commits_every_step or (event.step <= window.ended and window.contributed):
                     self.total += event.tokens
+                    self._furthest = max(self._furthest, event.step)
                 elif event.step > window.ended:
                     window.tokens[event.step] = event.tokens
             case events.OuterStep(committed=True):
                 window = self._windows.get(event.replica, _Window())
                 self.total += sum(window.tokens.values()) if event.contributed else 0
+                self._furthest = max(self._furthest, event.step)
                 self._windows[event.replica] = _Window(ended=event.step, contributed=event.contributed)
             case events.ReplicaFailed():
                 if event.replica in self._windows:

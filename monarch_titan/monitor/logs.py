@@ -133,13 +133,13 @@ class _Steps:
     def __init__(self) -> None:
         self._ended: dict[int, list[tuple[float, int]]] = defaultdict(list)
         self._first = 0
-        """The step that the run started or continued from."""
+        """The step that the run started, continued or restarted from."""
 
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.RunStarted():
                 self._first = 0
-            case events.Resumed():
+            case events.Resumed() | events.Restarted():
                 self._first = event.step
             case events.ReplicaStarted():
                 self._ended[event.replica].append((event.time, self._first))

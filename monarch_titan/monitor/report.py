@@ -15,7 +15,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from monarch_titan.control.checkpoints import saved_step
+from monarch_titan.control.checkpoints import is_within_window, saved_step
 from monarch_titan.monitor.summary import Failure, ReplicaSummary, RunSummary, first_line, loss_text, plural
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 
@@ -174,15 +174,17 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
     if summary.data_ended:
         console.print(f"All data is trained. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
     elif saved:
-        if (command := continue_command(run_dir, saved, summary)) is None:
-            more = ", with more training.steps" if saved >= summary.steps else ""
+        unfinished = is_within_window(run_dir, saved)  # the outer step of that window remains, even after the last step
+        if (command := continue_command(run_dir, saved - unfinished, summary)) is None:
+            more = ", with more training.steps" if saved - unfinished >= summary.steps else ""
             console.print(f"Saved at step {saved}. To continue, start the same Python program again{more}")
         else:
             console.print(f"Saved at step {saved}. To continue:")
             console.print(Text(command, style="bold"), soft_wrap=True)
             if (run_dir / "hosts").is_dir():
                 console.print("If the controller ran in a job, put any such options in your file and resubmit the job.")
-            console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
+            if not unfinished:
+                console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")
     else:

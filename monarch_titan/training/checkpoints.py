@@ -125,6 +125,11 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """Whether a peer's state will replace our own."""
         return self.trainer.manager is not None and self.trainer.manager.must_heal
 
+    @property
+    def _has_local_steps(self) -> bool:
+        """Whether the parameters are this replica's own, as within a window."""
+        return self.trainer.membership is not None and self.trainer.membership.sync.has_local_steps
+
     def resume_random(self, state: bytes) -> None:
         """Set the random state that applies once the next data iterator is created."""
         self._random = state
@@ -178,7 +183,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return False
         folder = step_folder(Path(self.folder), curr_step)
         manifest_path(folder, dist.get_rank()).unlink(missing_ok=True)
-        write_manifest = self._manifest_writer(folder, curr_step)
+        write_manifest = self._manifest_writer(folder, curr_step, within_window=last_step and self._has_local_steps)
         save = functools.partial(super()._save, curr_step, last_step)
         if not self._write(curr_step, save, folder, last=last_step):
             return False
@@ -217,9 +222,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
         The checkpoint is already complete, so ``monarch-titan export`` can finish the job after an interruption.
         """
-        membership = self.trainer.membership
-        if not self.last_save_model_only or (membership is not None and membership.sync.has_local_steps):
-            return  # within a window, the parameters are this replica's own
+        if not self.last_save_model_only or self._has_local_steps:
+            return
         models = Path(self._context.dump_folder) / MODELS
         if self.last_save_in_hf:
             trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
@@ -259,7 +263,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return error.strerror
         return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
-    def _manifest_writer(self, folder: Path, step: int) -> Callable[[], None]:
+    def _manifest_writer(self, folder: Path, step: int, *, within_window: bool) -> Callable[[], None]:
         """Capture the current state, and return a function that writes this rank's manifest after the save."""
         membership, replicas = self.trainer.membership, self.trainer.config.monarch.shards
         rank, ranks = dist.get_rank(), dist.get_world_size()
@@ -276,7 +280,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
                 names.append(write_options(folder, self.trainer.recorded_options))
             manifest = RankManifest.of(
                 *(folder, names), rank=rank, ranks=ranks, replicas=replicas, outer_step=outer_step, state=state,
-                batches=batches, members=members,
+                batches=batches, members=members, within_window=within_window,
             )  # fmt: skip
             manifest.write(folder)
 
