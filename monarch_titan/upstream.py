@@ -22,6 +22,7 @@ import socket
 import sys
 import tempfile
 import types
+import zlib
 from collections.abc import Callable, Generator, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -247,7 +248,8 @@ class QuorumClient:
     The lighthouse of TorchFT 0.2 counts quorums from 1 after each start, and managers reconfigure their process
     group only when the id changes, under a store prefix made of the id: after a restart an old group could pass for
     the new one. The controller announces each restart (``lighthouse_attempt``) before the new lighthouse exists, so
-    that all ranks of all replicas shift the ids of the same quorum by the same amount.
+    that all ranks of all replicas shift the ids of the same quorum by the same amount. The announcement can overtake
+    the old lighthouse's last answer, so the id that the manager gets (``group_id``) also depends on the members.
 
     Args:
         formed: called with the names of a quorum's replicas before the manager connects to them. The manager does
@@ -260,7 +262,7 @@ class QuorumClient:
         self, manager: torchft.Manager, lighthouse_attempt: Callable[[], int], formed: Callable[[list[str]], None]
     ) -> None:
         self._attempt, self._formed = lighthouse_attempt, formed
-        self.quorum_id = 0
+        self.quorum_id = self.group_id = 0
         self.heal = False
         self._client = manager._client
         manager._client = self  # type: ignore[assignment]
@@ -270,8 +272,9 @@ class QuorumClient:
         names = [name for name in dir(result) if not name.startswith("_")]
         quorum = types.SimpleNamespace(**{name: getattr(result, name) for name in names})
         # Read the attempt only now: the lighthouse may have restarted during the request.
-        quorum.quorum_id += self._attempt() * self.IDS_PER_LIGHTHOUSE
-        self.quorum_id, self.heal = quorum.quorum_id, quorum.heal
+        self.quorum_id, self.heal = quorum.quorum_id + self._attempt() * self.IDS_PER_LIGHTHOUSE, quorum.heal
+        members = zlib.crc32(" ".join(quorum.replica_ids).encode()) % 2**24
+        self.group_id = quorum.quorum_id = self.quorum_id * 2**24 + members
         # TorchFT appends a unique suffix to each name.
         self._formed([replica_id.partition(":")[0] for replica_id in quorum.replica_ids])
         return quorum

@@ -149,7 +149,7 @@ class ReplicaManager(torchft.Manager):
 
     def _on_formed(self, members: list[str]) -> None:
         self.context.members.enter(members)
-        self._member_names, self.server.quorum_id = members, self.client.quorum_id
+        self._member_names, self.server.quorum_id = members, self.client.group_id
         self.members = [int(member.rpartition("_")[2]) for member in members]
         self.server.source.update(activity=Activity.EXCHANGING)
 

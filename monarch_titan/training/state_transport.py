@@ -14,6 +14,7 @@ import secrets
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -43,6 +44,8 @@ TRIES = 3
 """Attempts to fetch a chunk with a correct checksum."""
 POLL_SECONDS = 0.02
 """Polling interval until the peer serves its state."""
+PAST_QUORUMS = 16
+"""Quorums whose late healers are told at once that their state is gone. Earlier ones time out."""
 CHECKSUM_BYTES = xxhash.xxh3_64().digest_size
 """Size of the xxh3 checksum that ends each response."""
 
@@ -79,8 +82,8 @@ class StateServer(CheckpointTransport[Any]):
         self._served: ServedState | None = None
         self.quorum_id = 0
         """The quorum whose members now heal from each other."""
-        self._newest = -1
-        """The last quorum whose state was served."""
+        self._past: deque[int] = deque(maxlen=PAST_QUORUMS)
+        """The last quorums whose state was served."""
         # A connection keeps the state that it reads alive, even after training has continued.
         self._held: weakref.WeakValueDictionary[_Key, ServedState] = weakref.WeakValueDictionary()
         self._server = _Server(hostname, self._handler(timeout))
@@ -99,7 +102,7 @@ class StateServer(CheckpointTransport[Any]):
         state = StateBytes(state_dict)
         state.copy_tensors()
         self._served = self._held[_Key("quorum", self.quorum_id)] = ServedState(self.quorum_id, state)
-        self._newest = self.quorum_id
+        self._past.append(self.quorum_id)
 
     def disallow_checkpoint(self) -> None:
         """Stop serving the state. It is freed when its current readers have finished."""
@@ -140,7 +143,7 @@ class StateServer(CheckpointTransport[Any]):
     def _is_gone(self, key: _Key, snapshot: ServedState | None) -> bool:
         """Return whether a state that is not ready will never be."""
         if key.kind == "quorum":
-            return key.number <= self._newest and key not in self._held
+            return key.number in self._past and key not in self._held
         return snapshot is None or snapshot.cancelled or self.source.at_end()
 
     def _handler(self, limit: timedelta) -> type[BaseHTTPRequestHandler]:

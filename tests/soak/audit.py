@@ -42,7 +42,7 @@ class Audit(mt.Callback):
 
     def note(self, kind, **values):
         context = self.trainer.context
-        quorum = f"{context.lighthouse} {self.trainer.manager.client.quorum_id}"
+        quorum = f"{context.lighthouse} {self.trainer.manager.client.group_id}"
         line = {"kind": kind, "time": time.time(), "quorum": quorum, **context.ids(), **values}
         with (self._folder / "audit.jsonl").open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")

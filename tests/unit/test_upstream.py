@@ -665,8 +665,9 @@ def test_quorum_client_tells_the_quorums_of_two_lighthouses_apart():
         return lambda manager: clients.append(upstream.QuorumClient(manager, lambda: attempt, formed.append))
 
     results = [first_quorum(wrap(attempt)) for attempt in (0, 1)]
-    assert results[1].quorum_id - results[0].quorum_id == upstream.QuorumClient.IDS_PER_LIGHTHOUSE
-    assert [client.quorum_id for client in clients] == [result.quorum_id for result in results]
+    assert clients[1].quorum_id - clients[0].quorum_id == upstream.QuorumClient.IDS_PER_LIGHTHOUSE
+    assert [client.group_id for client in clients] == [result.quorum_id for result in results]
+    assert clients[0].group_id != clients[1].group_id
     assert formed == [["replica_0"]] * 2
     # The rest of the answer is as TorchFT gave it, with nothing missing that its manager reads.
     plain = first_quorum(lambda manager: None)
@@ -689,10 +690,17 @@ def test_quorum_client_asks_for_the_attempt_after_the_answer():
     formed = []
     client = upstream.QuorumClient(manager, lambda: attempt, formed.extend)
     assert manager._client is client
-    assert client._quorum(step=0).quorum_id == client.quorum_id == 2_000_007
+    assert client._quorum(step=0).quorum_id == client.group_id and client.quorum_id == 2_000_007
     assert client.heal
     assert formed == ["attempt_0_replica_1", "attempt_2_replica_0"]
     assert client.should_commit() == "vote"
+
+
+def test_quorums_with_one_id_and_different_members_get_different_groups():
+    """The old lighthouse's last answer is read after its successor's announcement, and both count from 1."""
+    answers = [SimpleNamespace(quorum_id=1, heal=False, replica_ids=members) for members in (["a"], ["a", "b"])]
+    client = upstream.QuorumClient(SimpleNamespace(_client=SimpleNamespace(_quorum=answers.pop)), lambda: 6, print)
+    assert client._quorum().quorum_id != client._quorum().quorum_id
 
 
 def test_owner_is_what_a_configuration_builds():
