@@ -295,8 +295,7 @@ class OuterSync:
         """Cover all fragments: before its turn, a wrong one could reach a checkpoint or a healing peer."""
         (step, momentum), checksums = self._planned_end(), [part.checksum() for part in self.fragments]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
-        before = (part.committed_checksum for part in self.fragments)
-        changed = any(then not in (None, now) for then, now in zip(before, checksums, strict=True))
+        changed = checksums != [part.committed_checksum for part in self.fragments]
         self._comparison.write(part, step=step, settings=settings, checksum=sum(checksums), changed=changed)
 
     def _finish(self) -> None:
@@ -371,6 +370,7 @@ class OuterSync:
             counts = [(self._steps, 0)] * len(self.fragments)
         for fragment, (steps, skipped) in zip(self.fragments, counts, strict=True):
             fragment.steps, fragment.skipped = steps, skipped
+            fragment.committed_checksum = fragment.checksum()
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""

@@ -46,8 +46,8 @@ class Fragment:
         """Those of ``steps`` that this replica has not trained."""
         self.residual: torch.Tensor | None = None
         """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
-        self.committed_checksum: int | None = None
-        """The result of ``checksum`` right after the last outer step, unless a checkpoint was loaded since."""
+        self.committed_checksum = self.checksum()
+        """The result of ``checksum`` right after the last outer step, or at the start of this run."""
 
     @property
     def weight(self) -> float:

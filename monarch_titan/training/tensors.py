@@ -107,7 +107,7 @@ def quick_checksum(tensors: Iterable[torch.Tensor]) -> int:
     Any change of one element changes it. Unlike ``digest``, it misses elements that swap places within a tensor. All
     tensors must be on one device.
     """
-    shards = [local(tensor) for tensor in tensors]
+    shards = [local(tensor) for tensor in tensors if not tensor.is_meta]
     sums = [shard.view(bits := INTEGERS[shard.element_size()]).sum(dtype=bits).long() for shard in shards]
     return xxhash.xxh3_64_intdigest(repr(torch.stack(sums).tolist()).encode()) if sums else 0
 

@@ -915,3 +915,11 @@ def test_members_that_differ_notice_it_before_they_commit(spoil, what, changed):
     (members,) = raised.value.args
     assert difference(members) == what and [each.changed for each in members.values()] == [False, changed]
     assert [replica.manager.step for replica in pair] == [1, 1]
+
+
+def test_member_whose_state_has_changed_before_the_first_outer_step_is_known():
+    pair = replicas(2)
+    pair[1].sync.fragments[0].globals[0].add_(1e-6)
+    with pytest.raises(Differ) as raised:
+        outer_step(pair, [0.5, 0.0])
+    assert [each.changed for each in raised.value.args[0].values()] == [False, True]
