@@ -13,6 +13,7 @@ from monarch_titan.control.checkpoints import (
     is_model,
     ledger,
     newest,
+    newest_unread,
     newest_worth_keeping,
     set_aside,
     step_folder,
@@ -121,6 +122,10 @@ class RunCheckpoints:
     async def last_step(self) -> int:
         steps = await run_in_thread(lambda: checkpoint_steps(self._folders, since=self._began))
         return max([self.first.step, *steps])
+
+    async def newest_unread(self) -> Checkpoint:
+        point = await run_in_thread(lambda: newest_unread(self._folders, self._began))
+        return Checkpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas)
 
     async def newest(self) -> Checkpoint:
         return await run_in_thread(self._newest)

@@ -188,6 +188,11 @@ def newest(
     return partial or ResumePoint(ignored=ignored)
 
 
+def newest_unread(folders: Sequence[Path], since: float) -> ResumePoint:
+    """Return the result of ``newest``, judging each file by its size alone."""
+    return newest(folders, since=since, manifests_of=lambda part: _verified(part, read=False))
+
+
 def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
     """Return one replica's folder of the step that ``newest`` selects, and the reasons for skipping newer steps.
 

@@ -213,6 +213,8 @@ class Controller:
         if isinstance(report, OuterStepCommitted):
             for late in (each for each in self._records if each.queued):
                 late.attempt.begin_with(None)
+            for peer in self._records:
+                peer.attempt.passed = peer is not record
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
         if isinstance(report, MembersDiffer):

@@ -39,7 +39,7 @@ class Attempt:
     launched: bool = False
     """Whether its processes have been told where their state comes from."""
     recalled: bool = False
-    """Whether it has to start again, because no replica is left that it could heal from."""
+    """Whether it has to start again, because all replicas return to a saved state."""
     forced_failure: Failure | None = None
     """Reason for the controller to stop the attempt although it still runs."""
     dismissed: bool = False
@@ -52,6 +52,8 @@ class Attempt:
     """Ranks that wait for a quorum."""
     behind: bool = False
     """Whether it has no state yet and has requested a quorum to heal in."""
+    passed: bool = False
+    """Whether another replica has committed an outer step since this attempt was last in a quorum."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
     addresses: dict[int, str] = field(default_factory=dict)
@@ -155,6 +157,7 @@ class ReplicaRecord:
                 attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():
                 attempt.asking.discard(report.rank)
+                attempt.passed = False
                 # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
                     attempt.with_state.add(report.rank)

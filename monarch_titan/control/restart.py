@@ -1,4 +1,4 @@
-"""The restart of all replicas from the newest saved state, when none of them has a state any more.
+"""The restart of all replicas from the newest saved state, when none of them has a state that is new enough.
 
 The candidates are the copies in host memory of every replica, and the newest checkpoint. Replicas that have a part of
 the chosen state load it, and the others heal from them.
@@ -19,7 +19,7 @@ from monarch_titan.control.tasks import ConditionSignal
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Checkpoint:
-    """A verified checkpoint. Step 0 stands for the initial state, which every replica can build."""
+    """A checkpoint. Step 0 stands for the initial state, which every replica can build."""
 
     step: int = 0
     outer_step: int = 0
@@ -34,6 +34,9 @@ class Checkpoints(Protocol):
 
     async def last_step(self) -> int:
         """Return the newest step that any replica has saved, without reading its files; 0 if there is none."""
+
+    async def newest_unread(self) -> Checkpoint:
+        """Return the newest checkpoint that this run has written, by its manifests alone and without its ledger."""
 
     async def newest(self) -> Checkpoint:
         """Return the checkpoint that a new run would continue from. This reads all of its files."""
@@ -99,9 +102,9 @@ class Restart:
     async def keep(self) -> None:
         """Restart the replicas whenever that is needed. Returns if there is no state to restart from."""
         while True:
-            await self._changes.until(lambda: self.needed)
+            await self._until_state_is_lost()
             stopped = [record for record in self._records if record.attempt.launched]
-            for record in stopped:  # they wait for a peer's state, and take no orders meanwhile
+            for record in stopped:  # one that waits for a peer's state takes no orders
                 record.attempt.recalled = True
             self._changes.notify()
             await self._changes.until(lambda: not any(record.attempt.launched for record in self._records))
@@ -109,6 +112,28 @@ class Restart:
                 return
             self._hosts_failed = False
             self._changes.notify()
+
+    async def _until_state_is_lost(self) -> None:
+        """Wait until no replica has a state, or all states are older than a checkpoint that can be loaded."""
+        checked = None
+        while True:
+            await self._changes.until(lambda old=checked: self.needed or self._setback() not in (None, old))
+            if self.needed:
+                return
+            if (checked := self._setback()) is not None and self._checkpoints is not None:
+                saved = await self._checkpoints.newest_unread()
+                owners = self._with_part_of(saved)
+                newer = saved.outer_step > checked[0] and not any(record.has_state for record in owners)
+                if owners and newer and self._setback() == checked:
+                    return
+
+    def _setback(self) -> tuple[int, int] | None:
+        """Return the newest outer step of a state and that of the run, if all replicas that took the latter failed."""
+        live = [record for record in self._records if record.has_state]
+        if not (live and self._use_disk and all(record.attempt.passed for record in live)):
+            return None
+        kept, reached = (max(record.outer_step for record in each) for each in (live, self._records))
+        return (kept, reached) if kept < reached else None
 
     async def _choose(self, stopped: list[int]) -> bool:
         """Give the newest saved state to the replicas that have a part of it. Returns whether there is one."""

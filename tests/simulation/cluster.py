@@ -121,6 +121,11 @@ class Cluster:
     async def last_step(self) -> int:
         return self._checkpoint().step
 
+    async def newest_unread(self) -> Checkpoint:
+        parts = self.world.disk.newest(self.schedule.replicas)
+        step = max((part.windows_trained for part in parts.values()), default=0)
+        return Checkpoint(step=step, outer_step=step, replicas=list(parts))
+
     async def newest(self) -> Checkpoint:
         self.parts = self.world.disk.newest(self.schedule.replicas)
         return self._checkpoint()

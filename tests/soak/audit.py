@@ -72,7 +72,10 @@ class Audit(mt.Callback):
         seen = self.trainer.membership.seen
         self._before = {"parent": seen.lineage, "before": list(seen.counts)}
         self._owned = seen.readers.of(seen.replica)
-        self._offered = [sample for sample in self.samples if sample[0] in [-1, *self._owned]]
+        # With a sync delay, the last samples of another shard count when the replica returns to that shard.
+        delay = self.trainer.config.fault_tolerance.fragment_sync_delay
+        sent = {self.trainer.membership.batches.present.shard} & {*self._owned} if delay else self._owned
+        self._offered = [sample for sample in self.samples if sample[0] in [-1, *sent]]
         self.note("offer", parent=seen.lineage, samples=self._offered)
 
     def commit(self):

@@ -376,6 +376,9 @@ class Saved:
     async def last_step(self) -> int:
         return self.checkpoint.step
 
+    async def newest_unread(self) -> Checkpoint:
+        return self.checkpoint
+
     async def newest(self) -> Checkpoint:
         self.verified += 1
         return self.checkpoint

@@ -5,7 +5,15 @@ import pytest
 from monarch_titan.control.contracts import PeerGone
 from monarch_titan.control.copies import CopyLocation, StateFault
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.events import CopyKept, ReplicaFailed, Restarted, RunEnding, ShardOpened, TrainerFinished
+from monarch_titan.control.events import (
+    CopyKept,
+    QuorumFormed,
+    ReplicaFailed,
+    Restarted,
+    RunEnding,
+    ShardOpened,
+    TrainerFinished,
+)
 from monarch_titan.control.requests import Refused
 from tests.unit.control.harness import RESPAWN, Saved, fail, policy, settle, train
 
@@ -53,6 +61,23 @@ def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, 
     assert len(run.events(ReplicaFailed)) == 3, "a replica that waited to heal has not failed again"
     assert checkpoints.verified == (step == saved), "a checkpoint is read only if it is needed"
     assert run[0].launch.min_copy_step == saved and run[2].launch.copy is None
+
+
+@pytest.mark.parametrize(("saved", "healed", "restarts"), [(40, False, True), (20, False, False), (40, True, False)])
+def test_replica_that_missed_an_outer_step_does_not_take_the_run_behind_a_checkpoint(saved, healed, restarts):
+    async def scenario(run):
+        for replica in range(3):
+            run[replica].commit(1)
+        for replica in range(2):
+            run[replica].commit(2)
+        if healed:
+            run[2].report(QuorumFormed, 0, has_state=True)
+        await fail(run, 0)
+        await fail(run, 1)
+
+    run = train(scenario, checkpoints=Saved(saved, replicas=(0, 1)), **MAJORITY)
+    assert [each.step for each in run.events(Restarted)] == [40] * restarts
+    assert not restarts or (run.reason is None and sources(run) == [40, 40, "heals"])
 
 
 def test_run_continues_if_only_the_last_replica_to_fail_has_no_copy():
