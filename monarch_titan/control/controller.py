@@ -134,7 +134,8 @@ class Controller:
         )
         self._restart = Restart(self._records, checkpoints, self._ledger, self._changes, log)
         self._saves, self._free_copies = checkpoints is not None, cluster.free_copies
-        self._last_failure = ""
+        self._last_failure = "", ""
+        """The place and the cause of the last failure."""
         self._failing: str | None = None
         """Why the run fails once its healthy replicas have saved."""
         self._released = False
@@ -214,7 +215,7 @@ class Controller:
             for late in (each for each in self._records if each.queued):
                 late.attempt.begin_with(None)
             for peer in self._records:
-                peer.attempt.passed = peer is not record
+                peer.attempt.overtaken = peer is not record
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
         if isinstance(report, MembersDiffer):
@@ -260,7 +261,7 @@ class Controller:
 
     def _fail_without_state(self) -> None:
         peers = "no other replica is" if sum(each.joined for each in self._records) > 1 else "there is no other replica"
-        where, _, cause = self._last_failure.partition(": ")
+        where, cause = self._last_failure
         self._fail_with(self._failing or f"{where} failed and {peers} left to heal from: {cause}")
 
     # Replicas ------------------------------------------------------------------------------------------------------
@@ -393,7 +394,7 @@ class Controller:
             )
         )
         where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
-        self._last_failure = f"{where}: {cause}"
+        self._last_failure = where, cause
         if action is Action.GIVE_UP and record.wanted:
             record.lost = True
             self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
@@ -423,7 +424,9 @@ class Controller:
         if left >= minimum:
             return
         count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")
-        (self._save_and_fail if left else self._fail_with)(f"{count}; the last failure: {self._last_failure}")
+        where, cause = self._last_failure
+        fail = self._save_and_fail if left else self._fail_with
+        fail(f"{count}; the last failure: {where}: {cause}")
 
     # End of the run ------------------------------------------------------------------------------------------------
 

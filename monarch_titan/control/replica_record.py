@@ -52,7 +52,7 @@ class Attempt:
     """Ranks that wait for a quorum."""
     behind: bool = False
     """Whether it has no state yet and has requested a quorum to heal in."""
-    passed: bool = False
+    overtaken: bool = False
     """Whether another replica has committed an outer step since this attempt was last in a quorum."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
@@ -157,7 +157,7 @@ class ReplicaRecord:
                 attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():
                 attempt.asking.discard(report.rank)
-                attempt.passed = False
+                attempt.overtaken = False
                 # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
                     attempt.with_state.add(report.rank)

@@ -130,7 +130,7 @@ class Restart:
     def _setback(self) -> tuple[int, int] | None:
         """Return the newest outer step of a state and that of the run, if all replicas that took the latter failed."""
         live = [record for record in self._records if record.has_state]
-        if not (live and self._use_disk and all(record.attempt.passed for record in live)):
+        if not (live and self._use_disk and all(record.attempt.overtaken for record in live)):
             return None
         kept, reached = (max(record.outer_step for record in each) for each in (live, self._records))
         return (kept, reached) if kept < reached else None

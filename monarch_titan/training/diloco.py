@@ -293,9 +293,9 @@ class OuterSync:
 
     def _write_fingerprint(self, part: torch.Tensor, fragment: Fragment) -> None:
         """Cover all fragments: before its turn, a wrong one could reach a checkpoint or a healing peer."""
-        (step, momentum), checksums = self._planned_end(), [part.checksum() for part in self.fragments]
+        (step, momentum), checksums = self._planned_end(), [each.checksum() for each in self.fragments]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
-        changed = checksums != [part.committed_checksum for part in self.fragments]
+        changed = checksums != [each.committed_checksum for each in self.fragments]
         self._comparison.write(part, step=step, settings=settings, checksum=sum(checksums), changed=changed)
 
     def _finish(self) -> None:
