@@ -44,9 +44,10 @@ def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where
         run = stack.enter_context(TrainingRun(tmp_path, *options, namespace=namespace, environment=ENVIRONMENT))
         wait_for_both(run)
         os.kill(run.lighthouse_pid(), signal.SIGSTOP)
+        assert run.wait_for(LighthouseFailed, timeout=45).cause.startswith("it hung: no heartbeat for ")
+        # Not both at once: the failure of one of two replicas replaces the lighthouse, frozen or not.
         os.kill(run.started(1).actor_pid, signal.SIGSTOP)
-        lighthouse, replica = run.wait_for(LighthouseFailed, timeout=45), run.wait_for(ReplicaFailed, timeout=45)
-        assert lighthouse.cause.startswith("it hung: no heartbeat for ")
+        replica = run.wait_for(ReplicaFailed, timeout=45)
         assert replica.cause.startswith("its replica actor died: it hung: no heartbeat for ")
         if where != "spawned":  # whose restart takes long, and is the same as after any failure
             wait_for_both(run)

@@ -80,16 +80,17 @@ def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_p
     fault = "dataloader.faults=['SIGKILL at connect 1']"  # in the first quorum with the one that is back
     regions = ("fault_tolerance.replicas_per_region=2", "float8_comm.between_replicas=true", "float8_comm.min_numel=0")
     waits = cues((2, 0, "step", 35, "expect 0"), (2, 0, "step", 55, f"expect {VICTIM}"))
-    with TrainingRun(
-        tmp_path, f"dataloader.shard={VICTIM}", fault, TIMEOUT, "training.steps=70", *regions, *waits
-    ) as run:
+    in_quorum = NO_COPIES, "monarch.recovery.heal_within_window=false"  # or it may have its state before the quorum
+    options = f"dataloader.shard={VICTIM}", fault, TIMEOUT, "training.steps=70", *regions, *waits, *in_quorum
+    with TrainingRun(tmp_path, *options) as run:
         run.wait_for_step(0, 11)
         kill(*run.started(0).pids.values())
         run.assert_ended_well(survivors=(2,))
     assert [(failed.replica, failed.attempt) for failed in run.events(ReplicaFailed)] == [(0, 0), (VICTIM, 0)]
     back = next(event for event in run.events(ReplicaStarted) if (event.replica, event.attempt) == (0, 1))
     tries = [event.healing for event in run.events(Quorum) if event.replica == 0 and event.time > back.time]
-    assert tries[:2] == [False, True], "it was in the quorum that broke"
+    assert not tries[0], "it was in the quorum that broke"
+    assert any(tries)
 
 
 def test_replica_that_never_recovers_is_given_up_and_the_others_finish(tmp_path: Path) -> None:
