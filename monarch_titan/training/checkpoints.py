@@ -113,7 +113,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             marks = read_positions(folder, dist.get_rank())
             for shard, positions in marks.items():
                 self._context.positions.learn({shard: {**self._context.positions.of(shard), **positions}})
-            membership.batches.resume(marks)
+            membership.batches.resume(marks, extra.trained)
 
     @property
     def _context(self) -> ReplicaContext:
@@ -299,15 +299,18 @@ class _ExtraState:
     def __init__(self, trainer: MonarchTrainer) -> None:
         self._trainer = trainer
         self._same_ranks = self._with_data_position = True
-        self._with_ends = True
+        self._with_ends = self._with_trained = True
         self._callbacks = bool(trainer.config.monarch.callbacks)
         self.random: bytes | None = None
         """This rank's random state, as loaded."""
+        self.trained: list[int] = []
+        """``Shards.trained``, as loaded. Only checkpoints of 0.2.0 and later have it."""
 
     def expect(self, manifest: RankManifest, with_data_position: bool, names: Iterable[str]) -> None:
         """Limit ``state_dict`` to the entries to load from a checkpoint with this manifest and these keys."""
         self._with_data_position = with_data_position
         self._with_ends = f"{REPLICA}.batches.ended" in names
+        self._with_trained = f"{REPLICA}.trained" in names
         # Random state is per rank, so it is not restored if the number of ranks has changed.
         self._same_ranks = manifest.ranks == dist.get_world_size()
         self._callbacks = any(name.startswith(f"{REPLICA}.callbacks") for name in names)
@@ -324,6 +327,8 @@ class _ExtraState:
             state |= {"manager": membership.manager.state_dict(), "sync": membership.sync.state_dict()}
             if self._with_data_position:
                 state["batches"] = membership.seen.state_dict()
+                if self._with_trained:
+                    state["trained"] = membership.batches.trained()
                 if not self._with_ends:
                     state["batches"].pop("ended", None)
                 elif membership.seen.finite:
@@ -342,11 +347,13 @@ class _ExtraState:
                 if membership.seen.finite and state.get("sources") != self._sources():
                     state["batches"].pop("ended", None)  # shards that had ended may have new data
                 membership.seen.load_state_dict(state["batches"])
+                self.trained = state.get("trained", [])
                 if all(membership.seen.ended):
                     titan.facts(self._trainer.config).steps = self._trainer.step
             membership.manager.load_state_dict(state["manager"])
             membership.sync.load_state_dict(state["sync"])
-        self._same_ranks = self._with_data_position = self._with_ends = True  # later checkpoints hold everything
+        # Later checkpoints hold everything.
+        self._same_ranks = self._with_data_position = self._with_ends = self._with_trained = True
 
     def _sources(self) -> str:
         return repr(titan.facts(self._trainer.config).data.sources)

@@ -271,7 +271,9 @@ class Shards:
         self._seen, self._load, self._positions = seen, load, positions or KnownPositions()
         self._others: dict[int, Batches] = {}
         self._needs_seek: set[int] = set()
-        """Shards whose dataloader must seek to the committed position before it is read."""
+        """Shards whose dataloader must seek before it is read."""
+        self._ahead: dict[int, int] = {}
+        """Shard -> ``trained`` of a loaded state, until the shard's dataloader is there."""
 
     def __iter__(self) -> Shards:
         return self
@@ -291,10 +293,19 @@ class Shards:
         }
         return closed | {batches.shard: batches.marks for batches in (self.own, *self._others.values())}
 
+    def trained(self) -> list[int]:
+        """Return shard -> batches in this replica's weights.
+
+        A sync delay leaves batches uncommitted until the replica's next window in their shard.
+        """
+        opened = (self.own, *self._others.values())
+        drawn = self._ahead | {each.shard: each.drawn for each in opened if each.shard not in self._needs_seek}
+        return [max(count, drawn.get(shard, 0)) for shard, count in enumerate(self._seen.counts)]
+
     def rejoin(self) -> None:
         """After healing, continue this replica's shard at the position in the peer's state."""
-        self.present, own = self.own, self.own.shard
-        self._seek_to_committed(self.own)
+        self.present, own, self._ahead = self.own, self.own.shard, {}
+        self._seek(self.own)
         # Batches that we read before we own the shard again do not count.
         self._needs_seek = {*self._others, *(() if self._seen.reads(own) else (own,))}
 
@@ -305,25 +316,34 @@ class Shards:
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
         self._positions.learn({other: each.marks for other, each in self._others.items() if self._seen.ended[other]})
         self._others = {other: batches for other, batches in self._others.items() if other in owned}
+        self._ahead = {other: count for other, count in self._ahead.items() if other in owned}
         if shard != own and shard not in self._others:
             self._others[shard] = self._load(shard)
             self._needs_seek.add(shard)
         self.present = self.own if shard == own else self._others[shard]
         # Being ahead is fine: with a sync delay, training continued during the last exchange.
         if shard in self._needs_seek or self.present.drawn < counts[shard]:
-            self._seek_to_committed(self.present)
+            self._seek(self.present)
         self._needs_seek.discard(shard)
 
-    def resume(self, marks: Mapping[int, dict[int, Any]]) -> None:
-        """Return to the window in which ``marks`` were saved. The matching state must already be loaded."""
+    def resume(self, marks: Mapping[int, dict[int, Any]], trained: Sequence[int] = ()) -> None:
+        """Return to the window of a checkpoint, whose other state must already be loaded.
+
+        Args:
+            marks: the saved result of ``marks``. The last one stands in for ``trained`` if that was not saved.
+            trained: the saved result of ``trained``.
+        """
+        if trained:
+            self._ahead, self._needs_seek = dict(enumerate(trained)), {self.own.shard}
         self.begin_window()
-        self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
+        if not trained:
+            self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._seen.counts[self.present.shard]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exact position within the current window."""
-        present = self.present
-        return {"shard": present.shard, "began": present.began, "drawn": present.drawn, "marks": self.marks()}
+        window = {"shard": self.present.shard, "began": self.present.began, "drawn": self.present.drawn}
+        return window | {"marks": self.marks(), "trained": self.trained()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Return to the position of ``state_dict`` without reading a batch."""
@@ -331,11 +351,16 @@ class Shards:
             self._positions.learn({shard: self._positions.of(shard) | marks})
         shard, own = state["shard"], self.own.shard
         self._others = {} if shard == own else {shard: self._load(shard)}
-        self.present, self._needs_seek = self._others.get(shard, self.own), {own} - {shard}
+        self.present = self._others.get(shard, self.own)
+        self._needs_seek = set() if shard == own and self._seen.reads(own) else {own}
+        self._ahead = {other: count for other, count in enumerate(state["trained"]) if other != shard}
         self.present.learn(state["marks"][shard])
         self.present.seek(state["drawn"])
         self.present.began = state["began"]
 
-    def _seek_to_committed(self, batches: Batches) -> None:
-        batches.learn(self._positions.of(batches.shard))
-        batches.seek(self._seen.counts[batches.shard], lambda: self._positions.of(batches.shard))
+    def _seek(self, batches: Batches) -> None:
+        """Continue after the batches that are in the weights."""
+        shard, committed = batches.shard, self._seen.counts[batches.shard]
+        batches.learn(self._positions.of(shard))
+        batches.seek(max(committed, self._ahead.pop(shard, 0)), lambda: self._positions.of(shard))
+        batches.began = committed

@@ -258,6 +258,52 @@ def test_window_of_what_others_have_left_is_resumed_in_its_middle():
     assert (again.present.began, draw(again, 1)) == (10, [14])
 
 
+def delayed_windows(data, seen, count):
+    """Return (shard, batch) of windows of 10 batches, whose position is sent 2 batches before their end."""
+    found = []
+    for _ in range(count):
+        batches, tail = draw(data, 8), torch.zeros(seen.size)
+        position = data.present.position()
+        seen.write(tail, position.shard, position.drawn)
+        found += [(position.shard, batch) for batch in batches + draw(data, 2)]
+        seen.read(tail)
+        data.present.mark(position)
+        data.begin_window()
+    return found
+
+
+@pytest.mark.parametrize("before", range(1, 6))
+@pytest.mark.parametrize("source", ["copy", "checkpoint"])
+def test_loaded_state_continues_every_shard_after_the_batches_of_a_sync_delay(source, before):
+    seen = CommittedBatches(3, 0)
+    seen.readers.readers, seen.readers.missed = [0, 0, 0], [0, 9, 9]
+    data = shards(seen)
+    delayed_windows(data, seen, before)
+    again, loaded = data, CommittedBatches(3, 0)
+    loaded.load_state_dict(seen.state_dict())
+    for _ in range(2):  # the second time, from a replica that has not opened all its shards
+        saved = again
+        if source == "copy":
+            (again := shards(loaded)).load_state_dict(saved.state_dict())
+        else:
+            own = Batches(Numbers(), shard=0)
+            own.seek(saved.own.drawn)
+            (again := Shards(own, loaded, load, KnownPositions(saved.marks()))).resume(saved.marks(), saved.trained())
+    assert delayed_windows(again, loaded, 6) == delayed_windows(data, seen, 6)
+
+
+def test_batches_that_healing_has_undone_are_not_in_the_weights():
+    seen = CommittedBatches(3, 0)
+    seen.readers.readers, seen.readers.missed = [0, 0, 0], [0, 9, 9]
+    data = shards(seen)
+    delayed_windows(data, seen, 3)
+    (again := shards(seen)).load_state_dict(data.state_dict())
+    assert again.trained() == [10, 10, 10]
+    for each in (data, again):
+        each.rejoin()
+        assert each.trained() == [8, 8, 8]
+
+
 # Data that ends
 
 
