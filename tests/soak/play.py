@@ -29,6 +29,9 @@ SILENCE_SECONDS = 90.0
 PAUSE_SECONDS = 15.0
 """Longest pause of the peers of a victim."""
 
+LAG_SECONDS = 0.8
+"""Added to the first step of a victim that lags: longer than a window."""
+
 RUNS = 20
 """Starts of the controller, after stops and failures, by which a schedule must have ended."""
 
@@ -58,6 +61,8 @@ class Player:
         self._faults, self._skipped, self._commits = deque(schedule.faults), 0, set()
         self._awaited, self._spoiled = {}, None
         """Replica -> the attempt whose successor the peers wait for; the process that must fail before a next fault."""
+        self._lagging = set()
+        """Replicas whose next attempt lags."""
         self._data = folder / "text.jsonl"
         dice = random.Random(0)
         texts = ("".join(dice.choices("abcdefghijklmnop", k=dice.randint(20, 100))) for _ in range(schedule.documents))
@@ -112,8 +117,13 @@ class Player:
         """Strike if the next fault is due, and return the fault that the rank has to bring about itself, if any."""
         if moment is Moment.START and self._awaited.get(replica.launch.replica) is not replica:
             self._awaited.pop(replica.launch.replica, None)
+        if moment is Moment.QUORUM and replica.trains:
+            await self._pause()
         if moment is Moment.STEP:
             await self._pause()
+            if not replica.trains and replica.launch.replica in self._lagging:
+                await asyncio.sleep(LAG_SECONDS)
+                self._lagging.discard(replica.launch.replica)
             replica.trains = True
             if not self._recovering():
                 while self._faults and self._faults[0].moment in RETURNING:
@@ -176,5 +186,7 @@ class Player:
         if fault.kind in (Kind.LOSE_HOST, Kind.LOSE_ALL_HOSTS):
             self._cluster.free_copies(victim.launch.replica)
             victim.hosts.gone.set()
+        if fault.lags:
+            self._lagging.add(victim.launch.replica)
         if fault.peers_wait:
             self._awaited[victim.launch.replica] = victim

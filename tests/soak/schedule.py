@@ -72,11 +72,13 @@ class Fault:
     skip: int = 0
     peers_wait: bool = False
     """Whether the others pause until the victims have started again, as they would in a long window."""
+    lags: bool = False
+    """Whether the victims' first step after their return takes a whole window, as when they compile kernels."""
     number: int = 0
     """Chooses the second victim, or the number of replicas to scale to."""
 
     def __str__(self) -> str:
-        return f"{self.kind} at {self.moment} {self.skip + 1}" + ", peers wait" * self.peers_wait
+        return f"{self.kind} at {self.moment} {self.skip + 1}" + ", peers wait" * self.peers_wait + ", lags" * self.lags
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,9 +141,13 @@ def _faults(dice: random.Random) -> Iterator[Fault]:
         if kind in (Kind.DIVERGE, Kind.CORRUPT):
             moment = Moment.STEP
         skip = dice.randint(0, {Moment.STEP: 12, Moment.COPY: 3}.get(moment, 1))
-        yield Fault(kind=kind, moment=moment, skip=skip, peers_wait=dice.random() < 0.7, number=dice.randrange(60))
+        yield _fault(dice, kind, moment, skip)
         while dice.random() < 0.65:
             kind = dice.choice([Kind.KILL] * 8 + [Kind.KILL_TWO, Kind.KILL_ALL, Kind.LOSE_HOST])
             moment = dice.choice([*RETURNING, Moment.LOAD, Moment.QUORUM, Moment.EXCHANGE, Moment.EXCHANGE])
-            wait, number = dice.random() < 0.7, dice.randrange(60)
-            yield Fault(kind=kind, moment=moment, skip=dice.choice([0, 0, 0, 1]), peers_wait=wait, number=number)
+            yield _fault(dice, kind, moment, dice.choice([0, 0, 0, 1]))
+
+
+def _fault(dice: random.Random, kind: Kind, moment: Moment, skip: int) -> Fault:
+    peers_wait, lags = dice.random() < 0.7, dice.random() < 0.4
+    return Fault(kind=kind, moment=moment, skip=skip, peers_wait=peers_wait, lags=lags, number=dice.randrange(60))
