@@ -9,6 +9,7 @@ from monarch_titan.control.contracts import LighthouseServer
 from monarch_titan.control.events import Event, LighthouseFailed
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.control.timeouts import LAST_ANSWER_SECONDS
 from monarch_titan.errors import one_line
 
 
@@ -52,6 +53,8 @@ class Lighthouse:
                     self._log(LighthouseFailed(cause=cause))
             finally:
                 await finish_uncancelled(server.stop())
+            # A rank that heard of the next attempt before this server's last answer would give that quorum another id.
+            await asyncio.sleep(LAST_ANSWER_SECONDS)
             await self._next_attempt()
             server = await self._start_with_retries()
 

@@ -167,6 +167,9 @@ TELL_SECONDS = 5.0
 ASSIGN_SECONDS = 5.0
 """Timeout for a spare to accept the place of a failed replica."""
 
+LAST_ANSWER_SECONDS = 0.25
+"""Time for the ranks to read the last quorum of a lighthouse that has stopped, before they hear of the next one."""
+
 FAILURE_REPORT_SECONDS = 3.0
 """Wait for the controller's failure report after the connection to a peer breaks."""
 

@@ -6,7 +6,7 @@ import gc
 
 import pytest
 
-from monarch_titan.control import end_of_run, tasks
+from monarch_titan.control import end_of_run, lighthouse, tasks
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -19,6 +19,7 @@ def _frozen():
 def _at_once(monkeypatch):
     """Nothing in these tests happens by time alone: changes are looked at one by one."""
     monkeypatch.setattr(tasks, "COALESCE_SECONDS", 0.0)
+    monkeypatch.setattr(lighthouse, "LAST_ANSWER_SECONDS", 0.0)
 
 
 @pytest.fixture

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from monarch_titan.control import tasks
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed
+from monarch_titan.control.lighthouse import Lighthouse
+from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.tasks import ConditionSignal, first_result
+from tests.simulation.clock import VirtualTime
 from tests.unit.control.harness import RESPAWN, START, FakeReplica, fail, policy, settle, train
 
 
@@ -183,3 +188,28 @@ def test_lighthouse_that_cannot_be_started_again_is_tried_again():
         *["it cannot be started: OSError: address in use"] * 2,
     ]
     assert {replica.lighthouse_attempt for replica in run.replicas} == {3}
+
+
+def test_ranks_have_time_to_read_the_last_quorum_before_they_hear_of_the_next_lighthouse(monkeypatch):
+    """Otherwise two members can give that quorum different ids, and wait for each other until a timeout."""
+    monkeypatch.undo()
+    times = {}
+
+    async def scenario():
+        loop, announced = asyncio.get_running_loop(), asyncio.Event()
+
+        async def stop():
+            times["stopped"] = loop.time()
+
+        async def announce():
+            times["announced"] = loop.time()
+            announced.set()
+            await asyncio.Future()
+
+        keeper = Lighthouse(None, lambda: 0, announce, RecoveryPolicy(), ConditionSignal(), lambda _: None)
+        server = SimpleNamespace(run=lambda: asyncio.sleep(0, "it died"), stop=stop)
+        await first_result(keeper.keep(server), announced.wait())
+
+    with asyncio.Runner(loop_factory=VirtualTime) as runner:
+        runner.run(scenario())
+    assert times["announced"] - times["stopped"] >= 0.25
