@@ -117,7 +117,7 @@ class Restart:
         """Wait until no replica has a state, or all states are older than a checkpoint that can be loaded."""
         checked = None
         while True:
-            await self._changes.until(lambda old=checked: self.needed or self._setback() not in (None, old))
+            await self._changes.until(lambda old=checked: self.needed or self._setback() != old)
             if self.needed:
                 return
             if (checked := self._setback()) is not None and self._checkpoints is not None:

@@ -286,11 +286,11 @@ class Shards:
 
         Without its position a shard is replayed, which gives other samples after a change of the mixture.
         """
-        closed = {
-            shard: {count: known[count]}
-            for shard, count in enumerate(self._seen.counts)
-            if count in (known := self._positions.of(shard))
-        }
+        closed = {}
+        for shard, count in enumerate(self._seen.counts):
+            known = self._positions.of(shard)
+            if marks := {mark: known[mark] for mark in (count, self._ahead.get(shard, count)) if mark in known}:
+                closed[shard] = marks
         return closed | {batches.shard: batches.marks for batches in (self.own, *self._others.values())}
 
     def trained(self) -> list[int]:

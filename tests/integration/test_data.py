@@ -113,3 +113,16 @@ def test_replica_without_data_keeps_applying_the_gradients_of_its_peer(tmp_path:
     assert run.events(OuterStep)[-1].seen_batches == [4, 12] and run.verdict().sound
     assert Counter(event.replica for event in run.events(Step)) == {0: 2, 1: 6}
     assert len({event.global_parameters for event in run.events(ReplicaState) if event.rank == 0}) == 6
+
+
+def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_last_batch(tmp_path: Path) -> None:
+    """It takes over the other shards after 50 steps, and then reads one window of each in turn."""
+    (tmp_path / "a.jsonl").write_bytes(jsonl(documents("a", range(3000))))
+    options = ["monarch.num_replicas=1", "monarch.max_replicas=3", "dataloader.dataset_path=a.jsonl"]
+    options += ["fault_tolerance.fragment_sync_delay=2", "lr_scheduler.total_steps=240"]
+    for steps in (180, 240):
+        with TrainingRun(tmp_path, *options, f"training.steps={steps}") as run:
+            assert run.finish() == 0, run.terminal()
+    batches = [[batch for life in run.samples(shard) for batch in life] for shard in range(3)]
+    assert [len(run.samples(shard)) for shard in range(3)] == [2, 2, 2]
+    assert sum(map(len, batches)) == len({batch for shard in batches for batch in shard}) == 240

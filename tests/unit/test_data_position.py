@@ -299,6 +299,7 @@ def test_batches_that_healing_has_undone_are_not_in_the_weights():
     delayed_windows(data, seen, 3)
     (again := shards(seen)).load_state_dict(data.state_dict())
     assert again.trained() == [10, 10, 10]
+    assert again.marks()[2].keys() == {8, 10}, "a shard that is not open yet needs no replay"
     for each in (data, again):
         each.rejoin()
         assert each.trained() == [8, 8, 8]

@@ -15,6 +15,7 @@ from monarch_titan.control.events import (
     TrainerFinished,
 )
 from monarch_titan.control.requests import Refused
+from monarch_titan.control.restart import Checkpoint
 from tests.unit.control.harness import RESPAWN, Saved, fail, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())
@@ -78,6 +79,25 @@ def test_replica_that_missed_an_outer_step_does_not_take_the_run_behind_a_checkp
     run = train(scenario, checkpoints=Saved(saved, replicas=(0, 1)), **MAJORITY)
     assert [each.step for each in run.events(Restarted)] == [40] * restarts
     assert not restarts or (run.reason is None and sources(run) == [40, 40, "heals"])
+
+
+def test_second_loss_of_the_same_outer_step_finds_the_checkpoint_that_the_first_did_not_have():
+    saved = Saved(20, replicas=(0, 1, 2))
+
+    async def scenario(run):
+        for replica in range(3):
+            run[replica].commit(1)
+        for checkpoint in (saved.checkpoint, Checkpoint(step=40, outer_step=2, replicas=(0, 1))):
+            for replica in (2, 0, 1):
+                run[replica].report(QuorumFormed, 0, has_state=True)
+            await settle()
+            for replica in range(2):
+                run[replica].commit(2)
+            saved.checkpoint = checkpoint
+            await fail(run, 0)
+            await fail(run, 1)
+
+    assert [each.step for each in train(scenario, checkpoints=saved, **MAJORITY).events(Restarted)] == [40]
 
 
 def test_run_continues_if_only_the_last_replica_to_fail_has_no_copy():
