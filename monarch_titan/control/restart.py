@@ -103,15 +103,25 @@ class Restart:
         """Restart the replicas whenever that is needed. Returns if there is no state to restart from."""
         while True:
             await self._until_state_is_lost()
-            stopped = [record for record in self._records if record.attempt.launched]
-            for record in stopped:  # one that waits for a peer's state takes no orders
-                record.attempt.recalled = True
-            self._changes.notify()
-            await self._changes.until(lambda: not any(record.attempt.launched for record in self._records))
-            if not await self._choose([record.replica_id for record in stopped]):
+            if not await self._choose(await self._recall()):
                 return
             self._hosts_failed = False
             self._changes.notify()
+
+    async def _recall(self) -> list[int]:
+        """Stop all replicas, including those that are launched meanwhile, and return their numbers."""
+        stopped: set[int] = set()
+
+        def launched() -> list[ReplicaRecord]:
+            return [record for record in self._records if record.attempt.launched]
+
+        while launched():
+            for record in launched():  # one that waits for a peer's state takes no orders
+                record.attempt.recalled = True
+                stopped.add(record.replica_id)
+            self._changes.notify()
+            await self._changes.until(lambda: not launched() or not all(each.attempt.recalled for each in launched()))
+        return sorted(stopped)
 
     async def _until_state_is_lost(self) -> None:
         """Wait until no replica has a state, or all states are older than a checkpoint that can be loaded."""

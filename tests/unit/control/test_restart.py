@@ -1,5 +1,7 @@
 """What the controller does when few replicas are left, or none has a state."""
 
+import asyncio
+
 import pytest
 
 from monarch_titan.control.contracts import PeerGone
@@ -258,3 +260,29 @@ def test_interrupted_run_fails_unless_the_controller_has_asked_for_the_end(asked
 
     reason = train(scenario, **TWO).reason
     assert reason == (None if asked else "hosts that could not reach the controller stopped the run at step 13")
+
+
+@pytest.mark.parametrize("turns", range(12))
+def test_replica_that_is_launched_while_the_others_are_recalled_is_recalled_too(turns):
+    """The survivor has missed the saved outer step. The checkpoint is found around the next launch of its peer."""
+    saved, found = Saved(40, replicas=(1,)), asyncio.Event()
+
+    async def newest_unread():
+        await found.wait()
+        return saved.checkpoint
+
+    async def scenario(run):
+        for replica in range(2):
+            run[replica].commit(1)
+        (victim := run[1]).commit(2)
+        victim.may_stop.clear()
+        await fail(run, 1)
+        victim.may_stop.set()
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        found.set()
+        await settle()
+        assert [each.step for each in run.events(Restarted)] == [40]
+
+    saved.newest_unread = newest_unread
+    assert train(scenario, checkpoints=saved, **TWO).reason is None
