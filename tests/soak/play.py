@@ -145,6 +145,7 @@ class Player:
         self._strike(fault, replica, rank)
         if replica.killed:
             await replica.stopped.wait()
+            raise EOFError  # an answer could reach the process before its SIGKILL does
         return None
 
     async def _pause(self):
