@@ -104,7 +104,7 @@ def test_layout_and_error(numel, segments, format):
 def test_special_blocks(format, dtype):
     x = special_blocks(dtype)
     wire = reference.quantize_pack(x, 1, format)
-    codes, scales = reference.read_segments(wire)
+    codes, scales = reference.read_segments(wire, E4M3)
     back = reference.unpack(wire, x.numel(), torch.float32, format)
     poisoned = ~x.float().view(-1, BLOCK).isfinite().all(dim=1)
     names = [name for special in SPECIAL for name in (special, "plain")]
