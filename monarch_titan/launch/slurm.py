@@ -71,6 +71,7 @@ class Slurm:
         self._options, self._folder = options, folder
         directives = re.findall(r"^#SBATCH(.*)", options.setup, re.MULTILINE)
         arguments = " ".join([f"--gres={options.gres}", *options.arguments, *directives])
+        self._flags = " ".join(directives), " ".join(options.arguments)
         self.requests_gpus = GPU_ARGUMENT.search(arguments) is not None
         self._gpus = 0 if self.requests_gpus or options.gres.lower() == "none" else gpus
         self._unconfirmed: set[str] = set()
@@ -101,11 +102,19 @@ class Slurm:
         return output.rpartition("\n")[2]  # a site's wrapper may print a notice first
 
     async def _has_no_gpus(self, refusal: str) -> bool:
-        """Return whether SLURM does not manage GPUs, or the user has named a partition without any."""
-        if NO_SUCH_NODES not in refusal or not self._options.partition:
+        """Return whether SLURM does not manage GPUs, or the job's partition has none."""
+        if NO_SUCH_NODES not in refusal:
             return UNKNOWN_RESOURCE in refusal
-        resources = await _run("sinfo", "--noheader", "--format=%G", f"--partition={self._options.partition}")
-        return bool(resources) and "gpu" not in resources
+        lines = [line.split() for line in (await _run("sinfo", "--noheader", "--format=%P %G")).splitlines()]
+        named = self._partitions()
+        chosen = [line for line in lines if line and (line[0].rstrip("*") in named if named else "*" in line[0])]
+        return bool(chosen) and not any("gpu" in " ".join(resources) for _, *resources in chosen)
+
+    def _partitions(self) -> list[str]:
+        """Return the partitions that the user has named, with sbatch's precedence; none for the default one."""
+        directives, arguments = (re.findall(r"(?:^| )(?:--partition[= ]|-p ?)(\S+)", each) for each in self._flags)
+        named = [*directives, os.environ.get("SBATCH_PARTITION"), self._options.partition, *arguments]
+        return next((each.split(",") for each in reversed(named) if each), [])
 
     def _sbatch(self, name: str, hosts: int, exclude: Sequence[str] = ()) -> list[str]:
         options = self._options

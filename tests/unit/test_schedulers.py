@@ -249,12 +249,20 @@ def test_dry_run_prints_what_would_be_submitted(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    ("partition", "resources", "runs"), [("cpu", "(null)", True), ("a", "gpu:4", False), ("", "(null)", False)]
+    ("options", "default", "runs"),
+    [
+        ({"partition": "cpu"}, "gpu:4", True),
+        ({"partition": "cpu,gpu"}, "(null)", False),
+        ({"arguments": ["-p", "gpu"]}, "(null)", False),
+        ({"setup": "#SBATCH --partition=cpu"}, "gpu:4", True),
+        ({}, "(null)", True),
+        ({}, "gpu:4", False),
+    ],
 )
-def test_only_a_named_partition_without_gpus_trains_on_cpus(commands, tmp_path, partition, resources, runs):
-    commands("sinfo", f"echo '{resources}'")
+def test_only_a_partition_without_gpus_trains_on_cpus(commands, tmp_path, options, default, runs):
+    commands("sinfo", f"echo 'main* {default}'; echo 'cpu (null)'; echo 'gpu (null)'; echo 'gpu gpu:4'")
     commands("sbatch", f'case "$*" in *gres=gpu*) echo {slurm_module.NO_SUCH_NODES} >&2; exit 1;; esac; echo 7')
-    submit = Slurm(schedulers.Slurm(partition=partition), tmp_path, gpus=8).submit("replica0", 1, ["x"])
+    submit = Slurm(schedulers.Slurm(**options), tmp_path, gpus=8).submit("replica0", 1, ["x"])
     if runs:
         assert asyncio.run(submit) == "7"
     else:
