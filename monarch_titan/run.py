@@ -17,6 +17,8 @@ from rich.console import Console
 
 from monarch_titan import titan, upstream, versions
 from monarch_titan.config.checks import check, check_here, check_kubernetes
+from monarch_titan.config.data import RunData, list_data
+from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
 from monarch_titan.config.writer import to_toml
@@ -45,6 +47,7 @@ from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import messages, shown
 from monarch_titan.options.given import require
+from monarch_titan.titan.export import is_exportable
 from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
@@ -91,29 +94,43 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     facts = titan.facts(config)
     if facts.seed is None:
         facts.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
+    kept = keep_defaults(config)
     resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
     if config.monarch.scheduler == "local":
         set_gpu_environment()
         titan.adapt_to_device(config)
-    check(config)
+    check(config, files=False)
+    data = list_data(config)
     titan.check_weights(config)
     check_here(config)
     check_memory(config)
     if config.torchtitan.model:  # after the other checks, because a download can take hours
         titan.fetch_published(config)
         titan.check_weights(config)
+    exportable = is_exportable(config)
     folder = Path(config.dump_folder).absolute()
     folder.mkdir(parents=True, exist_ok=True)
     with terminable(), _lock_folder(folder, config.monarch.kubernetes.grace_seconds):
         with keeping_hosts(folder):
             _wait_for_previous_hosts(folder, quiet=not observers)
-            checkpoint = resume_point(config, folder)
-            if checkpoint.step:
-                saved = checkpoint_folders(config, folder)[checkpoint.replicas[0]]
-                titan.check_continued(config, step_folder(saved, checkpoint.step))
+            checkpoint = _checkpoint_to_continue(config, folder, kept)
+            data = list_data(config, checkpoint.step, data)
+            data.store(folder)
         observers = [*build_observers(config, folder), *observers]
         _write_config(resolved, folder / "config.toml")
-        return _run_with_event_log(config, folder, checkpoint, observers)
+        started = _run_started(config, folder, data, exportable=exportable)
+        return _run_with_event_log(config, started, checkpoint, data, observers)
+
+
+def _checkpoint_to_continue(config: MonarchTrainer.Config, folder: Path, notes: list[str]) -> ResumePoint:
+    """Choose the checkpoint, check the model against it, and add ``notes`` to its own. Raises ConfigError."""
+    checkpoint, folders = resume_point(config, folder), checkpoint_folders(config, folder)
+    if checkpoint.step:
+        titan.check_continued(config, step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
+    keep_first_model(config, checkpoint.step)
+    if checkpoint.step:
+        checkpoint.notes.extend([*notes, *keep_checkpoints(config, folders)])
+    return checkpoint
 
 
 def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
@@ -126,10 +143,12 @@ def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
 
 
 def planned(config: MonarchTrainer.Config) -> list[str]:
-    """Return the commands that ``train`` would submit to the scheduler. Raises ConfigError."""
+    """Print the data that ``train`` would read, and return the commands that it would submit. Raises ConfigError."""
     from monarch_titan.launch import launcher
 
-    check(config)
+    check(config, files=False)
+    for line in list_data(config).lines:
+        print(line, file=sys.stderr)
     check_here(config, create=False)
     return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
 
@@ -140,9 +159,10 @@ def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
 
     rule = "name a cluster to test (check without CONFIG tests this host)"
     require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
-    check(config)
+    check(config, files=False)
+    requirements = _host_requirements(config, list_data(config))
     check_here(config)
-    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), _host_requirements(config), report)
+    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report)
 
 
 def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
@@ -189,24 +209,25 @@ def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
 
 def _run_with_event_log(
     config: MonarchTrainer.Config,
-    folder: Path,
+    started: RunStarted,
     checkpoint: ResumePoint,
+    data: RunData,
     observers: Iterable[Callable[[Event], None]],
 ) -> RunSummary:
     """Train and log every event, ending with RunFinished whatever the outcome."""
-    summary = RunSummary()
+    summary, folder = RunSummary(), Path(started.dump_folder)
     events = EventLog(folder / "events.jsonl")
     events.react(summary)
     for observer in observers:
         events.watch(observer)
     began = time.time()
     status, reason = "failed", "internal error"
-    events(_run_started(config, folder))
+    events(started)
     if checkpoint.step or checkpoint.ignored:
         events(_resumed(checkpoint))
     try:
         with output_to(folder / "controller.log"), suspend_running_loop():
-            asyncio.run(_run(config, folder, checkpoint, events))
+            asyncio.run(_run(config, folder, checkpoint, data, events))
         status, reason = "succeeded", ""
     except KeyboardInterrupt as stop:
         status, reason = "interrupted", str(stop) or signal.SIGINT.name
@@ -224,7 +245,7 @@ def _run_with_event_log(
     return summary
 
 
-def _run_started(config: MonarchTrainer.Config, folder: Path) -> RunStarted:
+def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
     facts, ranks = titan.facts(config), config.monarch.ranks_per_replica
     return RunStarted(
         dump_folder=str(folder),
@@ -238,7 +259,8 @@ def _run_started(config: MonarchTrainer.Config, folder: Path) -> RunStarted:
         versions=_versions(),
         spares=config.monarch.spares,
         rank_tokens=facts.step_batch * facts.seq_len // ranks if facts.is_language_model else 0,
-        notes=notes(config),
+        notes=[*data.lines, *notes(config)],
+        exportable=exportable,
     )
 
 
@@ -252,7 +274,9 @@ def _resumed(checkpoint: ResumePoint) -> Resumed:
     )
 
 
-async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, events: EventLog) -> None:
+async def _run(
+    config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, data: RunData, events: EventLog
+) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
     monarch, checkpoints = config.monarch, titan.facts(config).checkpoints
     if monarch.scheduler != "local":
@@ -264,7 +288,7 @@ async def _run(config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePo
     from monarch_titan.actors.cluster import MonarchCluster
 
     async with (
-        launcher(monarch, folder, _host_requirements(config), events) as hosts,
+        launcher(monarch, folder, _host_requirements(config, data), events) as hosts,
         MonarchCluster(config, folder, hosts, events, preload=monarch.fork_server is not False) as cluster,
     ):
         injector = Injector(monarch.faults, events, hosts.signal)
@@ -331,10 +355,11 @@ async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Cont
     )
 
 
-def _host_requirements(config: MonarchTrainer.Config) -> dict[str, Any]:
+def _host_requirements(config: MonarchTrainer.Config, data: RunData) -> dict[str, Any]:
     """Return the files and package versions that remote hosts need."""
     facts = titan.facts(config)
-    paths = [facts.data.path, facts.tokenizer_folder, titan.first_weights(config)]
+    other = facts.data.path if facts.data.name != "local_text" and os.path.exists(facts.data.path or "") else None
+    paths = [*data.first_files, other, facts.tokenizer_folder, titan.first_weights(config)]
     return {"files": [str(Path(path).absolute()) for path in paths if path], "versions": _versions()}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import os
 import shutil
 import sys
@@ -11,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
+from monarch_titan import titan, upstream
 from monarch_titan.arguments import PROGRAM, add, completed, saved_steps, write_new
 from monarch_titan.control import requests
 from monarch_titan.control.checkpoints import PARTIAL
@@ -165,15 +166,17 @@ def export(options: argparse.Namespace) -> int:
     """Export a checkpoint for Hugging Face transformers."""
     from rich.console import Console
 
-    from monarch_titan.config.loader import load
+    from monarch_titan.config.earlier_starts import tokenization_of
     from monarch_titan.config.resume import checkpoint_folders
-    from monarch_titan.control.checkpoints import MODELS, checkpoint_steps, newest_part
+    from monarch_titan.config.writer import load_for_export
+    from monarch_titan.control.checkpoints import MODELS, checkpoint_steps, newest_part, read_options
 
     run, console = _run_folder(options), Console(stderr=True)
     if options.output is not None:
         _require_empty(options.output)
-    config = load(run / "config.toml")
-    from monarch_titan.titan.export import Export, require_exportable
+    with upstream.quiet_libraries():
+        config = load_for_export(run / "config.toml")
+    from monarch_titan.titan.export import INSTEAD, Export, require_exportable
 
     require_exportable(config)
     folders = checkpoint_folders(config, run)
@@ -190,8 +193,13 @@ def export(options: argparse.Namespace) -> int:
     folder = options.output or run / part.relative_to(run).parts[0] / MODELS / part.name
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
+    config.torchtitan.tokenization = tokenization_of(read_options(part))
     model = Export.of(titan.MetaModel(config).config, part, folder, dtype=options.dtype)
-    if not _write_model(model, console):
+    if options.weights_only:
+        model = dataclasses.replace(model, weights_only=True)
+    elif obstacle := model.obstacle():
+        raise ConfigError(f"the model must be one that transformers can run, got {part}, where {obstacle}. {INSTEAD}")
+    if not (_write_model(model, console) or options.weights_only):
         print(f"{PROGRAM}: transformers has no such model: {folder} has no config.json", file=sys.stderr)
     print(f"{PROGRAM}: exported {part.relative_to(run)}", file=sys.stderr)
     print(folder)
@@ -210,6 +218,8 @@ def export_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("-o", "--output", type=Path, metavar="FOLDER", help=folder)
     dtype = "data type of the weights (default: the run's checkpoint.export_dtype)"
     command.add_argument("--dtype", choices=["float32", "bfloat16", "float16"], help=dtype)
+    weights = "write no config.json, also for a model that transformers cannot run"
+    command.add_argument("--weights-only", action="store_true", help=weights)
 
 
 def _write_model(model: Export, console: Console) -> bool:

@@ -326,6 +326,12 @@ def install_loaded_positions() -> None:
     IterableDataset.load_state_dict = load_state_dict
 
 
+def as_unfinished(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a state of torchdata's dataloader from which it asks its dataset for more, even after the end."""
+    fetcher = {"fetcher_state": saved | {"fetcher_ended": False}} if (saved := state.get("fetcher_state")) else {}
+    return state | fetcher | {"_iterator_finished": False}
+
+
 def disarm_stale_timers() -> None:
     """Disarm TorchFT's timers when the operation that they guard has ended.
 

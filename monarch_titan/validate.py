@@ -42,6 +42,9 @@ class Validation:
     notes: list[str]
     """Notes on options that were applied but may not have the expected effect."""
 
+    data: list[str] = dataclasses.field(default_factory=list)
+    """The files that are read and ignored, one line for each source."""
+
     estimate: Estimate | None
     """The memory estimate; None if the model cannot be built or is not a language model."""
 
@@ -73,12 +76,12 @@ def validate_options(given: SourcedValue) -> Validation:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
     config, notes, rows = loaded.config, loaded.notes, loaded.rows + loaded.settings
-    estimate, errors = _check_and_measure(config, rows, given.source)
+    data: list[str] = []
+    estimate, errors = _check_and_measure(config, rows, given.source, data)
     rows = [_refused_by(row, errors) for row in rows]
     host_error = "" if errors else _host_error(config)
-    return Validation(
-        dialect=dialect, config=config, rows=rows, errors=errors, notes=notes, estimate=estimate, host_error=host_error
-    )
+    found = {"notes": notes, "data": data, "estimate": estimate, "host_error": host_error}
+    return Validation(dialect=dialect, config=config, rows=rows, errors=errors, **found)
 
 
 def _refused_by(row: OptionStatus, errors: list[str]) -> OptionStatus:
@@ -122,16 +125,18 @@ def _error_of(apply: Callable[[SourcedValue], object], given: SourcedValue) -> s
 
 
 def _check_and_measure(
-    config: MonarchTrainer.Config, rows: list[OptionStatus], source: str
+    config: MonarchTrainer.Config, rows: list[OptionStatus], source: str, data: list[str]
 ) -> tuple[Estimate | None, list[str]]:
-    """Check the configuration and return its estimate and its errors."""
+    """Check the configuration, add the lines about its files to ``data``, and return its estimate and its errors."""
     from monarch_titan.config.checks import check
+    from monarch_titan.config.data import list_data
     from monarch_titan.estimate.job import measure
     from monarch_titan.estimate.throughput import local_gpu
 
     try:
         with located(rows, source):
-            check(config)
+            check(config, files=False)
+            data += list_data(config).lines
             if not titan.facts(config).is_language_model:
                 return None, []
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
@@ -169,6 +174,8 @@ def print_validation(result: Validation, source: str, console: Console) -> None:
     if result.config is not None and (sync := result.config.fault_tolerance).enable:
         method = f"{sync.semi_sync_method} every {sync.sync_steps} steps"
         console.print(f"replicas sync with {'gradients in every step' if sync.semi_sync_method == 'none' else method}")
+    for line in result.data:
+        console.print(Text(line), soft_wrap=True)
     if result.estimate is not None:
         from monarch_titan.estimate.job import render
         from monarch_titan.estimate.throughput import GPUS

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 import torch
 
 from monarch_titan import titan, upstream
+from monarch_titan.config.data import list_data, local_sources
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.data.sources import check_files, check_options
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.interfaces import is_network
 from monarch_titan.launch.kubernetes import pod_template
@@ -37,6 +37,9 @@ if TYPE_CHECKING:
 CLIENTS = {"kubernetes": ("kubernetes", "kubernetes"), "skypilot": ("sky", "skypilot")}
 """The module and the pip package of each scheduler's client."""
 
+LIMITS = {"num_replicas": 4096, "max_replicas": 4096, "spares": 4096, "hosts_per_replica": 4096, "procs_per_host": 1024}
+"""Options of ``[monarch]`` and their largest values."""
+
 
 def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     """Raise ConfigError for the first option that is out of range or contradicts another.
@@ -50,7 +53,9 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     _check_fault_tolerance(config)
     titan.check_parallelism(config)
     check_float8_comm(config)
-    _check_data(config, files=files)
+    local_sources(config)
+    if files:
+        list_data(config)
 
 
 def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
@@ -77,6 +82,7 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
         _check_devices(config)
         titan.check_converters_here(config)
     titan.check_tokenizer(config)
+    titan.check_ids(config)
     if create:
         _check_dump_folder(config.dump_folder)
 
@@ -123,6 +129,9 @@ def _check_devices(config: MonarchTrainer.Config) -> None:
 def _check_monarch(config: MonarchTrainer.Config) -> None:
     monarch = config.monarch
     at_least(1, monarch, "monarch", "num_replicas", "hosts_per_replica", "procs_per_host")
+    for name, limit in LIMITS.items():
+        value = getattr(monarch, name)
+        require(value is None or value <= limit, f"monarch.{name}", f"be at most {limit}", value)
     if monarch.min_replicas is not None:
         rule = f"be between 1 and monarch.num_replicas ({monarch.num_replicas})"
         require(1 <= monarch.min_replicas <= monarch.num_replicas, "monarch.min_replicas", rule, monarch.min_replicas)
@@ -324,16 +333,3 @@ def check_kernels(config: MonarchTrainer.Config) -> None:
         compiled.check(architecture)
     except compiled.NoCodeObjects as missing:
         raise ConfigError(f"float8_comm.{paths[0]} cannot be used here: {missing}") from missing
-
-
-def _check_data(config: MonarchTrainer.Config, *, files: bool) -> None:
-    facts = titan.facts(config)
-    for dataset in filter(None, (facts.data, facts.validation_data)):
-        if dataset.name != "local_text":
-            continue
-        try:
-            check_options(dataset.path, dataset.encoding, dataset.sources)
-            if files:
-                check_files(dataset.path, dataset.encoding, dataset.sources, getattr(facts.model, "vocab_size", None))
-        except ConfigError as error:
-            raise ConfigError(str(error).replace("dataloader.", f"{dataset.section}.")) from error

@@ -88,11 +88,12 @@ def load_given(given: SourcedValue) -> Loaded:
     else:
         rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
         _check_sections(given)
+    given = _with_local_validation(_expand_home(given))
     check_keys(given)
     settings = []
     if names_model(given):
         with _located_in(given.value["torchtitan"]):
-            given = published.pinned(_expand_home(given))
+            given = published.pinned(given)
         settings = published.choose(given, build)
     base = _base_of(given)
     config = build(published.with_settings(given, settings) if settings else given, base)
@@ -132,13 +133,28 @@ def base_config(base: Base) -> MonarchTrainer.Config:
 
 def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> MonarchTrainer.Config:
     """Apply the options to ``base``, the configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
-    given = _expand_home(given)
+    given = _with_local_validation(_expand_home(given))
     config = titan.apply_options(base or _base_of(given), given)
     if _needs_checkpoints(config, given):
         return build(merge(give({"checkpoint": {"enable": True}}, given.source), given), base)
     _adjust_defaults(config, given)
     extend_collective_timeouts(config, lambda option: _lookup(given, option) is not None)
     return _with_ranks(config, given)
+
+
+def _with_local_validation(given: SourcedValue) -> SourcedValue:
+    """Select ``local_text`` for validation files whose dataset is not named. A copy of C4 stays TorchTitan's."""
+    table = _lookup(given, "validator.dataloader")
+    if table is None or not isinstance(table.value, dict) or "dataset" in table.value:
+        return given
+    path = table.value["dataset_path"].value if "dataset_path" in table.value else None
+    if isinstance(path, str) and path != "null":
+        is_c4 = os.path.isdir(os.path.join(path, "en")) or path.rstrip("/").endswith(("/c4", "c4_test"))
+    else:
+        is_c4 = "sources" not in table.value
+    if is_c4:
+        return given
+    return merge(give({"validator": {"dataloader": {"dataset": "local_text"}}}, table.source), given)
 
 
 def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bool:
@@ -243,8 +259,8 @@ def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None
     outer = "fault_tolerance.outer_optimizer"
     if adjustable(f"{outer}.nesterov", f"{outer}.momentum") and fault_tolerance.outer_optimizer.momentum == 0:
         fault_tolerance.outer_optimizer.nesterov = False
-    if _lookup(given, f"{outer}.momentum") is not None and _lookup(given, f"{outer}.ramp_momentum") is None:
-        fault_tolerance.outer_optimizer.ramp_momentum = False
+    if (ramp := _lookup(given, f"{outer}.ramp_momentum")) is not None and isinstance(ramp.value, bool):
+        fault_tolerance.outer_optimizer.ramp_momentum = ramp.value  # it is set, even if it equals the default
     fragments, delay = fault_tolerance.num_fragments, fault_tolerance.fragment_sync_delay
     leaders = ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay")
     if (

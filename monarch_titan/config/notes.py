@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream
 from monarch_titan.config.timeouts import contradictions
-from monarch_titan.data.sources import open_sources
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch import kubernetes, skypilot
 
@@ -39,7 +38,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
         *titan.published_notes(config),
         *download_notes(config),
         *dataset_notes(config),
-        *unread_file_notes(config),
+        *validation_notes(config),
         *mixture_notes(config),
         *oversubscription_notes(config),
         *gloo_notes(config),
@@ -92,15 +91,13 @@ def trace_protocol_notes(config: MonarchTrainer.Config) -> list[str]:
     return [f"{name}=grpc is not applied: spans are sent over HTTP, which collectors accept on port 4318, not 4317"]
 
 
-def unread_file_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note for each source of the training data that has token files next to its text."""
-    data = titan.facts(config).data
-    if data.name != "local_text" or not (data.path or data.sources):
+def validation_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if a run on local files would download its validation data."""
+    facts = titan.facts(config)
+    held_out = facts.validation_data
+    if held_out is None or facts.data.name != "local_text" or held_out.name != "c4_validation" or held_out.path:
         return []
-    try:
-        return [corpus.note for corpus in open_sources(data.path, data.encoding, data.sources) if corpus.note]
-    except (ConfigError, OSError):
-        return []  # the checks report it
+    return ["the validation downloads C4; to validate on your own files, set validator.dataloader.dataset_path"]
 
 
 def mixture_notes(config: MonarchTrainer.Config) -> list[str]:

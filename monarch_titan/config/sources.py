@@ -24,13 +24,16 @@ from monarch_titan.released import meant_value, new_value, renamed_keys
 COMMAND_LINE = "command line"
 EXTENDS = "extends"
 
+MAX_BASES = 128
+"""Files that a file may extend, directly or through others. A file that is reached twice counts twice."""
+
 
 def gather(path: str | os.PathLike[str], overrides: Iterable[str] = ()) -> SourcedValue:
     """Merge a file, its bases and ``key=value`` arguments, and expand environment variables.
 
     Raises ConfigError, whose message names the file and line, or the command line.
     """
-    return with_overrides(_extended(Path(path), ()), overrides)
+    return with_overrides(_extended(Path(path), (), []), overrides)
 
 
 def with_overrides(given: SourcedValue, overrides: Iterable[str]) -> SourcedValue:
@@ -61,8 +64,8 @@ def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
     return dataclasses.replace(given, value=table)
 
 
-def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
-    """Merge a file with its bases; ``above`` is the chain of files that extend it."""
+def _extended(path: Path, above: tuple[Path, ...], merged: list[Path]) -> SourcedValue:
+    """Merge a file with its bases; ``above`` is the chain of files that extend it, and ``merged`` all bases so far."""
     given = read(path)
     bases = given.value.pop(EXTENDS, None)
     if bases is None:
@@ -79,7 +82,10 @@ def _extended(path: Path, above: tuple[Path, ...]) -> SourcedValue:
             raise ConfigError(f"{item.where}: extends must not form a cycle, got {chain}.")
         if not base.is_file():
             raise ConfigError(f"{item.where}: extends must name a file next to this one, got {item.value!r}.")
-        layer = _extended(base, above)
+        merged.append(base)
+        if len(merged) > MAX_BASES:
+            raise ConfigError(f"{item.where}: extends must lead to at most {MAX_BASES} files in all, got more.")
+        layer = _extended(base, above, merged)
         under = layer if under is None else stack(under, layer)
     if under is None:
         return given

@@ -3,16 +3,33 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 import typing
+from pathlib import Path
 from typing import Any
 
 import tomlkit
 
 from monarch_titan import titan
-from monarch_titan.config.loader import base_config
+from monarch_titan.config.loader import base_config, find, load_given
+from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import expressible
 
 NO_BASE = "Made in Python: to train this file, name the configuration function that it started from in [torchtitan]."
+
+REPLACED = "was replaced in Python and differs from the one in [torchtitan]."
+
+
+def load_for_export(path: Path) -> Any:
+    """Load a run's ``config.toml`` without the components that were replaced in Python. Raises ConfigError."""
+    given = find(path)
+    comments = re.findall(rf"^# (\w+)\S* {re.escape(REPLACED)}$", path.read_text(encoding="utf-8-sig"), re.MULTILINE)
+    if "tokenizer" in comments:
+        remedy = "continue the run with its program and checkpoint.last_save_in_hf = true"
+        raise ConfigError(f"tokenizer must be one that {path} names, got one that was replaced in Python: {remedy}.")
+    ignored = {*comments} - {"checkpoint", "checkpointer"}
+    tables = {name: item for name, item in given.value.items() if name not in ignored}
+    return load_given(dataclasses.replace(given, value=tables)).config
 
 
 def to_toml(config: Any) -> str:
@@ -35,7 +52,7 @@ def to_toml(config: Any) -> str:
     if base is None:
         document.add(tomlkit.comment(NO_BASE))
     for option in replaced:
-        document.add(tomlkit.comment(f"{option} was replaced in Python and differs from the one in [torchtitan]."))
+        document.add(tomlkit.comment(f"{option} {REPLACED}"))
     # [torchtitan] is the first table. TOML requires top-level values before all tables.
     for name in sorted(content, key=lambda name: (_toml_order(content[name]), name != "torchtitan")):
         document.add(name, tomlkit.item(content[name]))

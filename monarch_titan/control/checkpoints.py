@@ -323,6 +323,13 @@ def saved_step(run: Path) -> int:
     return max((int(match[1]) for step in steps if (match := STEP.fullmatch(step.name))), default=0)
 
 
+def saved_options(run: Path, step: int | None = None) -> dict[str, Any] | None:
+    """Return the options of a step in a dump folder, by default of ``saved_step``; None if no replica has saved it."""
+    manifests = run.glob(f"replica_*/**/step-{step or saved_step(run)}/{manifest_path(Path(), 0)}")
+    parts = [manifest.parent for manifest in manifests if not ASIDE.search(manifest.parents[1].name)]
+    return next(filter(None, map(read_options, parts)), {}) if parts else None
+
+
 def is_within_window(run: Path, step: int) -> bool:
     """Return whether a run has saved this step before its outer step."""
     with contextlib.suppress(CheckpointCorrupt):

@@ -66,6 +66,8 @@ class RunStarted(Event):
     """Tokens per step and rank; 0 in older files, and for models that take no tokens."""
     notes: list[str] = field(default_factory=list)
     """Notes on options whose effect may be surprising, one line each."""
+    exportable: bool = True
+    """Whether ``monarch-titan export`` can write the model for ``transformers``; true in older files."""
 
 
 @_kind
@@ -419,6 +421,16 @@ class ReplicaSlow(Event):
     """The replica's training time for this outer step."""
     others: float
     """Median training time of its peers."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ExportRefused(Event):
+    """The final model is saved in PyTorch's format, because ``transformers`` would run another model."""
+
+    replica: int
+    step: int
+    reason: str
 
 
 @_kind

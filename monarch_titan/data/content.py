@@ -5,11 +5,13 @@ from __future__ import annotations
 import bz2
 import codecs
 import gzip
+import io
 import lzma
-import os
 import zlib
-from collections.abc import Callable, Iterator
-from typing import Any, BinaryIO
+from collections.abc import Iterator
+from typing import Any
+
+from monarch_titan.data.files import File, suffixes
 
 UTF_8 = "utf-8"
 
@@ -26,30 +28,69 @@ PART = 2**16
 """Bytes per read of a stream. A fixed size makes a damaged stream end at the same byte in every process."""
 
 
-def _open_zstd(file: BinaryIO) -> Any:
-    from pyarrow import CompressedInputStream
-
-    return CompressedInputStream(file, "zstd")
-
-
-COMPRESSIONS: dict[str, Callable[[BinaryIO], Any]] = {
-    ".bz2": bz2.open,
-    ".gz": gzip.open,
-    ".xz": lzma.open,
-    ".zst": _open_zstd,
-    ".zstd": _open_zstd,
-}
-
-
-def suffixes(name: str) -> tuple[str, str]:
-    """Return the lower-case suffixes of a file's format and of its compression, which may be empty."""
-    stem, last = os.path.splitext(name.lower())
-    return (os.path.splitext(stem)[1], last) if last in COMPRESSIONS else (last, "")
-
-
 def bom_encoding(start: bytes) -> str | None:
     """Return the encoding that a byte order mark indicates, if any."""
     return next((name for mark, name in BYTE_ORDER_MARKS.items() if start.startswith(mark)), None)
+
+
+def read_range(file: File, offset: int, size: int) -> bytes:
+    """Return ``size`` of a file's stored bytes from ``offset`` on, or fewer at the end of its listed bytes."""
+    with open(file.path, "rb") as opened:
+        opened.seek(file.start + offset)
+        return opened.read(max(0, min(size, file.size - offset)))
+
+
+class _Stored(io.RawIOBase):
+    """The stored bytes of a file. It is open only during a read, so that a reader can have thousands of sources."""
+
+    def __init__(self, file: File) -> None:
+        self._file, self.offset = file, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        content = read_range(self._file, self.offset, len(buffer))
+        buffer[: len(content)] = content
+        self.offset += len(content)
+        return len(content)
+
+
+class _Xz(io.RawIOBase):
+    """The streams of an xz file. Python's reader silently ends at the zeros that may stand between them."""
+
+    def __init__(self, file: io.BufferedReader) -> None:
+        self._file, self._decoder = file, lzma.LZMADecompressor()
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        content = b""
+        while not content:
+            stored = b""
+            if self._decoder.eof:
+                stored = self._decoder.unused_data.lstrip(b"\0")
+                while not stored and (part := self._file.read(PART)):
+                    stored = part.lstrip(b"\0")
+                if not stored:
+                    return 0
+                self._decoder = lzma.LZMADecompressor()
+            elif self._decoder.needs_input and not (stored := self._file.read(io.DEFAULT_BUFFER_SIZE)):
+                raise EOFError("the file ends before its last stream does")
+            content = self._decoder.decompress(stored, len(buffer))
+        buffer[: len(content)] = content
+        return len(content)
+
+
+def _decompressed(file: io.BufferedReader, compression: str) -> Any:
+    if compression in (".zst", ".zstd"):
+        from pyarrow import CompressedInputStream
+
+        return CompressedInputStream(file, "zstd")
+    if compression == ".xz":
+        return io.BufferedReader(_Xz(file))
+    return {".bz2": bz2.open, ".gz": gzip.open}[compression](file) if compression else file
 
 
 class Content:
@@ -59,58 +100,56 @@ class Content:
     the file system raise OSError, because skipping data for them would make the samples depend on the attempt.
     """
 
-    def __init__(self, path: str, encoding: str) -> None:
-        self._path, self._encoding = path, encoding
+    def __init__(self, file: File, encoding: str) -> None:
+        self._file, self._encoding = file, encoding
         self.damage = ""
         """The reason why the stream ended early, once a read has reached that point."""
-        with open(path, "rb") as file:
-            plain = not suffixes(path)[1] and _decoder(file.read(4), encoding) is None
-        self.size = os.path.getsize(path) if plain else None
+        self.lost = 0
+        """The stored bytes after that point."""
+        plain = not file.compressed and _decoder(read_range(file, 0, 4), encoding) is None
+        self.size = file.size if plain else None
         """Length in bytes; None for a stream."""
-        self._parts: Iterator[bytes | str] | None = None
+        self._parts: Iterator[bytes] | None = None
         self._start, self._buffer = 0, bytearray()
 
     def read(self, offset: int, size: int) -> bytes:
         """Return ``size`` bytes from ``offset`` on, or fewer at the end."""
         if self.size is not None:
-            with open(self._path, "rb") as file:
-                file.seek(offset)
-                return file.read(size)
+            return read_range(self._file, offset, size)
         if self._parts is None or offset < self._start:
-            self._parts, self._start, self._buffer = _stream(self._path, self._encoding), 0, bytearray()
+            self._parts, self._start, self._buffer = self._stream(), 0, bytearray()
         while True:
             passed = min(offset - self._start, len(self._buffer))
             del self._buffer[:passed]
             self._start += passed
             if len(self._buffer) >= size or (part := next(self._parts, None)) is None:
                 return bytes(self._buffer[:size])
-            if isinstance(part, str):
-                self.damage = part
-            else:
-                self._buffer += part
+            self._buffer += part
+
+    def _stream(self) -> Iterator[bytes]:
+        """Yield the text in parts, up to the first damage."""
+        stored, encoding, used = _Stored(self._file), self._encoding, 0
+        try:
+            stream = _decompressed(io.BufferedReader(stored, PART), suffixes(self._file.path)[1])
+            part = stream.read(PART)
+            decoder, encoding = _decoder(part, encoding), bom_encoding(part) or encoding
+            while part:
+                yield decoder.decode(part).encode() if decoder else part
+                used, part = stored.offset, stream.read(PART)
+            if decoder:
+                yield decoder.decode(b"", final=True).encode()
+            return
+        except UnicodeError:
+            self.damage = f"is not {encoding}: name its encoding in dataloader.encoding"
+        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
+            if getattr(error, "errno", None) is not None:
+                raise
+            self.damage = f"cannot be decompressed to its end: {str(error).rstrip('.')}"
+            if "too much memory" in str(error):
+                self.damage = "has a window above 128 MiB: recompress it with zstd -dc --long=31 FILE | zstd -o NEW"
+        self.lost = self._file.size - used
 
 
 def _decoder(start: bytes, encoding: str) -> codecs.IncrementalDecoder | None:
     codec = codecs.lookup(bom_encoding(start) or encoding)
     return None if codec.name in (UTF_8, "utf-8-sig") else codec.incrementaldecoder()
-
-
-def _stream(path: str, encoding: str) -> Iterator[bytes | str]:
-    """Yield the text of a file in parts. If the file is damaged, the last item is a string with the reason."""
-    decompress = COMPRESSIONS.get(suffixes(path)[1])
-    with open(path, "rb") as file:
-        try:
-            stream = decompress(file) if decompress else file
-            part = stream.read(PART)
-            decoder, encoding = _decoder(part, encoding), bom_encoding(part) or encoding
-            while part:
-                yield decoder.decode(part).encode() if decoder else part
-                part = stream.read(PART)
-            if decoder:
-                yield decoder.decode(b"", final=True).encode()
-        except UnicodeError:
-            yield f"is not {encoding}: name its encoding in dataloader.encoding"
-        except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-            if getattr(error, "errno", None) is not None:
-                raise
-            yield f"cannot be decompressed to its end: {str(error).rstrip('.')}"

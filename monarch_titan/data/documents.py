@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import codecs
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from monarch_titan.data.content import bom_encoding
+from monarch_titan.data.content import UTF_8, bom_encoding
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
     import numpy
 
 DATASET_PATH = "dataloader.dataset_path"
+
+TO_CHANGE_DATA = "to change data, set checkpoint.exclude_from_loading to ['dataloader']"
+
+LONGEST_DOCUMENT = 2**28
+"""Bytes of a line of JSON, or characters in a row of a table, above which a document is unusable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +45,30 @@ Document: TypeAlias = "str | Tokens | Unusable"
 class ReadOptions:
     """The settings for reading the files of one source."""
 
-    option: str
+    option: str = DATASET_PATH
     """The option that names the files, for messages."""
-    encoding: str
+    encoding: str = UTF_8
     dtype: str | None = None
+    text_field: str = "text"
     vocab_size: int | None = None
     eos_id: int | None = None
+    run_folder: str | None = None
+    """The run's ``dump_folder``, which is never data."""
+
+    @property
+    def held_out(self) -> bool:
+        """Whether the files are for validation."""
+        return self.option.startswith("validator.")
+
+    def beside(self, name: str) -> str:
+        """Return the full name of another option in the same table."""
+        return f"{self.option.rpartition('.')[0]}.{name}"
+
+    def field_remedy(self, fields: Collection[str]) -> str:
+        """Say what to do about rows that have these fields, and not the one with the text."""
+        if {"messages", "conversations"} & set(fields):
+            return "for chat data, see docs/fine_tuning.md"
+        return f"name the one with the text in {self.beside('text_field')}"
 
     def error(self, rule: str, value: object) -> ConfigError:
         """Return the error for a file or a source that is unusable as a whole."""
@@ -68,6 +91,10 @@ class DataFile(Protocol):
 
     blocks: int | None
     """Number of blocks; None for a stream, whose blocks must be read in order."""
+
+    @property
+    def lost(self) -> int:
+        """Stored bytes after the damage that has ended a stream."""
 
     def block(self, index: int, line: int | None = None) -> Block | None:
         """Return a block, or None after a stream's last one. ``line`` is the number of earlier lines, if known."""
@@ -96,27 +123,38 @@ def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> 
     return text
 
 
-def valid_text(text: object, where: str) -> str | Unusable:
+def too_long(where: str) -> Unusable:
+    return Unusable(where, f"is longer than the limit of {LONGEST_DOCUMENT >> 20} MiB for a document")
+
+
+def valid_text(text: object, where: str, field: str = "text") -> str | Unusable:
     """Validate the text of a document."""
     if isinstance(text, Unusable):
         return text
     if not isinstance(text, str):
-        return Unusable(where, f'has no string in "text" but {json.dumps(text, default=str)[:80]}')
+        return Unusable(where, f'has no string in "{field}" but {json.dumps(text, default=str)[:80]}')
     if not text.strip():
         return Unusable(where, "is empty", broken=False)
     # JSON can escape half of a surrogate pair, which no tokenizer can encode.
     return text.encode(errors="replace").decode()
 
 
-def parse_json_line(content: bytes, where: str) -> str | Unusable:
-    """Return the field "text" of one line of JSON."""
-    line = decode(content, "utf-8", where)
+def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | Unusable:
+    """Return the text in one line of JSON."""
+    if len(content) > LONGEST_DOCUMENT:
+        return too_long(where)
+    if content[:64].lstrip(b"\xef\xbb\xbf \t").startswith(b"[") and (len(content) > 2**20 or content.strip() == b"["):
+        return Unusable(where, "begins a JSON array: convert the file with jq -c '.[]'")
+    line, field = decode(content, "utf-8", where), options.text_field
     if isinstance(line, Unusable):
         return line
     try:
         document: Any = json.loads(line)
     except (ValueError, RecursionError):  # an integer can be too long, too
         return Unusable(where, f"is not JSON: {line.strip()[:80]!r}")
-    if not isinstance(document, dict) or "text" not in document:
-        return Unusable(where, f'is not a JSON object with a field "text": {line.strip()[:80]!r}')
-    return valid_text(document["text"], where)
+    if isinstance(document, dict) and field in document:
+        return valid_text(document[field], where, field)
+    remedy = f" ({options.field_remedy(document)})" if isinstance(document, dict) else ""
+    if isinstance(document, list) and document and all(isinstance(each, dict) for each in document):
+        remedy = " (convert a JSON array with jq -c '.[]')"
+    return Unusable(where, f'is not a JSON object with a field "{field}": {line.strip()[:80]!r}{remedy}')

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import io
 import itertools
-import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from monarch_titan.data.documents import DATASET_PATH, Block, Document, ReadOptions, parse_json_line
-from monarch_titan.data.listing import list_paths
-from monarch_titan.data.text_files import TO_CHANGE_DATA, Cursor, shard_rows, shuffled
-from monarch_titan.data.text_formats import JsonLines, Parquet, WholeText
+from monarch_titan.data.documents import TO_CHANGE_DATA, Block, Document, ReadOptions, parse_json_line
+from monarch_titan.data.files import File
+from monarch_titan.data.released_listing import indexed_files
+from monarch_titan.data.table_formats import Parquet
+from monarch_titan.data.text_files import Cursor, shard_rows, shuffled
+from monarch_titan.data.text_formats import JsonLines, WholeText
 
 BLOCK_LINES = 1024
 
@@ -24,7 +25,7 @@ BLOCK_LINES = 1024
 class _Entry(NamedTuple):
     """A block in the index: a whole text, a row group, or ``size`` bytes of JSON Lines from line ``line`` on."""
 
-    file: WholeText | Parquet | str
+    file: WholeText | Parquet | File
     documents: int
     start: int = 0
     """Number of the row group, or byte offset of the lines."""
@@ -35,47 +36,46 @@ class _Entry(NamedTuple):
 class IndexedCorpus:
     """All documents under a path, with the methods of ``Corpus``. A document's key is its position in epoch 0."""
 
-    def __init__(self, path: str | None, encoding: str) -> None:
-        self.path, self.options = path, ReadOptions(option=DATASET_PATH, encoding=encoding)
-        self._entries = [entry for file in list_paths(path, self.options) for entry in self._index(file)]
+    ambiguity, has_grown = None, False
+
+    def __init__(self, path: str | None, encoding: str, files: list[File] | None = None) -> None:
+        self.path, self.options = path, ReadOptions(encoding=encoding)
+        self._entries = [entry for file in files or indexed_files(path) for entry in self._index(file)]
         self._first = [0, *itertools.accumulate(entry.documents for entry in self._entries)]
         self.fingerprint = self._first[-1]
         """The number of documents, including unusable ones."""
 
-    def _index(self, path: str) -> Iterator[_Entry]:
-        suffix = os.path.splitext(path)[1].lower()
-        if suffix not in (".jsonl", ".md", ".parquet", ".py", ".txt") or not os.path.getsize(path):
-            return
-        if suffix == ".jsonl":
-            yield from self._index_lines(path)
-        elif suffix == ".parquet":
-            file = Parquet(path, self.options)
-            yield from (_Entry(file, rows, group) for group, rows in enumerate(file.rows))
+    def _index(self, file: File) -> Iterator[_Entry]:
+        if file.format == "jsonl":
+            yield from self._index_lines(file)
+        elif file.format == "parquet":
+            table = Parquet(file, self.options)
+            yield from (_Entry(table, rows, group) for group, rows in enumerate(table.rows))
         else:
-            yield _Entry(WholeText(path, self.options), 1)
+            yield _Entry(WholeText(file, self.options), 1)
 
-    def _index_lines(self, path: str) -> Iterator[_Entry]:
-        file, indices = JsonLines(path, self.options), itertools.count()
+    def _index_lines(self, listed: File) -> Iterator[_Entry]:
+        file, indices = JsonLines(listed, self.options), itertools.count()
         start, first, count, end = 0, 1, 0, 0
         ranges = iter(lambda: file.lines(next(indices)), None)
         for line, content in enumerate(itertools.chain.from_iterable(ranges), start=1):
             end += len(content)
             count += not content.isspace()
             if count == BLOCK_LINES:
-                yield _Entry(path, count, start, end - start, first)
+                yield _Entry(listed, count, start, end - start, first)
                 start, first, count = end, line + 1, 0
         if count:
-            yield _Entry(path, count, start, end - start, first)
+            yield _Entry(listed, count, start, end - start, first)
 
     def _block(self, entry: _Entry) -> Block:
-        if not isinstance(entry.file, str):
+        if not isinstance(entry.file, File):
             return entry.file.block(entry.start)
         file = JsonLines(entry.file, self.options)
         lines = enumerate(io.BytesIO(file.read(entry.start, entry.size)), start=entry.line)
         rows = [(content, f"{file.where} line {line}") for line, content in lines if not content.isspace()]
-        return Block(len(rows), lambda row: parse_json_line(*rows[row]))
+        return Block(len(rows), lambda row: parse_json_line(*rows[row], self.options))
 
-    def require_same(self, saved: object) -> None:
+    def continue_from(self, saved: object) -> None:
         if saved != self.fingerprint:
             rule = f"hold the {saved} documents of the checkpoint"
             raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")

@@ -24,6 +24,7 @@ shard tokenizes all documents and takes sample ``k`` if ``k % num_shards`` is it
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -34,6 +35,7 @@ import torch
 
 from monarch_titan.data.documents import Document, Tokens, Unusable
 from monarch_titan.data.indexed_corpus import IndexedCorpus
+from monarch_titan.data.long_documents import tokenize
 from monarch_titan.data.skipped_rows import CrashMarker
 from monarch_titan.data.text_files import Corpus, Cursor
 
@@ -89,10 +91,13 @@ class PackedSource:
         return dataclasses.asdict(self.cursor) | {"samples": self._samples, key: self.corpus.fingerprint}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue at a position. Raises ConfigError if the data has changed."""
+        """Continue at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
+        if not state:
+            self.cursor, self._samples = Cursor(), 0
+            return
         if "documents" in state and not isinstance(self.corpus, IndexedCorpus):
             self.corpus = IndexedCorpus(self.corpus.path, self.corpus.options.encoding)
-        self.corpus.require_same(state.get("documents", state.get("files")))
+        self.corpus.continue_from(state.get("documents", state.get("files")))
         self.cursor = Cursor(**{field.name: state.get(field.name, 0) for field in dataclasses.fields(Cursor)})
         self._samples = state["samples"]
 
@@ -102,6 +107,8 @@ class PackedSource:
 
     def samples(self, reader: Reader) -> Iterator[Sample]:
         """Yield a reader's samples, advancing the cursor past each sample first."""
+        if self.corpus.ambiguity is not None:
+            raise self.corpus.ambiguity
         if self.corpus.count(reader.num_shards) == reader.num_shards:
             yield from self._pack_documents(reader, reader.shard, reader.num_shards)
             return
@@ -169,7 +176,7 @@ class PackedSource:
             marker.note(key)
         tokens: Tokens | Unusable
         try:
-            tokens = [numpy.array(self._tokenizer.encode(text, add_bos=True, add_eos=True), dtype=numpy.int64)]
+            tokens = [tokenize(functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True), text)]
         except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
             tokens = Unusable(where, f"cannot be tokenized: {error!r}")
         if marker is not None:

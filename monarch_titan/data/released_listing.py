@@ -1,22 +1,13 @@
-"""The files that a path names, in an order that is the same on every host."""
+"""The files that version 0.1.0 read for a path. A run that it began keeps them, because its positions count them."""
 
 from __future__ import annotations
 
 import glob
 import os
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeAlias
 
-from monarch_titan.data.content import COMPRESSIONS, suffixes
-from monarch_titan.data.documents import ReadOptions
-
-NOT_STANDARD_LIBRARY = frozenset(
-    {"site-packages", "dist-packages", "test", "tests", "idlelib", "lib2to3", "__pycache__"}
-)
-
-Format: TypeAlias = Literal["text", "jsonl", "parquet", "tokens"]
+from monarch_titan.data.files import File, Format, standard_library, suffixes
 
 FORMATS: dict[str, Format] = {
     ".bin": "tokens",
@@ -29,78 +20,52 @@ FORMATS: dict[str, Format] = {
 }
 
 
-class File(NamedTuple):
-    """A file of a supported format."""
-
-    path: str
-    size: int
-    format: Format
-    compressed: bool
-
-
 def _format(path: str) -> Format | None:
     suffix, compression = suffixes(path)
     if not compression:
         return FORMATS.get(suffix)
-    kind = "jsonl" if suffix == ".json" else FORMATS.get(suffix)  # C4 and Dolma name JSON Lines .json.gz
+    kind = "jsonl" if suffix == ".json" else FORMATS.get(suffix)
     return kind if kind in ("text", "jsonl") else None
 
 
-def _walk(folder: str, skip: frozenset[str] = frozenset()) -> Iterator[str]:
-    """Yield the files below a folder by name, except hidden ones, links to folders, and folders named in ``skip``."""
+def _walk(folder: str) -> Iterator[str]:
+    """Yield the files below a folder by name, except hidden ones and those in linked folders."""
     with os.scandir(folder) as entries:
         names = sorted((entry.name, entry.is_dir()) for entry in entries if not entry.name.startswith("."))
     for name, is_folder in names:
         path = os.path.join(folder, name)
         if not is_folder:
             yield path
-        elif name not in skip and not os.path.islink(path):
-            yield from _walk(path, skip)
+        elif not os.path.islink(path):
+            yield from _walk(path)
 
 
-def list_paths(path: str | None, options: ReadOptions) -> list[str]:
-    """Return the files of any format that a file name, a folder, a pattern or a Megatron prefix stands for.
-
-    None selects the sources of the running interpreter's standard library, without its tests. Raises ConfigError if
-    the path matches nothing, and OSError if a folder cannot be read.
-    """
+def released_paths(path: str | None) -> list[str]:
+    """Return the files of any format that a file name, a folder, a pattern or a Megatron prefix stood for."""
     if path is None:
-        return [file for file in _walk(sysconfig.get_path("stdlib"), NOT_STANDARD_LIBRARY) if file.endswith(".py")]
-    if not path.strip():
-        raise options.error("name a file or a folder (without it, the standard library is read)", repr(path))
+        return list(standard_library())
     root = str(Path(path).expanduser())
     if os.path.isdir(root):
         return list(_walk(root))
     if not (_format(root) and os.path.exists(root)) and os.path.isfile(tokens := f"{root.removesuffix('.idx')}.bin"):
         return [tokens]
-    if not (matches := [root] if os.path.exists(root) else sorted(glob.glob(root, recursive=True))):
-        raise options.error("name a file or a folder that exists", repr(path))
+    matches = [root] if os.path.exists(root) else sorted(glob.glob(root, recursive=True))
     return list(dict.fromkeys(file for each in matches for file in (_walk(each) if os.path.isdir(each) else [each])))
 
 
-def find_files(path: str | None, options: ReadOptions) -> tuple[list[File], str]:
-    """Return the non-empty files to read, and a note if the path also has data that is not read.
-
-    Token files next to text were probably made from it, so only one of the two is read. The same holds for a compressed
-    file next to its uncompressed copy. Raises ConfigError if there is nothing to read, and OSError.
-    """
-    known: list[tuple[str, Format]] = [(each, kind) for each in list_paths(path, options) if (kind := _format(each))]
-    texts = [each for each in known if each[1] != "tokens"]
-    tokens, note = [each for each in known if each[1] == "tokens"], ""
-    if tokens and (options.dtype or all(Path(each).stem.lower() == "readme" for each, _ in texts)):
-        known = tokens
-    elif tokens:
-        first = tokens[0][0]
-        pattern = os.path.join(os.path.dirname(first), f"*{os.path.splitext(first)[1]}")
-        known, note = (
-            texts,
-            f"{options.option} has text, so its token files are not read; to read them, name {pattern!r}",
-        )
-    files = [File(each, size, kind, bool(suffixes(each)[1])) for each, kind in known if (size := os.path.getsize(each))]
+def released_files(path: str | None, dtype: str | None) -> list[File]:
+    """Return the non-empty files that were read: text or else token files, and no compressed copy. Raises OSError."""
+    known: list[tuple[str, Format]] = [(each, kind) for each in released_paths(path) if (kind := _format(each))]
+    texts, tokens = ([each for each in known if (each[1] == "tokens") == wanted] for wanted in (False, True))
+    only_readme = all(Path(each).stem.lower() == "readme" for each, _ in texts)
+    chosen = tokens if tokens and (dtype or only_readme) else texts
+    files = [File(each, size, kind) for each, kind in chosen if (size := os.path.getsize(each))]
     plain = {file.path for file in files if not file.compressed}
-    files = [file for file in files if not (file.compressed and os.path.splitext(file.path)[0] in plain)]
-    if not files:
-        endings = f"{', '.join(FORMATS)} (text and .jsonl also with {', '.join(COMPRESSIONS)})"
-        value = "None, and the standard library has no sources" if path is None else repr(path)
-        raise options.error(f"hold a file that is not empty and ends in one of {endings}", value)
-    return files, note
+    return [file for file in files if not (file.compressed and os.path.splitext(file.path)[0] in plain)]
+
+
+def indexed_files(path: str | None) -> list[File]:
+    """Return the files that ``IndexedCorpus`` reads: no compressed ones, and no tokens. Raises OSError."""
+    kinds = {each: FORMATS.get(os.path.splitext(each)[1].lower()) for each in released_paths(path)}
+    sized = (File(each, os.path.getsize(each), kind) for each, kind in kinds.items() if kind and kind != "tokens")
+    return [file for file in sized if file.size]

@@ -6,53 +6,50 @@ import contextlib
 import math
 import os
 from collections.abc import Generator, Sequence
+from dataclasses import dataclass, replace
 
-from monarch_titan.data.documents import DATASET_PATH
-from monarch_titan.data.text_files import TO_CHANGE_DATA, Corpus
+from monarch_titan.data.content import UTF_8
+from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.options.given import require
 
 SOURCES = "dataloader.sources"
 
+MAX_SOURCES = 2000
+"""Each process that reads keeps a few MB for each source of text."""
 
-def open_sources(
-    path: str | None,
-    encoding: str,
-    sources: Sequence[Source],
-    *,
-    vocab_size: int | None = None,
-    eos_id: int | None = None,
-) -> list[Corpus]:
-    """Return a corpus for each of ``sources`` or, without any, for ``path``. Raises ConfigError and OSError."""
-    check_options(path, encoding, sources)
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Configured:
+    """One source of a configuration."""
+
+    path: str | None
+    weight: float
+    options: ReadOptions
+
+
+def configured(path: str | None, sources: Sequence[Source], options: ReadOptions) -> list[Configured]:
+    """Return ``sources`` or, without any, ``path``. Raises ConfigError for a wrong option. No file is read.
+
+    Args:
+        options: those of ``dataset_path``, which are the defaults of the sources.
+    """
+    _check_encoding(options.beside("encoding"), options.encoding)
     if not sources:
-        return [Corpus(path, encoding, vocab_size=vocab_size, eos_id=eos_id)]
-    return [
-        Corpus(
-            source.path,
-            source.encoding or encoding,
-            option=f"{SOURCES}.{number}.path",
-            dtype=source.dtype,
-            vocab_size=vocab_size,
-            eos_id=eos_id,
-        )
-        for number, source in enumerate(sources)
-    ]
-
-
-def check_options(path: str | None, encoding: str, sources: Sequence[Source]) -> None:
-    """Raise ConfigError for a wrong encoding or weight. No file is read."""
-    _check_encoding("dataloader.encoding", encoding)
-    if not sources:
-        return
-    require(path is None, DATASET_PATH, 'be unset or "null" if there are sources', path)
+        return [Configured(path=path, weight=1.0, options=options)]
+    require(path is None, options.option, 'be unset or "null" if there are sources', path)
+    name, result = options.beside("sources"), []
+    require(len(sources) <= MAX_SOURCES, name, f"have at most {MAX_SOURCES} entries", len(sources))
     for number, source in enumerate(sources):
-        option = f"{SOURCES}.{number}"
-        require(0 <= source.weight < math.inf, f"{option}.weight", "be finite and at least 0", source.weight)
-        _check_encoding(f"{option}.encoding", source.encoding or encoding)
+        require(0 <= source.weight < math.inf, f"{name}.{number}.weight", "be finite and at least 0", source.weight)
+        own = {key: value for key in ("encoding", "dtype", "text_field") if (value := getattr(source, key))}
+        _check_encoding(f"{name}.{number}.encoding", own.get("encoding", UTF_8))
+        own = replace(options, option=f"{name}.{number}.path", **own)
+        result.append(Configured(path=source.path, weight=source.weight, options=own))
     weights = [source.weight for source in sources]
-    require(any(weights), SOURCES, "have a weight greater than 0", weights)
+    require(any(weights), name, "have a weight greater than 0", weights)
+    return result
 
 
 def _check_encoding(option: str, encoding: str) -> None:
@@ -62,30 +59,18 @@ def _check_encoding(option: str, encoding: str) -> None:
         require(False, option, "be an encoding that Python knows, such as cp1252", encoding)
 
 
-def check_files(path: str | None, encoding: str, sources: Sequence[Source], vocab_size: int | None = None) -> None:
-    """Raise ConfigError if a file is unreadable, looks unusable as a whole, or belongs to two sources."""
-    with _readable(SOURCES if sources else DATASET_PATH):
-        corpora = open_sources(path, encoding, sources, vocab_size=vocab_size)
-    owners: dict[str, str] = {}
-    for corpus in corpora:
-        option = corpus.options.option
-        with _readable(option):
-            corpus.check()
-        for file in corpus.files:
-            if (owner := owners.setdefault(os.path.abspath(file.path), option)) != option:
-                raise corpus.options.error(f"share no file with {owner}", repr(file.path))
-
-
 @contextlib.contextmanager
-def _readable(option: str) -> Generator[None]:
+def readable(option: str) -> Generator[None]:
+    """Turn an OSError into a ConfigError."""
     try:
         yield
     except OSError as error:
-        raise ConfigError(f"{option} must be readable, got {error.filename!r}: {error.strerror}.") from error
+        name = error.filename and os.fsdecode(error.filename)
+        raise ConfigError(f"{option} must be readable, got {name!r}: {error.strerror}.") from error
 
 
 def require_sources(saved: int, present: int) -> None:
-    """Raise ConfigError if sources were removed since a checkpoint."""
+    """Raise ConfigError if sources were removed since a checkpoint that has no data manifest."""
     if present < saved:
         raise ConfigError(
             f"{SOURCES} must begin with the {saved} sources of the checkpoint, got {present} "

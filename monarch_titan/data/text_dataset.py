@@ -36,7 +36,7 @@ class LocalTextDataset(IterableDataset):
     """Samples ``({"input", "positions"}, labels)``, each an int64 tensor of shape ``[seq_len]``.
 
     Args:
-        corpus: the documents of one source, or of several.
+        corpus: the documents of one source, or of several. None stands for a source with the weight 0.
         tokenizer: called with ``add_bos`` and ``add_eos``.
         seq_len: tokens per sample.
         weights: one for each source; equal by default.
@@ -49,7 +49,7 @@ class LocalTextDataset(IterableDataset):
 
     def __init__(
         self,
-        corpus: Corpus | IndexedCorpus | Sequence[Corpus | IndexedCorpus],
+        corpus: Corpus | IndexedCorpus | Sequence[Corpus | IndexedCorpus | None],
         tokenizer: Tokenizer,
         *,
         seq_len: int,
@@ -60,23 +60,28 @@ class LocalTextDataset(IterableDataset):
         workers: int = 0,
     ) -> None:
         corpora = corpus if isinstance(corpus, Sequence) else [corpus]
-        self._sources = [PackedSource(each, tokenizer, seq_len, infinite=infinite) for each in corpora]
-        self._starts = [source.state_dict() for source in self._sources]
         self._weights = {number: weight for number, weight in enumerate(weights or [1.0] * len(corpora)) if weight}
+        read = {number: each for number, each in enumerate(corpora) if each is not None and number in self._weights}
+        self._sources = {n: PackedSource(each, tokenizer, seq_len, infinite=infinite) for n, each in read.items()}
+        self._unread: list[Mapping[str, Any]] = [{}] * len(corpora)
+        """The loaded positions, which stay those of the sources that are not read. Empty is the beginning."""
         self._shard, self._num_shards = shard, num_shards
         self._draws, self._resumed = 0, False
         self.left_out = SkippedRows(workers)
+        self.manifest = ""
+        """Name of the data manifest that lists the files, if there is one."""
         self.crash_marker_folder: Path | None = None
         """Folder in which each process records the row that it is tokenizing, so that the record survives a crash."""
 
     @property
-    def corpora(self) -> list[Corpus | IndexedCorpus]:
-        """The documents of each source."""
-        return [source.corpus for source in self._sources]
+    def corpora(self) -> list[Corpus | IndexedCorpus | None]:
+        """The documents of each source; None if it is not read."""
+        return [self._sources[n].corpus if n in self._sources else None for n in range(len(self._unread))]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
-        return {"draws": self._draws, "sources": [source.state_dict() for source in self._sources]}
+        states = [self._sources[n].state_dict() if n in self._sources else each for n, each in enumerate(self._unread)]
+        return {"draws": self._draws, "sources": states}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue with the sample that would have come next. Newly appended sources start at their beginning.
@@ -85,15 +90,16 @@ class LocalTextDataset(IterableDataset):
             ConfigError: a ValueError, if the data does not match the checkpoint.
         """
         states = state_dict.get("sources", [state_dict])  # older checkpoints hold the state of their only source
-        require_sources(len(states), len(self._sources))
-        for source, state in zip(self._sources, [*states, *self._starts[len(states) :]], strict=True):
-            source.load_state_dict(state)
+        require_sources(len(states), len(self._unread))
+        self._unread = [*states, *[{}] * (len(self._unread) - len(states))]
+        for number, source in self._sources.items():
+            source.load_state_dict(self._unread[number])
         self._draws, self._resumed = state_dict.get("draws", 0), True
 
     def __iter__(self) -> Iterator[Sample]:
         # A second iteration starts the next epoch. But a worker that had already finished when the checkpoint was saved
         # must stay finished until the other workers finish.
-        sources = [self._sources[number] for number in self._weights]
+        sources = self._sources.values()
         if not self._resumed and all(source.corpus.is_at_end(source.cursor) for source in sources):
             for source in sources:
                 source.next_epoch()

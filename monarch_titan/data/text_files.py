@@ -1,14 +1,16 @@
 """The documents of one source, in an order that every rank computes independently.
 
-Epoch 0 follows the order of the sorted files. Later epochs shuffle the files, the blocks of each file unless it is a
-stream, and the documents of each block, seeded only by the epoch. Nothing is counted or indexed in advance: only the
-list of files and the current block are in memory.
+Epoch 0 follows the order of the listed files. Later epochs shuffle the files, the blocks of each file unless it is a
+stream, and the documents of each block, seeded only by the epoch. Files that a later start has added follow the earlier
+ones in every epoch, so they move no position. Nothing is counted or indexed in advance: only the list of files and the
+current block are in memory.
 
 Nothing here needs torch, so that a path can be checked before a process starts.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import hashlib
 import itertools
@@ -16,16 +18,26 @@ import os
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any, Self
 
-from monarch_titan.data import text_formats
+from monarch_titan.data import table_formats, text_formats
+from monarch_titan.data.ambiguity import refusal
 from monarch_titan.data.content import UTF_8
-from monarch_titan.data.documents import DATASET_PATH, Block, DataFile, Document, ReadOptions
-from monarch_titan.data.listing import File, find_files
+from monarch_titan.data.documents import TO_CHANGE_DATA, Block, DataFile, Document, ReadOptions
+from monarch_titan.data.files import File, fingerprint
+from monarch_titan.data.listing import list_files
+from monarch_titan.data.manifest import ListedSource
+from monarch_titan.data.released_listing import released_files
+from monarch_titan.errors import ConfigError
 
 CHECKED = 100
 """Number of files whose content is sampled before a run."""
 
-TO_CHANGE_DATA = "to change data, set checkpoint.exclude_from_loading to ['dataloader']"
+MAX_LOST_SHARE = 0.1
+"""Share of a source's bytes that may be lost behind the damage in compressed files, and of its files with damage."""
+
+MIN_LOST_BYTES, MIN_LOST_FILES = 2**20, 3
+"""Bytes and files that may be lost in a source of any size."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -69,71 +81,103 @@ def shard_rows(cursor: Cursor, documents: int, shard: int, num_shards: int) -> I
             yield order[position - first]
 
 
-def _is_whole_text(file: File) -> bool:
-    return file.format == "text" and not file.compressed and file.size <= text_formats.WHOLE_TEXT
-
-
 class Corpus:
-    """All documents under a path. The arguments after ``path`` are those of ``ReadOptions``.
+    """All documents under a path.
+
+    Args:
+        options: those of ``ReadOptions``.
+        listed: its files in a data manifest. Without one, as under torchrun, they are listed here.
 
     Raises ConfigError, a ValueError, if there is no file to read, and OSError.
     """
 
     def __init__(
-        self,
-        path: str | None,
-        encoding: str = UTF_8,
-        *,
-        option: str = DATASET_PATH,
-        dtype: str | None = None,
-        vocab_size: int | None = None,
-        eos_id: int | None = None,
+        self, path: str | None, encoding: str = UTF_8, *, listed: ListedSource | None = None, **options: Any
     ) -> None:
-        self.path = path
-        self.options = ReadOptions(option=option, encoding=encoding, dtype=dtype, vocab_size=vocab_size, eos_id=eos_id)
-        self.files, self.note = find_files(path, self.options)
-        sizes = hashlib.sha256(str([0 if _is_whole_text(file) else file.size for file in self.files]).encode())
-        self.fingerprint = f"{len(self.files)} files, checksum of sizes {sizes.hexdigest()[:8]}"
-        """Identifies the files as far as a cursor depends on them, so that they may be moved."""
+        self.path, self.options, self._listed = path, ReadOptions(encoding=encoding, **options), listed is not None
+        self._lost: dict[int, int] = {}
+        """Index of a damaged file -> its lost bytes."""
+        self.ambiguity: ConfigError | None = None
+        """The error to raise unless a checkpoint shows which files are meant."""
+        if listed is not None:
+            self._use(listed.files(), listed.counts)
+            return
+        listing = list_files(path, self.options)
+        self.ambiguity = refusal(path, listing, self.options)
+        if self.ambiguity is not None and not listing.files:
+            raise self.ambiguity
+        self._use(listing.files)
 
-    def require_same(self, saved: object) -> None:
-        """Raise ConfigError unless a checkpoint's fingerprint is that of these files."""
-        if saved != self.fingerprint:
-            rule = f"hold the data of the checkpoint ({saved})"
-            raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")
+    @classmethod
+    def of(cls, path: str | None, options: ReadOptions, listed: ListedSource | None = None) -> Self:
+        return cls(path, listed=listed, **dataclasses.asdict(options))
+
+    def _use(self, files: list[File], counts: Sequence[int] = ()) -> None:
+        self.files, self._counts = files, [*counts] or [len(files)]
+        self.fingerprint = fingerprint(files)
+
+    @property
+    def has_grown(self) -> bool:
+        """Whether a later start of the run has added files."""
+        return len(self._counts) > 1
+
+    def continue_from(self, saved: object) -> None:
+        """Check that a checkpoint's fingerprint is that of these files, or of their first ones. Raises ConfigError."""
+        self.ambiguity, count = None, str(saved).partition(" ")[0]
+        if saved == self.fingerprint or (
+            count in map(str, self._counts) and saved == fingerprint(self.files[: int(count)])
+        ):
+            return
+        if not self._listed and saved == fingerprint(files := released_files(self.path, self.options.dtype)):
+            self._use(files)
+            return
+        rule = f"hold the data of the checkpoint ({saved})"
+        raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")
 
     def check(self) -> None:
         """Check the permissions and headers of all files, and sample a hundred. Raises ConfigError and OSError.
 
         Isolated unusable rows are not an error.
         """
+        if self.ambiguity is not None:
+            raise self.ambiguity
         stride = -(-len(self.files) // CHECKED)
         for number, file in enumerate(self.files):
             if not os.access(file.path, os.R_OK):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), file.path)
             if number % stride == 0 and self.path is not None:  # the standard library is text
                 self.open(file).check()
-            elif file.format in ("parquet", "tokens"):
+            elif file.format not in ("text", "jsonl"):
                 self.open(file)
         self.count(1)
 
     def open(self, file: File) -> DataFile:
-        """Open one of the files. Raises ConfigError for a wrong header."""
-        if file.format == "tokens":
+        """Open one of the files. Raises ConfigError for a wrong header, or if it is not the file that was listed."""
+        if not file.is_whole_text:  # only the shard that reads it needs it
+            size, end = os.path.getsize(file.path), file.start + file.size
+            if size < end or (size > end and file.format in ("parquet", "arrow", "llm.c")):
+                value = f"{file.path!r} with {size} bytes instead of {end}"
+                raise self.options.error("hold files that stay as they were when the run started", value)
+        if file.has_tokens:
             from monarch_titan.data.token_formats import Megatron, TokenArray  # imports numpy
 
             stem, suffix = os.path.splitext(file.path)
             if suffix == ".bin" and os.path.exists(index := f"{stem}.idx"):
                 return Megatron(file.path, index, self.options)
-            return TokenArray(file.path, self.options)
+            return TokenArray(file, self.options)
         if file.format == "text":
-            return (text_formats.WholeText if _is_whole_text(file) else text_formats.CutText)(file.path, self.options)
-        return (text_formats.JsonLines if file.format == "jsonl" else text_formats.Parquet)(file.path, self.options)
+            return (text_formats.WholeText if file.is_whole_text else text_formats.CutText)(file, self.options)
+        readers = {"jsonl": text_formats.JsonLines, "parquet": table_formats.Parquet, "arrow": table_formats.Arrow}
+        return readers[file.format](file, self.options)
 
     def count(self, limit: int) -> int:
-        """Count the documents, including unusable ones, up to a limit. Raises ConfigError if there are none."""
+        """Count the documents that the run began with, including unusable ones, up to a limit.
+
+        Added files do not count, because the number decides how the documents are divided among the shards. Raises
+        ConfigError if there are none.
+        """
         cursor = Cursor()
-        if any(cursor.first + block.documents >= limit for _, block in self._blocks(cursor)):
+        if any(cursor.first + block.documents >= limit for _, block in self._blocks(cursor, self._counts[:1])):
             return limit
         if not cursor.first:
             raise self.options.error("hold at least one document", repr(self.path))
@@ -144,7 +188,7 @@ class Corpus:
 
         Each comes with a non-negative 56-bit key that is the same in all epochs.
         """
-        for name, block in self._blocks(cursor):
+        for name, block in self._blocks(cursor, self._counts):
             for row in shard_rows(cursor, block.documents, shard, num_shards):
                 key = hashlib.blake2b(f"{name} {row}".encode(errors="replace"), digest_size=7)
                 yield int.from_bytes(key.digest()), block.read(row)
@@ -153,18 +197,31 @@ class Corpus:
         """Return whether ``read`` has finished the cursor's epoch."""
         return cursor.file == len(self.files)
 
-    def _blocks(self, cursor: Cursor) -> Iterator[tuple[str, Block]]:
+    def _blocks(self, cursor: Cursor, counts: list[int]) -> Iterator[tuple[str, Block]]:
         """Yield the remaining blocks of the cursor's epoch, each with a unique name, moving the cursor to each."""
         epoch = cursor.epoch
-        for number in shuffled(len(self.files), epoch or None)[cursor.file :]:
+        groups = itertools.pairwise([0, *counts])
+        files = (first + index for first, end in groups for index in shuffled(end - first, epoch or None))
+        for number in itertools.islice(files, cursor.file, None):
             file = self.open(self.files[number])
             seed = f"{epoch} file {number}" if epoch else None
             order = itertools.count() if file.blocks is None else shuffled(file.blocks, seed)
             for index in itertools.islice(order, cursor.block, None):
                 if (block := file.block(index, None if epoch else cursor.line)) is None:
                     break
-                yield f"{self.files[number].path} {index}", block
+                yield f"{self.files[number].path} {self.files[number].start + index}", block
                 cursor.block += 1
                 cursor.first += block.documents
                 cursor.line += block.lines
+            if file.lost:
+                self._lose(number, file.lost)
             cursor.file, cursor.block, cursor.line = cursor.file + 1, 0, 0
+
+    def _lose(self, number: int, size: int) -> None:
+        """Count the rest of a damaged file, which is only one unusable document. Raises ConfigError at the limit."""
+        self._lost[number] = size
+        lost, total = sum(self._lost.values()), sum(file.size for file in self.files)
+        too_many = len(self._lost) > max(MAX_LOST_SHARE * len(self.files), MIN_LOST_FILES)
+        if too_many or lost > max(MAX_LOST_SHARE * total, MIN_LOST_BYTES):
+            value = f"{len(self._lost)} damaged files with {lost} of {total} bytes, such as {self.files[number].path!r}"
+            raise self.options.error("hold compressed files of which at most a tenth is unreadable", value)

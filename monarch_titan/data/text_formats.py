@@ -1,4 +1,4 @@
-"""Plain text, JSON Lines and Parquet files as blocks of documents.
+"""Plain text and JSON Lines files as blocks of documents.
 
 The blocks of a text file are byte ranges of a fixed size, moved to the next line end, so they need no index. Positions
 in checkpoints depend on the sizes in this module.
@@ -6,28 +6,26 @@ in checkpoints depend on the sizes in this module.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import io
-import itertools
 import re
-from collections.abc import Generator
-from pathlib import Path
-from typing import Any
 
-from monarch_titan.data.content import PART, UTF_8, Content
-from monarch_titan.data.documents import Block, ReadOptions, Unusable, decode, parse_json_line, valid_text
-
-WHOLE_TEXT = 2**22
-"""Bytes up to which a plain text is one document. Tokenizers need about a hundred times the size of their input."""
+from monarch_titan.data.content import PART, UTF_8, Content, read_range
+from monarch_titan.data.documents import (
+    LONGEST_DOCUMENT,
+    Block,
+    ReadOptions,
+    Unusable,
+    decode,
+    parse_json_line,
+    valid_text,
+)
+from monarch_titan.data.files import WHOLE_TEXT, File
 
 TEXT_BLOCK = 2**18
 """Approximate bytes of the documents into which a longer text is cut."""
 
 JSON_BLOCK = 2**20
-
-LONGEST_LINE = 2**28
-"""Bytes at which a line of JSON is cut off, which makes it unusable."""
 
 CHECKED_LINES = 8
 """Lines checked before a run, at each of several offsets."""
@@ -36,21 +34,26 @@ CUTS = (rb"\n\r?\n", rb"\n", rb" ", rb"(?=[^\x80-\xbf])")
 """Places to cut a long text, best first: after a paragraph, a line, a word or a character."""
 
 
+def _where(file: File) -> str:
+    return f"{file.path!r} (from byte {file.start})" if file.start else repr(file.path)
+
+
 class WholeText:
     """An uncompressed file that is one document. Only the shard that owns the document opens it."""
 
-    def __init__(self, path: str, options: ReadOptions) -> None:
-        self._path, self._options = path, options
-        self.blocks: int | None = 1
+    blocks: int | None = 1
+    lost = 0
+
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._file, self._options = file, options
 
     def block(self, index: int, line: int | None = None) -> Block:
-        path, where = Path(self._path), repr(self._path)
-        return Block(1, lambda _: valid_text(decode(path.read_bytes(), self._options.encoding, where), where))
+        file, encoding, where = self._file, self._options.encoding, repr(self._file.path)
+        return Block(1, lambda _: valid_text(decode(read_range(file, 0, file.size), encoding, where), where))
 
     def check(self) -> None:
-        with open(self._path, "rb") as file:
-            start = file.read(PART)
-        text = decode(start, self._options.encoding, repr(self._path), whole=len(start) < PART)
+        start = read_range(self._file, 0, PART)
+        text = decode(start, self._options.encoding, repr(self._file.path), whole=len(start) < PART)
         if isinstance(text, Unusable):
             raise self._options.error("hold text", text)
 
@@ -58,9 +61,13 @@ class WholeText:
 class CutText:
     """A long or compressed plain text, with one document per block."""
 
-    def __init__(self, path: str, options: ReadOptions) -> None:
-        self._where, self._options, self._content = repr(path), options, Content(path, options.encoding)
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._where, self._options, self._content = _where(file), options, Content(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // TEXT_BLOCK)
+
+    @property
+    def lost(self) -> int:
+        return self._content.lost
 
     def block(self, index: int, line: int | None = None) -> Block | None:
         if self.blocks is not None:
@@ -106,10 +113,14 @@ def _first_cut(content: bytes) -> int:
 class JsonLines:
     """A file with one document per line. A block has the lines that begin in its byte range, except blank ones."""
 
-    def __init__(self, path: str, options: ReadOptions) -> None:
-        self.where, self._options, self._content = repr(path), options, Content(path, options.encoding)
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self.where, self._options, self._content = _where(file), options, Content(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // JSON_BLOCK)
         self._returns = self._ends_in_returns()
+
+    @property
+    def lost(self) -> int:
+        return self._content.lost
 
     def _ends_in_returns(self) -> bool:
         """Return whether lines end in a bare carriage return, and the file would otherwise be one unusable line."""
@@ -120,7 +131,8 @@ class JsonLines:
         if b"\r" not in start:
             return False
         first = next((line for line in start.splitlines() if line.strip()), b"")
-        return isinstance(parse_json_line(first, ""), str) or isinstance(parse_json_line(start, ""), Unusable)
+        first, whole = (parse_json_line(each, "", self._options) for each in (first, start))
+        return isinstance(first, str) or isinstance(whole, Unusable)
 
     def read(self, offset: int, size: int) -> bytes:
         """Return a byte range, with line feeds as line ends."""
@@ -137,8 +149,8 @@ class JsonLines:
         start = content.find(b"\n", 0, length - 1) + 1 if index else 0
         if index and not start:
             return []
-        while not (end := content.find(b"\n", length - 1) + 1) and len(content) == size < LONGEST_LINE:
-            size *= 2
+        while not (end := content.find(b"\n", length - 1) + 1) and len(content) == size < LONGEST_DOCUMENT + length:
+            size = min(2 * size, LONGEST_DOCUMENT + length)
             content = self.read(offset, size)
         return io.BytesIO(content[start : end or None]).readlines()
 
@@ -154,7 +166,8 @@ class JsonLines:
         def read(row: int) -> str | Unusable:
             if row == len(rows):
                 return Unusable(self.where, damage)
-            return parse_json_line(lines[rows[row]], f"{self.where} line {(line or 0) + rows[row] + 1}{origin}")
+            where = f"{self.where} line {(line or 0) + rows[row] + 1}{origin}"
+            return parse_json_line(lines[rows[row]], where, self._options)
 
         return Block(len(rows) + bool(damage), read, len(lines))
 
@@ -169,57 +182,5 @@ class JsonLines:
                         return
                     first = first or document
         if first is not None:
-            raise self._options.error('hold JSON objects with a string field "text", one per line', first)
-
-
-class Parquet:
-    """A file with one document per row, and one block per row group. Raises ConfigError for another schema."""
-
-    def __init__(self, path: str, options: ReadOptions) -> None:
-        # pyarrow takes a quarter of a second to import, and the other formats do not need it.
-        from pyarrow.types import is_dictionary, is_large_string, is_string, is_string_view
-
-        self._path, self._options = path, options
-        with self._open() as parquet:
-            schema, metadata = parquet.schema_arrow, parquet.metadata
-        if "text" not in schema.names:
-            columns = ", ".join(schema.names) or "none"
-            raise options.error('hold a column "text" in every .parquet file', f"{path!r} with columns: {columns}")
-        kind = schema.field("text").type
-        value = kind.value_type if is_dictionary(kind) else kind
-        if not (is_string(value) or is_large_string(value) or is_string_view(value)):
-            raise options.error('hold strings in the column "text" of every .parquet file', f"{path!r} with {kind}")
-        self.rows = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
-        """Number of rows in each group."""
-        self._first = list(itertools.accumulate(self.rows, initial=1))
-        self.blocks: int | None = len(self.rows)
-
-    @contextlib.contextmanager
-    def _open(self) -> Generator[Any]:
-        from pyarrow import ArrowException
-        from pyarrow.parquet import ParquetFile
-
-        try:
-            with ParquetFile(self._path) as parquet:
-                yield parquet
-        except (ArrowException, OSError) as error:
-            if getattr(error, "errno", None) is not None or isinstance(error, MemoryError):
-                raise
-            reason = str(error).splitlines()[0].rstrip(".")
-            raise self._options.error(
-                "hold Parquet data in every .parquet file", f"{self._path!r}: {reason}"
-            ) from error
-
-    def block(self, index: int, line: int | None = None) -> Block:
-        @functools.cache
-        def column() -> Any:
-            with self._open() as parquet:
-                return parquet.read_row_group(index, columns=["text"]).column("text")
-
-        def read(row: int) -> str | Unusable:
-            return valid_text(column()[row].as_py(), f"{self._path!r} row {self._first[index] + row}")
-
-        return Block(self.rows[index], read)
-
-    def check(self) -> None:
-        """Do nothing: opening the file has checked its schema."""
+            rule = f'hold JSON objects with a string field "{self._options.text_field}", one per line'
+            raise self._options.error("hold readable files" if first.why == self._content.damage else rule, first)

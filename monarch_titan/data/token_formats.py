@@ -1,4 +1,4 @@
-"""Files of token ids as blocks of documents: Megatron's ``.bin`` with ``.idx``, and NumPy arrays.
+"""Files of token ids as blocks of documents: Megatron's ``.bin`` with ``.idx``, NumPy arrays and llm.c's files.
 
 Ranges are read, not mapped, so resident memory does not grow and a failing file system raises OSError, not SIGBUS.
 Positions in checkpoints depend on the sizes in this module.
@@ -7,12 +7,15 @@ Positions in checkpoints depend on the sizes in this module.
 from __future__ import annotations
 
 import functools
+import math
 import os
 import struct
 
 import numpy
 
 from monarch_titan.data.documents import Block, DataFile, Document, ReadOptions, Unusable
+from monarch_titan.data.files import LLM_C_HEADER, LLM_C_TYPES, File, first_bytes
+from monarch_titan.errors import ConfigError
 
 BLOCK_DOCUMENTS = 1024
 
@@ -23,6 +26,9 @@ WHOLE_ARRAY = 2**20
 """Tokens up to which a flat array is one piece."""
 
 CHECKED_DOCUMENTS = 8
+
+MIN_CHECKED_IDS, CHECKED_IDS = 16, 2**16
+"""The ids from which the check of a file's type can tell, and those that it reads."""
 
 MEGATRON_HEADER = struct.Struct("<9sQBQQ")
 MEGATRON_MAGIC = b"MMIDIDX\0\0"
@@ -43,6 +49,13 @@ def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> Unusable | 
     return Unusable(where, f"has the id {wrong[0]}, outside the vocabulary of {options.vocab_size} tokens")
 
 
+def _are_halves(ids: numpy.ndarray, vocab_size: int | None) -> bool:
+    """Return whether every second id looks like the upper half of a wider integer, and the others do not."""
+    largest = (vocab_size or 2**18) >> 16
+    lower, upper = ids[::2], ids[1::2]
+    return len(ids) >= MIN_CHECKED_IDS and bool(upper.max() <= largest < numpy.median(lower[lower > 0].tolist() or [0]))
+
+
 def _check_start(file: DataFile, options: ReadOptions) -> None:
     if file.blocks and (block := file.block(0)) is not None:
         for document in map(block.read, range(min(block.documents, CHECKED_DOCUMENTS))):
@@ -58,6 +71,8 @@ class Megatron:
 
     Raises ConfigError if the files are incomplete or do not belong together.
     """
+
+    lost = 0
 
     def __init__(self, path: str, index: str, options: ReadOptions) -> None:
         self._path, self._index, self._options = path, index, options
@@ -106,13 +121,15 @@ class Megatron:
 
 
 class TokenArray:
-    """A ``.npy`` file, or little-endian ids without a header. A document ends at an EOS token or with a matrix row.
+    """A ``.npy`` file, a file of llm.c, or bare little-endian ids. A document ends at an EOS token or with a row.
 
     Raises ConfigError for other content.
     """
 
-    def __init__(self, path: str, options: ReadOptions) -> None:
-        self._path, self._options = path, options
+    lost = 0
+
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._file, self._path, self._options = file, file.path, options
         self._dtype, self._start, self._shape = self._layout()
         length = self._shape[0]
         if len(self._shape) == 2:
@@ -124,13 +141,18 @@ class TokenArray:
     def _layout(self) -> tuple[numpy.dtype, int, tuple[int, ...]]:
         """Return the type of the ids, the byte offset of the first one, and the shape."""
         path, options, magic = self._path, self._options, numpy.lib.format.MAGIC_PREFIX
-        with open(path, "rb") as file:
-            has_header = file.read(len(magic)) == magic
-        if not has_header:
+        if self._file.format == "llm.c":
+            magic, version, tokens = LLM_C_HEADER.unpack(first_bytes(path, LLM_C_HEADER.size))
+            dtype = numpy.dtype(LLM_C_TYPES[magic, version])
+            if (size := LLM_C_HEADER.size + tokens * dtype.itemsize) != self._file.size:
+                value = f"{path!r} with {self._file.size} of {size} bytes"
+                raise options.error("hold .bin files of the size in their header", value)
+            return dtype, LLM_C_HEADER.size, (tokens,)
+        if first_bytes(path, len(magic)) != magic:
             if options.dtype is None:
-                remedy = 'for bare ids, set dtype = "uint16" or "uint32" in [[data.sources]]'
+                remedy = f'for bare ids, set {options.beside("dtype")} = "uint16" or "uint32"'
                 raise options.error("hold token files with a NumPy header or an .idx file", f"{path!r}: {remedy}")
-            dtype, size = numpy.dtype(options.dtype).newbyteorder("<"), os.path.getsize(path)
+            dtype, size = numpy.dtype(options.dtype).newbyteorder("<"), self._file.size
             if size % dtype.itemsize:
                 raise options.error(f"hold whole {options.dtype} ids", f"{path!r} with {size} bytes")
             return dtype, 0, (size // dtype.itemsize,)
@@ -170,4 +192,12 @@ class TokenArray:
         return int((ids == self._options.eos_id).argmax()) if len(ids) else 0
 
     def check(self) -> None:
+        path, options = self._path, self._options
+        ids = self._ids(0, min(CHECKED_IDS, math.prod(self._shape)))
+        if not self._start and _are_halves(ids, options.vocab_size):
+            wider = "uint32" if options.dtype == "uint16" and ids[2::4].any() else "int64"
+            value = f"{options.dtype!r}, with which every second id of {path!r} is almost 0"
+            raise ConfigError(f"{options.beside('dtype')} must be the type of the ids, probably {wider}, got {value}.")
+        if len(ids) >= MIN_CHECKED_IDS and ids.max() <= 1 and ids.min() >= 0:
+            raise options.error("hold token ids", f"{path!r} with only zeros and ones, like a mask")
         _check_start(self, self._options)

@@ -183,7 +183,7 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
             console.print(Text(command, style="bold"), soft_wrap=True)
             if (run_dir / "hosts").is_dir():
                 console.print("If the controller ran in a job, put any such options in your file and resubmit the job.")
-            if not unfinished:
+            if not unfinished and (summary.started is None or summary.started.exportable):
                 console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")

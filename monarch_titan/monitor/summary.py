@@ -400,6 +400,9 @@ class RunSummary:
                     action = "retrying" if event.again else f"training continues without {it}"
                     subject = f"replica {event.replica}'s {part}"
                 self._note(event, "bad", f"{subject} could not be written: {event.error}; {action}")
+            case events.ExportRefused():
+                text = f"replica {event.replica} saves its model in PyTorch's format and not for transformers"
+                self._note(event, "bad", f"{text}: {event.reason}")
             case events.LighthouseFailed():
                 self.lighthouse_failures += 1
                 self._note(event, "bad", f"lighthouse failed: {first_line(event.cause)}; restarting it")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, merge, nested
+
+DType = Literal["uint16", "uint32", "int64"]
 
 
 @dataclass(kw_only=True, slots=True)
@@ -23,8 +25,12 @@ class Source:
     encoding: str | None = None
     """Encoding of text without a byte order mark. Default: ``dataloader.encoding``."""
 
-    dtype: Literal["uint16", "uint32"] | None = None
-    """Type of the ids in token files that have neither a header nor an index."""
+    dtype: DType | None = None
+    """Type of the ids in token files that have neither a header nor an index. Default: ``dataloader.dtype``."""
+
+    # Not in the repr, by which checkpoints of 0.1.0 tell whether the sources have changed.
+    text_field: str | None = field(default=None, repr=False)
+    """Field or column with the text. Default: ``dataloader.text_field``."""
 
 
 def with_dataloader_sources(given: SourcedValue) -> SourcedValue:

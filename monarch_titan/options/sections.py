@@ -6,7 +6,7 @@ set in TOML, as ``section.field=value`` for ``monarch-titan``, and as ``--sectio
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from typing import Any, Literal
 
 from monarch_titan.control.faults import Faults
@@ -48,24 +48,32 @@ class Base:
     """Backend that sends tokens to the experts of ``flavor`` or ``model``: ``standard``, ``deepep`` or ``hybridep``.
     If empty, the module chooses."""
 
+    tokenization: Literal["transformers", "torchtitan"] | None = None
+    """Whose ids a Hugging Face tokenizer gives. ``torchtitan`` applies a saved truncation or padding, and begins each
+    document with the ``bos_token``. Default: ``transformers``, or that of the run that continues."""
+
     converters: dict[str, dict[str, Any]] = field(default_factory=dict)
     """TorchTitan's low-precision layers: ``float8_linear``, ``float8_grouped_experts``, ``mxfp8_linear``,
     ``mxfp8_grouped_experts``, ``nvfp4_linear``. Each is a table with TorchTitan's options and ``enable``."""
 
 
-@dataclass(kw_only=True, slots=True)
+class _Default(float):
+    """A default value, which differs from an equal one that is set."""
+
+
+@dataclass(kw_only=True)
 class OuterOptimizer:
     """The optimizer that updates the global parameters of ``diloco``. Default: SGD with DiLoCo's settings."""
 
     lr: float = 0.7
     """Outer learning rate."""
 
-    momentum: float = 0.9
+    momentum: float = _Default(0.9)
     """Momentum of SGD. 0 halves the size of the outer state."""
 
-    ramp_momentum: bool = True
+    ramp_momentum: bool | None = None
     """Lower the momentum near the start and the end of the learning-rate schedule, and with ``sync_steps`` below 15.
-    Defaults to false if a file or the command line sets ``momentum``."""
+    Default: true unless ``momentum`` is set, or the value of the run that continues."""
 
     nesterov: bool = True
     """Use Nesterov momentum. Defaults to false if ``momentum`` is 0."""
@@ -76,6 +84,30 @@ class OuterOptimizer:
 
     options: dict[str, Any] = field(default_factory=dict)
     """Keyword arguments of ``optimizer``."""
+
+    # The value of ramp_momentum until it is set. It is no field, so that files omit it; dataclasses.replace passes it.
+    _default_ramp: InitVar[bool | None] = None
+
+    def __post_init__(self, _default_ramp: bool | None) -> None:
+        self._default_ramp = _default_ramp
+        self.ramp_momentum = None if self.ramp_momentum == _default_ramp else self.ramp_momentum
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if not any(name in getattr(kind, "__annotations__", ()) for kind in type(self).__mro__):
+            raise AttributeError(f"fault_tolerance.outer_optimizer has no option {name!r}")
+        object.__setattr__(self, name, value)
+        if "_default_ramp" not in vars(self):  # the other fields are not there yet
+            return
+        if name == "ramp_momentum" and value is not None:
+            self._default_ramp = None
+        elif name == "ramp_momentum" or (name == "momentum" and self.ramp_is_default):
+            object.__setattr__(self, "ramp_momentum", isinstance(self.momentum, _Default))
+            self._default_ramp = self.ramp_momentum
+
+    @property
+    def ramp_is_default(self) -> bool:
+        """Whether ``ramp_momentum`` is not set."""
+        return vars(self)["_default_ramp"] is not None
 
 
 @dataclass(kw_only=True, slots=True)

@@ -13,14 +13,8 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import versions
 
 if TYPE_CHECKING:
-    from monarch_titan.titan.checkpoint_checks import (
-        change_notes,
-        check_changes,
-        check_continued,
-        check_weights,
-        first_weights,
-        options_then,
-    )
+    from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then
+    from monarch_titan.titan.common_rules import check_ids
     from monarch_titan.titan.optimizers import scale_learning_rate
     from monarch_titan.titan.published_weights import (
         check_published,
@@ -60,6 +54,7 @@ if TYPE_CHECKING:
     )
     from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
     from monarch_titan.titan.v3.trainer import Checkpointer, Trainer, canonical_fqn, init_optim_state, prepare
+    from monarch_titan.titan.weight_checks import check_continued, check_weights, first_weights
 
 MODULES = {
     # Configurations
@@ -82,7 +77,9 @@ MODULES = {
 """The modules of a version's folder, and the names that each provides."""
 
 SHARED = {
-    "checkpoint_checks": "change_notes check_changes check_continued check_weights first_weights options_then",
+    "checkpoint_checks": "change_notes check_changes options_then",
+    "weight_checks": "check_continued check_weights first_weights",
+    "common_rules": "check_ids",
     "optimizers": "scale_learning_rate",
     "published_weights": "check_published fetch_published published_notes use_published_weights",
 }

@@ -42,6 +42,9 @@ GPT_OSS_ROPE = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "origina
 QUANTIZATION = {"deepseek_v3": "fp8", "gpt_oss": "mxfp4"}
 """The ``quant_method`` that TorchTitan can dequantize while it loads the weights."""
 
+MAX_LAYERS, MAX_EXPERTS, MAX_SIZE = 1024, 2**14, 2**25
+"""Limits of ``config.json``, far above any published model. The last is for all other sizes."""
+
 FULL, SLIDING = "full_attention", "sliding_attention"
 
 
@@ -57,9 +60,10 @@ class Fields:
     def require(self, holds: bool, name: str, rule: str) -> None:
         require(holds, f"{OPTION}: {self._prefix}{name} in config.json", rule, self.values.get(name))
 
-    def size(self, name: str, default: int | None = None, *, least: int = 1) -> int:
+    def size(self, name: str, default: int | None = None, *, least: int = 1, most: int = MAX_SIZE) -> int:
         value = self.get(name, default)
         self.require(type(value) is int and value >= least, name, f"be an integer of at least {least}")
+        self.require(value <= most, name, f"be at most {most}")
         return value
 
     def number(self, name: str, default: float | None = None) -> float:
@@ -90,7 +94,7 @@ class Architecture(Fields):
         self.module = MODULES[self.kind]
         for name, value in FIXED[self.module].items():
             self.choice(name, value)
-        self.dim, self.layers = self.size("hidden_size"), self.size("num_hidden_layers")
+        self.dim, self.layers = self.size("hidden_size"), self.size("num_hidden_layers", most=MAX_LAYERS)
         self.vocab_size, self.context = self.size("vocab_size"), self.size("max_position_embeddings")
         self.eps = self.number("rms_norm_eps", 1e-5 if self.kind == "gpt_oss" else 1e-6)
         self.tied = bool(self.choice("tie_word_embeddings", False, True))
@@ -109,7 +113,7 @@ class Architecture(Fields):
         """Return the number of routed experts in a layer, and the number that each token uses."""
         names = ("n_routed_experts", "num_local_experts", "num_experts")
         name = next((name for name in names if name in self.values), "num_local_experts")
-        experts, active = self.size(name), self.size("num_experts_per_tok")
+        experts, active = self.size(name, most=MAX_EXPERTS), self.size("num_experts_per_tok")
         self.require(active <= experts, "num_experts_per_tok", f"be at most {name} ({experts})")
         return experts, active
 

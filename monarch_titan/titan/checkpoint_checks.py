@@ -1,4 +1,4 @@
-"""Check a configuration against the checkpoint or the initial weights that a run loads.
+"""Check a configuration against the options of the checkpoint that a run continues from.
 
 Some options are recorded with each checkpoint, so a restart can tell which ones changed. Most changes are applied
 silently. A change that is ignored or has a surprising effect gets a note. A change for which the checkpoint has no
@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan import titan, versions
-from monarch_titan.control.checkpoints import read_options, saved_step, write_options
+from monarch_titan.control.checkpoints import read_options, write_options
 from monarch_titan.control.files import write_atomically
-from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, Reader, require_version, written_by
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
 from monarch_titan.titan.local_text import continue_data
 
 if TYPE_CHECKING:
@@ -180,6 +180,12 @@ def change_notes(previous: Mapping[str, Any], config: MonarchTrainer.Config, res
     view = titan.CheckpointFormat(config)
     excluded, option = view.options.exclude_from_loading, _name(EXCLUDED)
     notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
+    if "lr_scheduler" in excluded:
+        left = titan.facts(config).steps - resume_point.step
+        notes.append(
+            f"the learning-rate schedule starts again, and the {left} steps that remain cover only its beginning; to "
+            f"end with its decay, remove lr_scheduler from {option}"
+        )
     if not previous:
         return notes
     current = recorded(config)
@@ -229,87 +235,3 @@ def _lr_factor(options: Mapping[str, Any], end: int, step: int) -> float:
     finally:
         logging.disable(disabled)
     return container.schedulers[0].lr_lambdas[0](step)
-
-
-def first_weights(config: MonarchTrainer.Config) -> str | None:
-    """Return the local folder from which a run started now would load its initial weights.
-
-    Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
-    """
-    if not titan.facts(config).checkpoints:
-        return None
-    checkpoint = titan.CheckpointFormat(config).options
-    folder = checkpoint.initial_load_path or (config.hf_assets_path if checkpoint.initial_load_in_hf else None)
-    if folder is None or "://" in folder or saved_step(Path(config.dump_folder)):
-        return None
-    return folder
-
-
-def check_weights(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError if the initial weights cannot be read or belong to a different model."""
-    if (folder := first_weights(config)) is None:
-        return
-    view = titan.CheckpointFormat(config)
-    in_hf = view.options.initial_load_in_hf
-    option = _name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
-    if config.torchtitan.model and folder == config.hf_assets_path:
-        option = "torchtitan.model"
-    try:
-        _check_files(option, Path(folder), in_hf=in_hf)
-        (view.published_reader(folder) if in_hf else Reader(folder)).read_metadata()
-    except ConfigError:
-        raise
-    except Exception as error:  # a truncated file can raise any type of error
-        raise ConfigError(f"{option} must be readable, got {folder!r}: {one_line(error)}") from error
-    model = titan.facts(config).model_name
-    if difference := _difference(config, folder, in_hf=in_hf):
-        raise ConfigError(f"{option} must hold the weights of {model}, got {folder!r}, where {difference}.")
-
-
-def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
-    """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
-    Reader(step).read_metadata()
-    options, now = read_options(step), recorded(config)
-    previous, current = options.get("torchtitan"), now["torchtitan"]
-    names = ("module", "config", "flavor", "model", "revision")
-    same = not previous or all(previous.get(name, "") == current.get(name, "") for name in names)
-    if same and written_by(options) == written_by(now):
-        return
-    if difference := _difference(config, str(step), in_hf=False):
-        rule = f"be that of the checkpoint to continue, {str(step)!r}, where {difference}"
-        remedy = "use another dump_folder to start a new run"
-        if same:
-            remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
-        raise ConfigError(f"the model must {rule}, got {titan.facts(config).model_name}: {remedy}.")
-
-
-def _difference(config: MonarchTrainer.Config, folder: str, *, in_hf: bool) -> str:
-    """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
-    if not titan.facts(config).is_language_model:
-        return ""  # MetaModel can only build language models
-    view, model = titan.CheckpointFormat(config), titan.MetaModel(config).whole
-    expected = view.published(model.state_dict()) if in_hf else model.state_dict()
-    reader = view.published_reader(folder) if in_hf else view.reader(folder, [model])
-    stored = reader.read_metadata().state_dict_metadata
-    for name, tensor in expected.items():
-        if (shape := getattr(stored.get(name), "size", None)) != tensor.shape:
-            problem = "is missing" if shape is None else f"is {list(shape)} and not {list(tensor.shape)}"
-            return f"{name} {problem}"
-    return ""
-
-
-def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
-    """Raise ConfigError if the folder lacks the expected files, with a hint based on its content."""
-    files, got = {file.name for file in folder.glob("*.safetensors")}, f"got {str(folder)!r}"
-    if in_hf:
-        if not files:
-            raise ConfigError(f"{option} must be a folder with safetensors, {got}.")
-        index = folder / "model.safetensors.index.json"
-        listed = json.loads(index.read_text(encoding="utf-8"))["weight_map"].values() if index.is_file() else ()
-        if missing := sorted({*listed} - files):
-            raise ConfigError(f"{option} must have all files of its index, {got} without {missing[0]}.")
-    elif not (folder / ".metadata").is_file():
-        hint = f", which has safetensors: set {_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
-        if steps := sorted(folder.glob("step-*")):
-            hint = f", which has {steps[-1].name}"
-        raise ConfigError(f"{option} must be the folder of a checkpoint's step, {got}{hint}.")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.control.checkpoints import MODELS
+from monarch_titan.control.checkpoints import MODELS, saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan.port import Facts
@@ -112,6 +111,14 @@ def check_vocabulary(facts: Facts) -> None:
         raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
 
 
+def check_ids(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError if a new run may not get the ids of ``transformers``. An update of it never stops a run."""
+    from monarch_titan.titan.tokenizer import require_known_ids
+
+    if not saved_step(Path(config.dump_folder)):
+        require_known_ids(_tokenizer(config))
+
+
 def _download_command(path: str) -> str:
     """Return the command that downloads a tokenizer. TorchTitan names the folder after the model on the Hub."""
     name = os.path.basename(os.path.normpath(path))
@@ -126,6 +133,8 @@ def _tokenizer(config: MonarchTrainer.Config) -> Any:
     """Build the Hugging Face tokenizer. Returns None for other kinds, such as the byte tokenizer."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
+    from monarch_titan.titan.tokenizer import tokenizer_config
+
     if not isinstance(config.tokenizer, HuggingFaceTokenizer.Config):
         return None
     path = config.hf_assets_path
@@ -133,7 +142,7 @@ def _tokenizer(config: MonarchTrainer.Config) -> Any:
     if not os.path.exists(path):
         raise ConfigError(f'hf_assets_path must {rule}, got "{path}". Download it: {_download_command(path)}')
     try:
-        return config.tokenizer.build(tokenizer_path=path)
+        return tokenizer_config(config).build(tokenizer_path=path)
     except Exception as error:
         reason = str(error).strip().splitlines()[0]
         raise ConfigError(f"hf_assets_path must hold a tokenizer, got {path!r}: {reason}") from error
@@ -157,19 +166,19 @@ def schedule_notes(facts: Facts) -> list[str]:
     ]
 
 
-def missing_eos_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if documents have no EOS token, without which the model never learns to stop."""
-    from monarch_titan.titan.hugging_face import document_delimiters
+def tokenizer_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if documents lack a BOS token that the settings ask for, or have no EOS token."""
+    from monarch_titan.titan.hugging_face import document_delimiters, read_json
+    from monarch_titan.titan.tokenizer import begin_notes
 
-    settings = Path(config.hf_assets_path or "") / "tokenizer_config.json"
+    file = Path(config.hf_assets_path or "") / "tokenizer_config.json"
     try:
-        if settings.is_file() and json.loads(settings.read_text(encoding="utf-8")).get("eos_token"):
+        settings = read_json(file)
+        if settings.get("eos_token") and not settings.get("add_bos_token"):
             return []
         tokenizer = _tokenizer(config)
     except ValueError:  # includes ConfigError, which check_tokenizer reports
         return []
-    if tokenizer is None or document_delimiters(tokenizer)[1] is not None:
-        return []
-    return [
-        f"hf_assets_path: no token ends a document, so the model never learns to stop: give {settings} an eos_token"
-    ]
+    if tokenizer is None or settings.get("eos_token") or document_delimiters(tokenizer)[1] is not None:
+        return begin_notes(tokenizer)
+    return [f"hf_assets_path: no token ends a document, so the model never learns to stop: give {file} an eos_token"]

@@ -2,17 +2,20 @@
 
 This code serves both the end of a run and ``monarch-titan export``. It reads checkpoints of any number of ranks, one
 tensor at a time, or one layer at a time if TorchTitan's adapter joins tensors. The weights are written to safetensors
-files of about 2 GB, and only one file is in memory at a time.
+files of about 2 GB, and only one file is in memory at a time. LoRA adapters are added to their weights.
 """
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import functools
+import json
 import re
 import shutil
 import warnings
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from traceback import StackSummary
 from typing import Any
@@ -27,13 +30,19 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan import titan, upstream, versions
-from monarch_titan.control.checkpoints import PARTIAL, read_options
+from monarch_titan.control.checkpoints import PARTIAL, read_options, saved_step
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.hub import INDEX
 from monarch_titan.titan.hugging_face import complete, for_transformers, write_json
+from monarch_titan.titan.safetensors_folder import DOWN, UP
+from monarch_titan.titan.tokenizer import tokenizer_config
+from monarch_titan.titan.trained_model import RECORD, merge_adapters, model_record
+from monarch_titan.titan.transformers_config import try_describe
 
 FILE_BYTES = 2 * 10**9
+
+INSTEAD = "monarch-titan export --weights-only writes all weights as safetensors, for a model class of your own."
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -57,22 +66,43 @@ class Export:
     """``hf_assets_path``."""
     dtype: str
     """A valid value of ``checkpoint.export_dtype``."""
+    record: Mapping[str, Any] = field(default_factory=lambda: {"adapters": {}, "own": {}, "config": None})
+    """The ``model_record`` of the trained model."""
+    weights_only: bool = False
+    """Write all weights, those without a name in ``transformers`` under TorchTitan's, and no ``config.json``."""
 
     @classmethod
-    def of(cls, config: Any, checkpoint: Path, folder: Path, *, tokenizer: Any = None, dtype: str = "") -> Export:
+    def of(
+        cls,
+        config: Any,
+        checkpoint: Path,
+        folder: Path,
+        *,
+        tokenizer: Any = None,
+        dtype: str = "",
+        record: Mapping[str, Any] | None = None,
+    ) -> Export:
         """Describe the export of a checkpoint.
 
         Args:
             config: the configuration of a built trainer or of a ``MetaModel``, in which the model is complete.
             tokenizer, dtype: default to the configured ones.
+            record: the checkpoint's ``model_record``, if it is at hand. If it is empty, ``config`` was trained.
         """
-        view, assets = titan.CheckpointFormat(config), config.hf_assets_path
+        view, assets, options = titan.CheckpointFormat(config), config.hf_assets_path, read_options(checkpoint)
+        if record is None and written_by(options) == versions.torchtitan():
+            record = options.get(RECORD)
+        model, record = view.model, record or model_record(view.model)[RECORD]
+        if "lm_head" in record["adapters"] and model.enable_weight_tying:  # the head differs from the embedding now
+            model = copy.copy(model)
+            model.enable_weight_tying = False
         return cls(
             checkpoint=checkpoint,
             folder=folder,
-            model=view.model,
-            adapter=view.adapter(),
-            tokenizer=config.tokenizer.build(tokenizer_path=assets) if tokenizer is None else tokenizer,
+            model=model,
+            record=record,
+            adapter=view.adapter(model),
+            tokenizer=tokenizer_config(config).build(tokenizer_path=assets) if tokenizer is None else tokenizer,
             assets=assets,
             dtype=dtype or view.options.export_dtype,
         )
@@ -81,6 +111,48 @@ class Export:
     def partial(self) -> Path:
         """The staging folder."""
         return self.folder / PARTIAL
+
+    def obstacle(self, *, saved: bool = True) -> str:
+        """Return the reason why ``transformers`` would not run the trained model, or an empty string.
+
+        Args:
+            saved: whether the checkpoint exists. Otherwise only the model is looked at.
+        """
+        if own := self.record["own"]:
+            return f"{own['module']} is a {own['class']}, which transformers does not have"
+        trained, derived = self.record["config"], json.loads(json.dumps(try_describe(self.model)))
+        for key in (
+            sorted({*trained, *derived} - {"max_position_embeddings", "tie_word_embeddings"})
+            if trained and derived
+            else ()
+        ):
+            if trained.get(key) != derived.get(key):
+                return f"it was trained with {key} = {trained.get(key)}, and its config.toml gives {derived.get(key)}"
+        if not hasattr(self.model, "layers"):
+            return ""
+        tensors = _empty(_weights(self._reader().read_metadata()), "meta") if saved else self._on_meta().state_dict()
+        if unknown := [
+            name for name in tensors if name.endswith(DOWN) and name[: -len(DOWN)] not in self.record["adapters"]
+        ]:
+            return f"the scale of the LoRA adapter {unknown[0]} is in neither the checkpoint nor its config.toml"
+        dropped = next(self._dropped(tensors), None)
+        return f"transformers has no place for the trained tensor {dropped}" if dropped else ""
+
+    def _dropped(self, tensors: dict[str, torch.Tensor]) -> Iterator[str]:
+        """Yield the tensors that the conversion leaves out. A tied head is there as the embedding."""
+        tied = {"lm_head.weight"} if self.model.enable_weight_tying else set()
+        weights = {name: tensor for name, tensor in tensors.items() if not name.endswith((DOWN, UP))}
+        for unit in _units(weights, self._renamed):
+            names = self._renamed(unit).keys()
+            for name in unit.keys() - tied:
+                with contextlib.suppress(LookupError):  # the adapter needs it
+                    rest = {other: tensor for other, tensor in unit.items() if other != name}
+                    if not names or (rest and self._renamed(rest).keys() == names):
+                        yield name
+
+    def _on_meta(self) -> torch.nn.Module:
+        with torch.device("meta"):
+            return self.model.build()
 
     def begin(self) -> None:
         """Create an empty staging folder."""
@@ -95,12 +167,13 @@ class Export:
         """
         reader = self._reader()
         stored = _weights(reader.read_metadata())
-        files = _divide(stored, self._convert)
+        convert = self._converter(stored)
+        files = _divide(stored, convert)
         names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
         for number in progress(list(range(rank, len(files), ranks))):
             tensors: dict[str, torch.Tensor] = {}
             for unit in files[number]:
-                tensors |= self._convert(_read(reader, {name: stored[name] for name in unit.stored}))
+                tensors |= convert(_read(reader, {name: stored[name] for name in unit.stored}))
             try:
                 save_file(tensors, self.partial / names[number], {"format": "pt"})
             except SafetensorError as error:
@@ -114,6 +187,8 @@ class Export:
         Returns False if no ``config.json`` was written because ``transformers`` has no such model.
         """
         has_config = complete(self.partial, self.model, self.tokenizer, self.assets, self.dtype)
+        if self.weights_only:
+            (self.partial / "config.json").unlink(missing_ok=True)
         for old_file in self.folder.glob("*.safetensors*"):
             old_file.unlink()
         for weights in self.partial.glob("*.safetensors"):
@@ -123,7 +198,7 @@ class Export:
                 shutil.rmtree(self.folder / path.name, ignore_errors=True)
             path.replace(self.folder / path.name)
         self.partial.rmdir()
-        return has_config
+        return has_config and not self.weights_only
 
     def on_all_ranks(self) -> None:
         """Export with all ranks of a replica. An I/O error on any rank raises CheckpointException on all."""
@@ -139,14 +214,26 @@ class Export:
             raise ConfigError(f"torchtitan must be 0.{then} to export {str(self.checkpoint)!r}, got 0.{now}.")
         if then == now:
             return Reader(self.checkpoint)
-        with torch.device("meta"):
-            model = self.model.build()
-        return titan.CheckpointFormat.reader(self.checkpoint, [model])
+        return titan.CheckpointFormat.reader(self.checkpoint, [self._on_meta()])
 
-    def _convert(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        dtype = TORCH_DTYPE_MAP[self.dtype]
-        cast = {name: tensor.to(dtype) if tensor.is_floating_point() else tensor for name, tensor in tensors.items()}
-        return {name: tensor.contiguous() for name, tensor in for_transformers(self.adapter).to_hf(cast).items()}
+    def _renamed(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        return for_transformers(self.adapter).to_hf(tensors)
+
+    def _converter(self, stored: Mapping[str, TensorStorageMetadata]) -> Convert:
+        """Return the function that turns some of a checkpoint's tensors into those of the export."""
+        dtype, scales = TORCH_DTYPE_MAP[self.dtype], self.record["adapters"]
+        model = self._on_meta() if scales else None
+        unmerged = {name for name in stored if name.endswith((DOWN, UP)) and not scales}
+        kept = {*self._dropped(_empty(stored, "meta")), *unmerged} if self.weights_only else set()
+
+        def convert(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+            merged = tensors if model is None else merge_adapters(tensors, scales, model)
+            cast = {name: tensor.to(dtype) if tensor.is_floating_point() else tensor for name, tensor in merged.items()}
+            result = self._renamed({name: tensor for name, tensor in cast.items() if name not in kept})
+            result |= {name: tensor for name, tensor in cast.items() if name in kept}
+            return {name: tensor.contiguous() for name, tensor in result.items()}
+
+        return convert
 
 
 def _run_collectively(work: Callable[[], object] | None) -> None:
@@ -234,7 +321,7 @@ def _units(tensors: dict[str, torch.Tensor], convert: Convert) -> list[dict[str,
     layers: dict[str, dict[str, torch.Tensor]] = {}
     for name, tensor in tensors.items():
         layer = re.match(r"\D*\d+", name)  # "layers.0", "vision_encoder.layers.0"
-        layers.setdefault(layer[0] if layer else name, {})[name] = tensor
+        layers.setdefault(layer[0] if layer else name.partition(".lora_")[0].removesuffix(".weight"), {})[name] = tensor
     if not _convert_independently(layers.values(), tensors, convert):
         return [tensors]
     units = []
@@ -261,3 +348,17 @@ def require_exportable(config: Any) -> None:
         name = titan.facts(config).model_name
         raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
     titan.check_tokenizer(config)
+
+
+def is_exportable(config: Any) -> bool:
+    """Return whether a run's model can be exported. If not, a new run that is to export it raises ConfigError."""
+    facts, run = titan.facts(config), Path(config.dump_folder)
+    if not (facts.checkpoints and titan.CheckpointFormat(config).has_adapter):
+        return False
+    if not facts.is_language_model:
+        return True
+    export = Export.of(titan.MetaModel(config).config, run, run, tokenizer=object(), record={})
+    if (obstacle := export.obstacle(saved=False)) and facts.exports and not saved_step(run):
+        option = facts.option_name("checkpoint.last_save_in_hf")
+        raise ConfigError(f"{option} must be false for this model, got true: {obstacle}. {INSTEAD}")
+    return not obstacle and try_describe(export.model) is not None

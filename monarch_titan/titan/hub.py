@@ -5,6 +5,7 @@ Loading a configuration needs only the small files. The weights are downloaded w
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from collections.abc import Sequence
@@ -65,8 +66,20 @@ def fetch(base: Base, *, weights: bool, shared: Path | None = None) -> Path:
         _download(base.model, cache.name, missing, None if shared is None else folder)
     for name in missing:
         if not (folder / name).is_file():
-            raise _unavailable(base.model, f"{name} is neither in the cache nor available from the Hub")
+            raise _missing(base.model, cache.name, name)
     return folder
+
+
+def _missing(model: str, commit: str, name: str) -> ConfigError:
+    """Return the error for a file of weights that no download has brought."""
+    import httpx
+    from huggingface_hub import HfApi
+
+    with contextlib.suppress(OSError, httpx.HTTPError):
+        if not HfApi().file_exists(model, name, revision=commit):
+            remedy = "convert it with from_pretrained and save_pretrained of transformers, and name that folder"
+            return ConfigError(f"{OPTION} must have weights in safetensors, got {model!r} without {name}: {remedy}.")
+    return _unavailable(model, f"{name} is neither in the cache nor available from the Hub")
 
 
 def copy_files(source: Path, target: Path, patterns: Sequence[str]) -> None:
@@ -113,7 +126,26 @@ def _download(model: str, revision: str, files: Sequence[str], folder: Path | No
         rule = "be a folder or a model on the Hugging Face Hub"
         raise ConfigError(f"{OPTION} must {rule}, got {model!r}; a private model needs HF_TOKEN.") from error
     except (OSError, RuntimeError, httpx.HTTPError) as error:  # the Xet client raises RuntimeError
+        if _is_denied(error):
+            remedy = "check HF_TOKEN and its permission to read this model, or run `hf auth login`"
+            raise ConfigError(f"{OPTION} must be a model that your token may read, got {model!r}: {remedy}.") from error
+        # Without the Hub, the library does not find a commit that from_pretrained has put into the cache.
+        if folder is None and (cached := _cached(model, revision)) is not None:
+            return cached
         raise _unavailable(model, one_line(error).split(". ")[0].rstrip(".")) from error
+
+
+def _is_denied(error: BaseException | None) -> bool:
+    """Return whether an error or one of its causes is the Hub's refusal of a token."""
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    return error is not None and (status in (401, 403) or _is_denied(error.__cause__))
+
+
+def _cached(model: str, revision: str) -> Path | None:
+    from huggingface_hub import try_to_load_from_cache
+
+    file = try_to_load_from_cache(model, "config.json", revision=revision or None)
+    return Path(file).parent if isinstance(file, str) else None
 
 
 def _unavailable(model: str, reason: str) -> ConfigError:

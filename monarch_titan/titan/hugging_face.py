@@ -7,21 +7,15 @@ may describe a model of a different size.
 from __future__ import annotations
 
 import json
-import logging
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.titan.architecture import FIXED, FULL, SLIDING
 from monarch_titan.titan.byte_tokenizer import NUM_BYTES, ByteTokenizer
 from monarch_titan.titan.hub import GENERATION_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILES, copy_files
+from monarch_titan.titan.transformers_config import try_describe
 
 BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
 """Names of the byte tokenizer's special tokens."""
-
-logger = logging.getLogger(__name__)
-
-LLAMA_POSITIONS = 131_072
-"""Context length of all published models with Llama's RoPE scaling (from 8,192; factor 8 in Llama 3.1, 32 in 3.2)."""
 
 DROPPED_KEYS = (
     *("_name_or_path", "auto_map", "dtype", "torch_dtype", "transformers_version"),
@@ -69,16 +63,17 @@ def special_tokens(tokenizer: Any, assets: Path, vocab_size: int) -> dict[str, i
 
 
 def save_tokenizer(
-    folder: Path, tokenizer: Any, assets: Path, ids: dict[str, int | None], positions: int | None
+    folder: Path, tokenizer: Any, assets: Path, ids: dict[str, int | None], positions: int | None, vocab_size: int = 0
 ) -> None:
     """Write the files with which ``AutoTokenizer`` produces the ids that the model was trained on.
 
     Args:
         ids: the result of ``special_tokens``.
         positions: the model's maximum sequence length.
+        vocab_size: the rows of its embedding.
     """
     if isinstance(tokenizer, ByteTokenizer):
-        library, settings = _byte_tokenizer(), {}
+        library, settings = _byte_tokenizer(vocab_size), {}
     else:
         library, settings = getattr(tokenizer, "tokenizer", None), read_json(assets / TOKENIZER_CONFIG)
         copy_files(assets, folder, TOKENIZER_FILES)
@@ -86,7 +81,10 @@ def save_tokenizer(
         if settings:
             write_json(folder / TOKENIZER_CONFIG, settings)
         return
-    if not (folder / "tokenizer.json").exists():
+    if (adding := _adding_begin(library, document_delimiters(tokenizer)[0])) is not None:
+        adding.save(str(folder / "tokenizer.json"))
+        settings |= {"add_bos_token": True} if "add_bos_token" in settings else {}
+    elif not (folder / "tokenizer.json").exists():
         library.save(str(folder / "tokenizer.json"))
     names = {kind: ids[f"{kind}_id"] for kind in ("bos_token", "eos_token")}
     if "bos_token" in settings and document_delimiters(tokenizer)[0] is None:
@@ -101,6 +99,18 @@ def save_tokenizer(
         defaults |= {"clean_up_tokenization_spaces": False}  # True would decode " ." as "."
     missing = {name: value for name, value in defaults.items() if value is not None and settings.get(name) is None}
     write_json(folder / TOKENIZER_CONFIG, settings | missing)
+
+
+def _adding_begin(library: Any, begin: int | None) -> Any:
+    """Return a tokenizer that adds the token which began the documents, or None if ``library`` does."""
+    from tokenizers import Tokenizer, processors
+
+    if begin is None or begin in library.encode("a").ids:
+        return None
+    adding, token = Tokenizer.from_str(library.to_str()), library.id_to_token(begin)
+    template = processors.TemplateProcessing(single=[token, "$A"], special_tokens=[(token, begin)])
+    adding.post_processor = processors.Sequence([*filter(None, [library.post_processor]), template])
+    return adding
 
 
 def _token_text(token: Any) -> Any:
@@ -136,11 +146,15 @@ def write_json(path: Path, content: dict[str, Any]) -> None:
     path.write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
-def _byte_tokenizer() -> Any:
-    """Build the byte tokenizer with ``tokenizers``: a BPE in which every character falls back to bytes."""
+def _byte_tokenizer(vocab_size: int) -> Any:
+    """Build the byte tokenizer with ``tokenizers``: a BPE in which every character falls back to bytes.
+
+    llama.cpp needs a token for each row of the embedding. No text gives the unused ones.
+    """
     from tokenizers import AddedToken, Tokenizer, decoders, models, processors
 
-    vocabulary = {f"<0x{byte:02X}>": byte for byte in range(NUM_BYTES)}
+    vocabulary = {f"<0x{byte:02X}>": byte for byte in range(NUM_BYTES)} | {BEGIN: NUM_BYTES, END: NUM_BYTES + 1}
+    vocabulary |= {f"<unused{number}>": number for number in range(NUM_BYTES + 2, vocab_size)}
     tokenizer = Tokenizer(models.BPE(vocabulary, [], byte_fallback=True))
     tokenizer.add_special_tokens([AddedToken(BEGIN), AddedToken(END)])
     tokenizer.decoder = decoders.Sequence([decoders.ByteFallback(), decoders.Fuse()])
@@ -168,7 +182,7 @@ def complete(folder: Path, model: Any, tokenizer: Any, assets: str, dtype: str =
             write_json(folder / "config.json", config)
         return bool(config)
     ids = special_tokens(tokenizer, assets_folder, model.vocab_size)
-    if (derived := _try_describe(model)) is not None:
+    if (derived := try_describe(model)) is not None:
         config = config if config.get("model_type") == derived["model_type"] else {}
         positions = max(derived["max_position_embeddings"], config.get("max_position_embeddings") or 0)
         config |= derived | {"max_position_embeddings": positions}
@@ -176,177 +190,9 @@ def complete(folder: Path, model: Any, tokenizer: Any, assets: str, dtype: str =
         ends = config.get("eos_token_id")  # a chat model has several
         kept = {"eos_token_id": ends} if isinstance(ends, list) and ids["eos_token_id"] in ends else {}
         write_json(folder / "config.json", config | ids | kept | {"dtype": dtype, "torch_dtype": dtype})
-    save_tokenizer(folder, tokenizer, assets_folder, ids, config.get("max_position_embeddings"))
+    save_tokenizer(folder, tokenizer, assets_folder, ids, config.get("max_position_embeddings"), model.vocab_size)
     save_generation_config(folder, assets_folder, ids)
     return bool(config)
-
-
-def _try_describe(model: Any) -> dict[str, Any] | None:
-    """Call ``describe``, but return None for a custom model that has a known class name and different parts."""
-    try:
-        return describe(model)
-    except (AttributeError, TypeError, ValueError):
-        logger.exception("cannot derive a transformers configuration from the model")
-        return None
-
-
-def describe(model: Any) -> dict[str, Any] | None:
-    """Return the ``config.json`` of a TorchTitan model, or None if ``transformers`` has no such model."""
-    describers = {
-        "Llama3Model.Config": _llama,
-        "Qwen3Model.Config": _qwen,
-        "DeepSeekV3Model.Config": _deepseek,
-        "GptOssModel.Config": _gpt_oss,
-    }
-    make = describers.get(type(model).__qualname__)
-    return None if make is None else make(model)
-
-
-def _common(model: Any, kind: str, architecture: str) -> dict[str, Any]:
-    layer = model.layers[0]
-    return {
-        "architectures": [architecture],
-        "model_type": kind,
-        "vocab_size": model.vocab_size,
-        "hidden_size": model.dim,
-        "num_hidden_layers": len(model.layers),
-        "num_attention_heads": layer.attention.n_heads,
-        "rms_norm_eps": model.norm.eps,
-        "tie_word_embeddings": model.enable_weight_tying,
-        "max_position_embeddings": _context_length(layer.attention.rope),
-        "hidden_act": "silu",
-        **_rope(layer.attention),
-    }
-
-
-def _context_length(rope: Any) -> int:
-    """Return the model's context length. TorchTitan's own only covers the training sequences."""
-    scaled = {
-        "llama": LLAMA_POSITIONS,
-        "yarn": rope.rope_factor * rope.original_seq_len,
-    }
-    trained = rope.max_seq_len if hasattr(rope, "max_seq_len") else rope.max_context_length
-    return max(trained, int(scaled.get(rope.scaling, 0)))
-
-
-def _rope(attention: Any) -> dict[str, Any]:
-    rope = attention.rope
-    scaling: dict[str, Any] | None = None
-    if rope.scaling == "llama":
-        scaling = {
-            "rope_type": "llama3",
-            "factor": rope.scaling_factor,
-            "low_freq_factor": rope.low_freq_factor,
-            "high_freq_factor": rope.high_freq_factor,
-            "original_max_position_embeddings": rope.original_max_position_embeddings,
-        }
-    elif rope.scaling == "yarn":
-        scaling = {
-            "rope_type": "yarn",
-            "factor": rope.rope_factor,
-            "beta_fast": rope.beta_fast,
-            "beta_slow": rope.beta_slow,
-            "original_max_position_embeddings": rope.original_seq_len,
-            "truncate": rope.truncate,
-        }
-        if hasattr(attention, "mscale"):  # without these, transformers scales only the rotary part of DeepSeek's heads
-            scaling |= {"mscale": attention.mscale, "mscale_all_dim": attention.mscale}
-    return {"rope_theta": float(rope.theta), "rope_scaling": scaling}
-
-
-def _grouped_attention(model: Any) -> dict[str, Any]:
-    attention = model.layers[0].attention
-    return {
-        "num_key_value_heads": attention.n_kv_heads or attention.n_heads,
-        "head_dim": attention.head_dim or attention.dim // attention.n_heads,
-    }
-
-
-def moe_of(layer: Any) -> Any:
-    """Return a layer's mixture of experts, or None. It is ``moe`` in TorchTitan 0.3 and ``feed_forward`` in 0.4."""
-    return layer.feed_forward if hasattr(layer.feed_forward, "router") else getattr(layer, "moe", None)
-
-
-def swiglu_of(moe: Any) -> Any:
-    """Return the part of gpt-oss's experts that has ``swiglu_limit``."""
-    return getattr(moe.routed_experts, "inner_experts", None) or moe.routed_experts.activation_fn
-
-
-def _expert_width(moe: Any) -> int:
-    experts = moe.routed_experts
-    return experts.inner_experts.hidden_dim if hasattr(experts, "inner_experts") else experts.w2.in_features
-
-
-def _llama(model: Any) -> dict[str, Any]:
-    return {
-        **_common(model, "llama", "LlamaForCausalLM"),
-        **_grouped_attention(model),
-        "intermediate_size": model.layers[0].feed_forward.w2.in_features,
-    }
-
-
-def _qwen(model: Any) -> dict[str, Any]:
-    indices = [index for index, layer in enumerate(model.layers) if moe_of(layer) is None]
-    dense = {"intermediate_size": model.layers[indices[0]].feed_forward.w2.in_features} if indices else {}
-    if (moe := next(filter(None, map(moe_of, model.layers)), None)) is None:
-        return {**_common(model, "qwen3", "Qwen3ForCausalLM"), **_grouped_attention(model), **dense}
-    router = moe.router
-    return {
-        **_common(model, "qwen3_moe", "Qwen3MoeForCausalLM"),
-        **_grouped_attention(model),
-        **dense,
-        "mlp_only_layers": indices,
-        "moe_intermediate_size": _expert_width(moe),
-        "num_experts": router.num_experts,
-        "num_experts_per_tok": router.top_k,
-        "norm_topk_prob": router.route_norm,
-    }
-
-
-def _deepseek(model: Any) -> dict[str, Any] | None:
-    experts = [layer for layer in model.layers if moe_of(layer) is not None]
-    dense = [layer for layer in model.layers if moe_of(layer) is None]
-    attention, moe = model.layers[0].attention, moe_of(experts[0])
-    if (score := moe.router.score_func) != "sigmoid" and type(score).__qualname__ != "Sigmoid.Config":
-        return None  # with softmax it is DeepSeek-V2's router, which has no bias to balance the load
-    width = _expert_width(moe)
-    shared = moe.shared_experts.w2.in_features if moe.shared_experts is not None else 0
-    return {
-        **FIXED["deepseek_v3"],  # vLLM and llama.cpp read the kind of router
-        **_common(model, "deepseek_v3", "DeepseekV3ForCausalLM"),
-        "num_key_value_heads": attention.n_heads,
-        "q_lora_rank": attention.q_lora_rank or None,
-        "kv_lora_rank": attention.kv_lora_rank,
-        "qk_nope_head_dim": attention.qk_nope_head_dim,
-        "qk_rope_head_dim": attention.qk_rope_head_dim,
-        "v_head_dim": attention.v_head_dim,
-        "intermediate_size": dense[0].feed_forward.w2.in_features if dense else width,
-        "first_k_dense_replace": len(dense),
-        "moe_intermediate_size": width,
-        "n_routed_experts": moe.router.num_experts,
-        "n_shared_experts": shared // width,
-        "num_experts_per_tok": moe.router.top_k,
-        "n_group": getattr(moe.router, "num_expert_groups", None) or 1,
-        "topk_group": getattr(moe.router, "num_limited_groups", None) or 1,
-        "norm_topk_prob": moe.router.route_norm,
-        "routed_scaling_factor": moe.router.route_scale,
-    }
-
-
-def _gpt_oss(model: Any) -> dict[str, Any]:
-    attention, moe = model.layers[0].attention, moe_of(model.layers[0])
-    windows = [layer.attention.sliding_window_size for layer in model.layers]
-    return {
-        **_common(model, "gpt_oss", "GptOssForCausalLM"),
-        "num_key_value_heads": attention.n_kv_heads,
-        "head_dim": attention.head_dim,
-        "intermediate_size": _expert_width(moe),
-        "num_local_experts": moe.router.num_experts,
-        "num_experts_per_tok": moe.router.top_k,
-        "swiglu_limit": swiglu_of(moe).swiglu_limit,
-        "sliding_window": next(filter(None, windows), 128),
-        "layer_types": [SLIDING if window else FULL for window in windows],
-    }
 
 
 class GptOssAdapter:

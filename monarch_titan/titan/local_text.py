@@ -3,20 +3,47 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping
 from typing import Any
 
+from monarch_titan import upstream
+from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.indexed_corpus import IndexedCorpus
+from monarch_titan.data.manifest import ListedSource, read_manifest
 from monarch_titan.data.packing import Tokenizer
-from monarch_titan.data.sources import open_sources, require_sources
+from monarch_titan.data.sources import Configured, configured
 from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError
 
-FINGERPRINTS, DOCUMENTS = "data_fingerprints", "documents"
-"""Keys recorded with a checkpoint's options: one fingerprint per source or, in older checkpoints, a document count."""
+MANIFEST, FINGERPRINTS, DOCUMENTS = "data_manifest", "data_fingerprints", "documents"
+"""Keys recorded with a checkpoint's options: the name of its data manifest, one fingerprint per source or, in the
+oldest checkpoints, a document count."""
 
 logger = logging.getLogger(__name__)
+
+
+def sources_of(config: Any, section: str = "dataloader", **options: Any) -> list[Configured]:
+    """Return the sources in a dataloader's configuration, with further ``ReadOptions``. Raises ConfigError."""
+    own = {name: getattr(config, name) for name in ("encoding", "dtype", "text_field")}
+    defaults = ReadOptions(option=f"{section}.dataset_path", **own, **options)
+    return configured(config.dataset_path, config.sources, defaults)
+
+
+class WithManifest:
+    """The base of a dataloader's configuration that has the field ``_manifest``, which is no option."""
+
+    __slots__ = ()
+
+    @property
+    def manifest(self) -> str | None:
+        """The path of the data manifest, which the controller sets. Without one, each process lists the files."""
+        return self._manifest
+
+    @manifest.setter
+    def manifest(self, path: str | None) -> None:
+        self._manifest = path  # type: ignore[misc]
 
 
 def open_texts(
@@ -25,52 +52,79 @@ def open_texts(
     """Return one rank's share of the files in a dataloader's configuration. Raises ConfigError."""
     if config.dataset != "local_text":
         raise ConfigError(f"dataloader.dataset must be 'local_text' for local files, got {config.dataset!r}.")
-    corpora, readers = _open(config, tokenizer), dp_world_size * max(1, config.num_workers)
-    for corpus in corpora:
-        if isinstance(corpus, Corpus) and corpus.files[0].format == "tokens":
+    opened, readers = _open(config, tokenizer), dp_world_size * max(1, config.num_workers)
+    for corpus in filter(None, (corpus for corpus, _ in opened)):
+        if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:
             corpus.open(corpus.files[0]).check()  # the controller has checked only the model's vocabulary
         if dp_rank == 0 and (documents := corpus.count(readers)) < readers:
             logger.warning(
                 f"{corpus.options.option} holds {documents} documents for {dp_world_size} ranks with "
                 f"{config.num_workers} workers: each tokenizes all of them and takes its share of the samples."
             )
-    return LocalTextDataset(
-        corpora,
+    texts = LocalTextDataset(
+        [corpus for corpus, _ in opened],
         tokenizer,
         seq_len=seq_len,
-        weights=[source.weight for source in config.sources],
+        weights=[weight for _, weight in opened],
         shard=dp_rank,
         num_shards=dp_world_size,
         infinite=infinite,
         workers=config.num_workers,
     )
+    texts.manifest = os.path.basename(config.manifest or "")
+    return texts
 
 
-def _open(config: Any, tokenizer: Any = None) -> list[Corpus | IndexedCorpus]:
+def _open(config: Any, tokenizer: Any) -> list[tuple[Corpus | IndexedCorpus | None, float]]:
+    """Return the documents and the weight of each source, in the order of the positions."""
     size = tokenizer.get_vocab_size() if hasattr(tokenizer, "get_vocab_size") else None
-    eos_id = getattr(tokenizer, "eos_id", None)
-    first, *others = open_sources(config.dataset_path, config.encoding, config.sources, vocab_size=size, eos_id=eos_id)
-    return [IndexedCorpus(first.path, first.options.encoding) if config.indexed else first, *others]
+    sources = sources_of(config, vocab_size=size, eos_id=getattr(tokenizer, "eos_id", None))
+    if config.manifest is None:
+        return [_corpus(each, None, indexed=config.indexed and not number) for number, each in enumerate(sources)]
+    return [
+        (None, 0.0) if listed.number is None else _corpus(sources[listed.number], listed, indexed=listed.indexed)
+        for listed in read_manifest(config.manifest)
+    ]
+
+
+def _corpus(
+    source: Configured, listed: ListedSource | None, *, indexed: bool
+) -> tuple[Corpus | IndexedCorpus | None, float]:
+    if not source.weight:
+        return None, 0.0
+    if indexed:
+        return IndexedCorpus(source.path, source.options.encoding, listed.files() if listed else None), source.weight
+    return Corpus.of(source.path, source.options, listed), source.weight
+
+
+def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:
+    """Return a dataloader's state that continues with added files. One that has ended would start all data again."""
+    grown = any(corpus is not None and corpus.has_grown for corpus in texts.corpora)
+    return upstream.as_unfinished(state) if grown else state
 
 
 def data_record(texts: LocalTextDataset) -> dict[str, Any]:
-    """Return the entry that identifies the data among a checkpoint's options."""
-    return {FINGERPRINTS: [corpus.fingerprint for corpus in texts.corpora]}
+    """Return the entries that identify the data among a checkpoint's options."""
+    fingerprints = ["" if corpus is None else corpus.fingerprint for corpus in texts.corpora]
+    return {FINGERPRINTS: fingerprints} | ({MANIFEST: texts.manifest} if texts.manifest else {})
+
+
+def saved_fingerprints(previous: Mapping[str, Any]) -> list[str | int]:
+    """Return the fingerprint of each source in a checkpoint's options. An unknown count of documents is 0."""
+    return previous.get(FINGERPRINTS, [previous.get(DOCUMENTS) or 0])
 
 
 def continue_data(previous: Mapping[str, Any], config: Any) -> None:
-    """Give a dataloader's configuration the document order of a checkpoint. Raises ConfigError if the data changed.
+    """Give a dataloader's configuration the document order of a checkpoint that has no data manifest.
 
-    The order is chosen for the whole run, because shards that have no saved position must be split the same way.
+    Raises ConfigError if the checkpoint holds a count of documents, and another path has another count.
 
     Args:
         previous: the options that the checkpoint was written with.
     """
-    saved = previous.get(FINGERPRINTS, [previous.get(DOCUMENTS)])
-    config.indexed = not isinstance(saved[0], str)
-    require_sources(len(saved), max(1, len(config.sources)))
-    if config.indexed and not config.sources and config.dataset_path == previous.get("dataloader.dataset_path"):
-        return  # counting takes a pass over the data, and the trainers do it anyway
-    for corpus, fingerprint in zip(_open(config), saved, strict=False):
-        if fingerprint is not None:
-            corpus.require_same(fingerprint)
+    saved, first = saved_fingerprints(previous)[0], sources_of(config)[0]
+    config.indexed = isinstance(saved, int)
+    # Counting takes a pass over the data, and the trainers do it anyway.
+    moved = first.path != previous.get("dataloader.dataset_path")
+    if MANIFEST not in previous and config.indexed and saved and first.weight and moved:
+        IndexedCorpus(first.path, first.options.encoding).continue_from(saved)

@@ -35,7 +35,8 @@ class Dataset:
     """Its table in a TOML file, for messages."""
     name: str
     path: str | None
-    encoding: str
+    loader: Any
+    """Its configuration."""
     infinite: bool
     sources: list[Any]
     """For ``local_text``, the parts of a mixture."""

@@ -14,7 +14,7 @@ from torchtitan.models.common.param_init import skip_param_init
 
 from monarch_titan.titan.architecture import Architecture
 from monarch_titan.titan.compat import FlavorParts
-from monarch_titan.titan.hugging_face import moe_of, swiglu_of
+from monarch_titan.titan.transformers_config import moe_of, swiglu_of
 
 LATENT_EPS = 1e-6
 """Epsilon of the norms inside DeepSeek's attention, to which ``transformers`` does not apply ``rms_norm_eps``."""

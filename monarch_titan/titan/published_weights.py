@@ -12,7 +12,7 @@ from monarch_titan import titan
 from monarch_titan.options.given import require
 from monarch_titan.titan import hub
 from monarch_titan.titan.architecture import Architecture
-from monarch_titan.titan.hugging_face import moe_of
+from monarch_titan.titan.transformers_config import moe_of
 
 SHARED_FOLDER = "published_model"
 """The folder in ``dump_folder`` that holds the download for a cluster."""

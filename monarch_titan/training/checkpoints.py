@@ -19,8 +19,6 @@ from __future__ import annotations
 import errno
 import functools
 import os
-import pickle
-import random
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -28,7 +26,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -46,17 +43,16 @@ from monarch_titan.control.checkpoints import (
     write_options,
     write_positions,
 )
-from monarch_titan.control.events import WriteFailed
+from monarch_titan.control.events import ExportRefused, WriteFailed
+from monarch_titan.control.retention import retire
 from monarch_titan.control.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.titan.export import Export
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.extra_state import REPLICA, ExtraState, random_state, set_random_state
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
-
-# The key of our state, next to TorchTitan's "train_state", "optimizer", "lr_scheduler" and "dataloader".
-REPLICA = "replica"
 
 RETRY_SECONDS = 20.0
 """Pause between two attempts to write the final checkpoint."""
@@ -81,12 +77,14 @@ class ReplicaCheckpoints(titan.Checkpointer):
     _has_iterated = False
     _saving_step = 0
     """Step of the most recently started save."""
+    _next_step = 0
+    """Step of the save that is starting."""
 
     def join(self) -> None:
         """Load the replica's extra state after TorchTitan has loaded its own, and include it in later checkpoints."""
         if not self.enable:
             return
-        extra = _ExtraState(self.trainer)
+        extra = ExtraState(self.trainer)
         if self._context.load_step:
             self._load_from(step_folder(Path(self.folder), self._context.load_step), extra)
         self.states[REPLICA] = extra
@@ -99,7 +97,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return 0
         return read_manifest(step_folder(Path(self.folder), self._context.load_step), dist.get_rank()).batches
 
-    def _load_from(self, folder: Path, extra: _ExtraState) -> None:
+    def _load_from(self, folder: Path, extra: ExtraState) -> None:
         membership, manifest = self.trainer.membership, read_manifest(folder, 0)
         reader = titan.CheckpointFormat.reader(folder, self.trainer.model_parts)
         names = reader.read_metadata().state_dict_metadata
@@ -184,7 +182,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         folder = step_folder(Path(self.folder), curr_step)
         manifest_path(folder, dist.get_rank()).unlink(missing_ok=True)
         write_manifest = self._manifest_writer(folder, curr_step, within_window=last_step and self._has_local_steps)
-        save = functools.partial(super()._save, curr_step, last_step)
+        save, self._next_step = functools.partial(super()._save, curr_step, last_step), curr_step
         if not self._write(curr_step, save, folder, last=last_step):
             return False
         self._saving_step = curr_step
@@ -195,6 +193,12 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if last_step:
             self._save_model(curr_step)
         return True
+
+    def _purge_stale_checkpoints(self, **_: object) -> None:
+        """Delete only our own complete checkpoints. TorchTitan also takes a user's copies, and counts damaged ones."""
+        if self.keep_latest_k > 0 and dist.get_rank() == 0:
+            for folder in retire(Path(self.folder), self._next_step, self.keep_latest_k, self.keeps):
+                self.purge_queue.put(str(folder))
 
     def _write(self, step: int, write: Callable[[], object], folder: Path, *, last: bool) -> bool:
         """Call ``write`` and return whether it succeeded. With ``last``, retry, and raise OSError at the deadline."""
@@ -225,18 +229,25 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if not self.last_save_model_only or self._has_local_steps:
             return
         models = Path(self._context.dump_folder) / MODELS
-        if self.last_save_in_hf:
-            trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
-            export = Export.of(trainer.config, checkpoint, step_folder(models, step), tokenizer=trainer.tokenizer)
-            with self._context.progress.waiting():  # no time limit: the model may be large
-                self._write(step, export.on_all_ranks, export.partial, last=True)
-        else:
-            states, self.folder = self.folder, str(models)
-            try:
-                save = functools.partial(super()._save_last_step, step)
-                self._write(step, save, step_folder(models, step), last=True)
-            finally:
-                self.folder = states
+        if self.last_save_in_hf and self._export(step, step_folder(models, step)):
+            return
+        states, self.folder, in_hf, self.last_save_in_hf = self.folder, str(models), self.last_save_in_hf, False
+        try:
+            save = functools.partial(super()._save_last_step, step)
+            self._write(step, save, step_folder(models, step), last=True)
+        finally:
+            self.folder, self.last_save_in_hf = states, in_hf
+
+    def _export(self, step: int, folder: Path) -> bool:
+        """Export the model for ``transformers``. Returns False, after a report, if it would be another model."""
+        trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
+        with self._context.progress.waiting():  # no time limit: the model may be large
+            export = Export.of(trainer.config, checkpoint, folder, tokenizer=trainer.tokenizer, record={})
+            if not (obstacle := export.obstacle()):
+                return self._write(step, export.on_all_ranks, export.partial, last=True)
+        if dist.get_rank() == 0:
+            self._context.report(ExportRefused(replica=self._context.replica, step=step, reason=obstacle))
+        return False
 
     def _wait_for_saving(self) -> None:
         try:
@@ -293,72 +304,6 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return write_or_report
 
 
-class _ExtraState:
-    """The state that a replica adds to TorchTitan's checkpoint, as a stateful object for DCP."""
-
-    def __init__(self, trainer: MonarchTrainer) -> None:
-        self._trainer = trainer
-        self._same_ranks = self._with_data_position = True
-        self._with_ends = self._with_trained = True
-        self._callbacks = bool(trainer.config.monarch.callbacks)
-        self.random: bytes | None = None
-        """This rank's random state, as loaded."""
-        self.trained: list[int] = []
-        """``Shards.trained``, as loaded. Only checkpoints of 0.2.0 and later have it."""
-
-    def expect(self, manifest: RankManifest, with_data_position: bool, names: Iterable[str]) -> None:
-        """Limit ``state_dict`` to the entries to load from a checkpoint with this manifest and these keys."""
-        self._with_data_position = with_data_position
-        self._with_ends = f"{REPLICA}.batches.ended" in names
-        self._with_trained = f"{REPLICA}.trained" in names
-        # Random state is per rank, so it is not restored if the number of ranks has changed.
-        self._same_ranks = manifest.ranks == dist.get_world_size()
-        self._callbacks = any(name.startswith(f"{REPLICA}.callbacks") for name in names)
-        if self._trainer.membership is not None:
-            self._trainer.membership.sync.expect(names)
-
-    def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = {}
-        if self._same_ranks:
-            state["random"] = {f"rank_{dist.get_rank()}": random_state()}
-        if self._callbacks:
-            state["callbacks"] = self._trainer.callbacks.state_dict()
-        if (membership := self._trainer.membership) is not None:
-            state |= {"manager": membership.manager.state_dict(), "sync": membership.sync.state_dict()}
-            if self._with_data_position:
-                state["batches"] = membership.seen.state_dict()
-                if self._with_trained:
-                    state["trained"] = membership.batches.trained()
-                if not self._with_ends:
-                    state["batches"].pop("ended", None)
-                elif membership.seen.finite:
-                    state["sources"] = self._sources()
-        return state
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        if self._same_ranks:
-            self.random = state["random"][f"rank_{dist.get_rank()}"]
-        if self._callbacks:
-            self._trainer.callbacks.load_state_dict(state["callbacks"])
-        # A learning-rate factor from a callback persists, even if the run is resumed without callbacks.
-        self._callbacks = bool(self._trainer.config.monarch.callbacks) or self._trainer.callbacks.lr_factor != 1.0
-        if (membership := self._trainer.membership) is not None:
-            if self._with_data_position:
-                if membership.seen.finite and state.get("sources") != self._sources():
-                    state["batches"].pop("ended", None)  # shards that had ended may have new data
-                membership.seen.load_state_dict(state["batches"])
-                self.trained = state.get("trained", [])
-                if all(membership.seen.ended):
-                    titan.facts(self._trainer.config).steps = self._trainer.step
-            membership.manager.load_state_dict(state["manager"])
-            membership.sync.load_state_dict(state["sync"])
-        # Later checkpoints hold everything.
-        self._same_ranks = self._with_data_position = self._with_ends = self._with_trained = True
-
-    def _sources(self) -> str:
-        return repr(titan.facts(self._trainer.config).data.sources)
-
-
 @dataclass(frozen=True, slots=True)
 class _CustomIterable:
     data: Iterable[Any]
@@ -366,21 +311,3 @@ class _CustomIterable:
 
     def __iter__(self) -> Iterator[Any]:
         return self.make(self.data)
-
-
-def random_state() -> bytes:
-    """Return the pickled state of every random number generator of this process."""
-    state = {"torch": torch.get_rng_state(), "python": random.getstate(), "numpy": numpy.random.get_state()}
-    if (accelerator := upstream.accelerator()) is not None:
-        state["device"] = torch.get_device_module(accelerator).get_rng_state()
-    return pickle.dumps(state)
-
-
-def set_random_state(saved: bytes) -> None:
-    """Restore the generators from the result of ``random_state``."""
-    state = pickle.loads(saved)
-    torch.set_rng_state(state["torch"])
-    random.setstate(state["python"])
-    numpy.random.set_state(state["numpy"])
-    if (accelerator := upstream.accelerator()) is not None and "device" in state:
-        torch.get_device_module(accelerator).set_rng_state(state["device"])

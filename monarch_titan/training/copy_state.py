@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan.training import healing
-from monarch_titan.training.checkpoints import ReplicaCheckpoints, random_state, set_random_state
+from monarch_titan.training.checkpoints import ReplicaCheckpoints
 from monarch_titan.training.diloco import OuterSync
+from monarch_titan.training.extra_state import random_state, set_random_state
 from monarch_titan.training.tensors import local, sharded
 
 if TYPE_CHECKING:

@@ -21,11 +21,11 @@ from pathlib import Path
 
 import psutil
 
-from monarch_titan.data.sources import check_files
 from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.bench.common import Tables
+from tests.unit.data_files import check_files
 
 SAMPLES, SEQ_LEN = 5000, 2048
 

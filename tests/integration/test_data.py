@@ -126,3 +126,30 @@ def test_replica_with_several_shards_and_a_sync_delay_continues_each_after_its_l
     batches = [[batch for life in run.samples(shard) for batch in life] for shard in range(3)]
     assert [len(run.samples(shard)) for shard in range(3)] == [2, 2, 2]
     assert sum(map(len, batches)) == len({batch for shard in batches for batch in shard}) == 240
+
+
+def test_corpus_that_grows_during_a_run_is_trained_once_through_a_kill_and_a_stop(tmp_path: Path) -> None:
+    """The data is the folder that the run works in, and the new files sort before the old one."""
+    old, added, appended = (documents(name, range(count)) for name, count in (("m", 400), ("a", 40), ("n", 20)))
+    (tmp_path / "data").mkdir()
+    (file := tmp_path / "data/m.jsonl").write_bytes(jsonl(old))
+    options = [*PAIR, "dataloader.dataset_path=data", "dataloader.infinite=false", "training.steps=9000"]
+    with TrainingRun(tmp_path, *options, "dataloader.batch_seconds=0.1") as run:
+        run.wait_for_step(1, 7)
+        (tmp_path / "data/a.jsonl").write_bytes(jsonl(added))
+        (tmp_path / "data/README.md").write_text("A card")
+        with file.open("ab") as opened:
+            opened.write(jsonl(appended))
+        kill(*run.started(1).pids.values())
+        wait_for_window(run, 1, after=run.wait_for(ReplicaFailed).time + 1)
+        os.kill(run.process.pid, signal.SIGTERM)
+        assert run.finish() == 128 + signal.SIGTERM, run.terminal()
+    assert len(run.events(ReplicaFailed)) == 1
+    with TrainingRun(tmp_path, *options) as run:
+        assert run.finish() == 0, run.terminal()
+        assert "reads 2 .jsonl files (20.2 kB), 2 files new or longer (2.6 kB); ignores 1 file" in run.terminal()
+    assert sorted(trained(run, 0) + trained(run, 1)) == sorted(old + added + appended)
+    (tmp_path / "data/b.jsonl").write_bytes(jsonl(last := documents("b", range(30))))
+    with TrainingRun(tmp_path, *options) as run:  # after the end of the data
+        assert run.finish() == 0, run.terminal()
+    assert sorted(trained(run, 0) + trained(run, 1)) == sorted(old + added + appended + last)

@@ -1,17 +1,26 @@
 """A published model goes through a run and comes back. ``tests/titan4`` repeats these tests."""
 
+import contextlib
+import json
+import re
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
+from monarch_titan import titan
+from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.published import LR
-from tests.integration.harness import TrainingRun
+from monarch_titan.control.events import OuterStep, ReplicaFailed
+from tests.integration.harness import PEER_WAITS, TrainingRun
 from tests.published import reference_logits, save_model, titan_logits, titan_model
 
 pytestmark = pytest.mark.integration
+
+DOCS = Path(__file__).parents[2] / "docs"
 
 
 def published_run(folder, name, *overrides):
@@ -39,3 +48,31 @@ def test_sharded_experts_return_unchanged_without_a_learning_rate(tmp_path):
         assert run.finish() == 0, run.terminal()
     (exported,) = run.folder.glob("replica_0/model/step-2/*.safetensors")
     torch.testing.assert_close(load_file(exported), load_file(tmp_path / "source/model.safetensors"), rtol=0, atol=0)
+
+
+def test_chats_with_lora_survive_a_kill_and_export_the_trained_model(tmp_path):
+    """The job of docs/fine_tuning.md, with a small model whose head is tied to its embedding."""
+    blocks = re.findall(r"```\w+\n(.*?)```", (DOCS / "fine_tuning.md").read_text(encoding="utf-8"), re.DOTALL)
+    options, program = blocks[0], blocks[1 if titan.version() == "v3" else 2]
+    assert len((options + program).splitlines()) <= 30
+    options = re.sub(r'".*-Instruct"', '"source"', options).replace("outputs/chat", "run").replace("= 100", "= 30")
+    more = f"{PEER_WAITS}\n"
+    more += 'fault_tolerance.sync_steps = 10\nmonarch.faults.schedule = ["SIGKILL replica 1 rank 0 at step 13"]\n'
+    (tmp_path / "chat.toml").write_text(f"{options}{more}training.seq_len = 48\ntraining.local_batch_size = 2\n")
+    (tmp_path / "chat.py").write_text(program)
+    chats = (
+        [{"role": "user", "content": f"{n}?"}, {"role": "assistant", "content": f"It is {n}."}] for n in range(999)
+    )
+    (tmp_path / "chat.jsonl").write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats))
+    source = save_model(tmp_path / "source", "llama_tied")
+    with TrainingRun(tmp_path, command=(sys.executable, "chat.py"), warm=False) as run:
+        assert run.finish() == 0, run.terminal()
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1]
+    assert [event.contributed for event in run.events(OuterStep) if event.step == 30] == [True, True]
+    with contextlib.chdir(tmp_path):
+        exec(program.replace("mt.train(config)", ""), names := {})
+        trained = titan_logits(titan_model(names["config"], run.folder / "replica_1/checkpoint/step-30"))
+        assert main(["export", "run", "-o", "again"]) == 0
+    for folder in (run.folder / "replica_0/model/step-30", tmp_path / "again"):
+        assert (reference_logits(folder) - trained).abs().max() < 1e-4
+    assert (reference_logits(source) - trained).abs().max() > 0.1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from pathlib import Path
 
@@ -36,3 +37,20 @@ def test_released_run_is_reported_and_continues(name: str, tmp_path: Path, capsy
         written = (run.folder / "config.toml").read_text()
         assert "compare_replicas" in written and "check_replicas" not in written
         assert ("between_replicas = true" in written) == (name == RELEASED[1])
+
+
+@pytest.mark.parametrize("commit", ["3c8985f", "f89a996", "84bb2be"])
+def test_same_command_gives_the_losses_of_the_commit_that_began_the_run(commit: str, tmp_path: Path) -> None:
+    """That commit has trained 8 steps of ``run.toml``, and then given ``losses.json`` in the next 16.
+
+    The file sets no momentum. The tokenizer has a truncation and a BOS token, and the data a card and a test split.
+    """
+    with tarfile.open(Path(__file__).with_name("released_jobs.tar.xz")) as archive:
+        archive.extractall(tmp_path, filter="data")
+    job = tmp_path / commit
+    for steps in (16, 24):  # the second start finds only files of this version
+        with TrainingRun(job, f"training.steps={steps}", config=job / "run.toml") as run:
+            assert run.finish() == 0, run.terminal()
+    for replica, expected in enumerate(json.loads((job / "losses.json").read_text())):
+        losses = [event.loss for event in run.events(Step) if event.replica == replica]
+        assert losses == pytest.approx(expected, abs=2e-4)  # other processors round differently

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 
 from monarch_titan import titan
+from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import load
 from monarch_titan.config.resume import RunCheckpoints, resume_point
 from monarch_titan.config.writer import to_toml
@@ -82,6 +83,7 @@ class Player:
         resolved = to_toml(config)
         titan.adapt_to_device(config)
         first = resume_point(config, folder)
+        list_data(config, first.step).store(folder)
         (folder / "config.toml").write_text(resolved, encoding="utf-8")
         self._stopped, self._awaited, self._spoiled = False, {}, None
         async with Cluster(config, folder, self._client, self._at).running() as self._cluster:

@@ -18,10 +18,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from monarch_titan.data import content, text_formats, token_formats
-from monarch_titan.data.sources import check_files
 from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
+from tests.unit.data_files import check_files
 from tests.unit.test_text_dataset import TOKENIZER, lists, loader
 from tests.unit.test_text_files import check_dataset_path, defects, find_files, texts, write_jsonl
 
@@ -40,6 +40,7 @@ FLAT = [token for ids in IDS for token in ids]
 @pytest.fixture(scope="class")
 def small_blocks():
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("monarch_titan.data.files.WHOLE_TEXT", 60)
         for name, size in {"JSON_BLOCK": 50, "TEXT_BLOCK": 20, "WHOLE_TEXT": 60, "PART": 8}.items():
             patch.setattr(text_formats, name, size)
         for name, size in {"PIECE": 100, "WHOLE_ARRAY": 200, "BLOCK_DOCUMENTS": 7}.items():
@@ -169,8 +170,8 @@ def test_copies_of_the_same_data_in_one_folder_are_read_once(tmp_path):
     assert [file.name for file in find_files(str(tmp_path))] == ["m.bin"]
     for suffix in ("", ".gz"):
         (tmp_path / f"a.jsonl{suffix}").write_bytes(COMPRESS[suffix](jsonl(DOCUMENTS)))
-    assert [file.name for file in find_files(str(tmp_path))] == ["README.md", "a.jsonl"]
-    assert Corpus(str(tmp_path)).note.endswith(f"token files are not read; to read them, name '{tmp_path}/*.bin'")
+    assert [file.name for file in find_files(str(tmp_path))] == ["a.jsonl"]
+    assert "m.bin (tokens beside text)" in check_files(tmp_path).lines[0]
 
 
 def test_unreadable_file_is_refused_even_if_it_is_not_sampled(tmp_path, monkeypatch):
@@ -186,7 +187,7 @@ def test_unreadable_file_is_refused_even_if_it_is_not_sampled(tmp_path, monkeypa
     [
         *((f"a.txt{end}", lambda file: file.write_text("plain text"), "be decompressed") for end in COMPRESS if end),
         ("a.jsonl.gz", lambda file: file.write_text("plain text"), "cannot be decompressed"),
-        ("a.bin", lambda file: file.write_bytes(b"ab"), 'set dtype = "uint16" or "uint32"'),
+        ("a.bin", lambda file: file.write_bytes(b"ab"), 'set dataloader.dtype = "uint16" or "uint32"'),
         ("a.npy", lambda file: numpy.save(file, numpy.zeros(3)), "with float64 of shape [3]"),
         ("a.npy", lambda file: numpy.save(file, numpy.array([{}])), "complete arrays of integers"),
         ("a.npy", lambda file: numpy.save(file, [1, 300]), "has the id 300, outside the vocabulary of 258"),

@@ -14,7 +14,6 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan.checkpoint_checks import check_changes, recorded
-from monarch_titan.titan.local_text import data_record
 from tests.unit.test_text_dataset import TOKENIZER, lists, loader
 from tests.unit.test_text_files import write_jsonl, write_parquet
 
@@ -125,16 +124,6 @@ def test_wrong_source_is_refused(file, options, message):
         titan.adapt_to_device(config)
         check(config)
     assert message in str(refused.value)
-
-
-def test_changed_files_are_refused_before_a_run_continues(file):
-    config = load(file)
-    previous = recorded(config) | data_record(mixture(file.parent, (1, 1)).texts)
-    check_changes(previous, config)
-    assert not config.dataloader.indexed
-    write_jsonl(file.parent / "b.jsonl", ["other"])
-    with pytest.raises(ConfigError, match=r"sources\.1\.path must hold the data of the checkpoint"):
-        check_changes(previous, config)
 
 
 @pytest.mark.parametrize("record", [{}, {"documents": 7}])

@@ -28,7 +28,10 @@ class Hub(BaseHTTPRequestHandler):
         files, path = self.server.files, unquote(urlsplit(self.path).path).removeprefix("/api/models")
         _, _, model, verb, revision, *name = (path if path.count("/") > 3 else f"{path}/revision/main").split("/")
         commit = self.server.newest if revision == "main" else revision
-        if verb == "resolve":
+        status = {"tiny": 200, "GatedRepo": 403, "Forbidden": 403, "Unauthorized": 401}.get(model, 404)
+        if verb == "resolve" and "/".join(name) not in files:
+            status, model, body = 404, "EntryNotFound", b""
+        elif verb == "resolve":
             body = files["/".join(name)]
             self.server.sent += name[-1:] if self.command == "GET" else []
         elif verb == "tree":
@@ -38,7 +41,7 @@ class Hub(BaseHTTPRequestHandler):
             body = json.dumps(entries).encode()
         else:
             body = json.dumps({"id": model, "sha": commit, "siblings": [{"rfilename": key} for key in files]}).encode()
-        self.send_response(200 if model == "tiny" else 403 if model == "GatedRepo" else 404)
+        self.send_response(status)
         headers = {"X-Error-Code": model, "X-Repo-Commit": commit, "ETag": digest(body), "Content-Length": len(body)}
         for header, value in headers.items():
             self.send_header(header, value)
@@ -119,6 +122,22 @@ def test_continued_run_keeps_its_commit(server):
     assert Path(titan.first_weights(started("dump_folder=other"))).name == SECOND
 
 
+def test_cache_of_transformers_serves_every_start_offline(server, monkeypatch):
+    for name in server.files:
+        huggingface_hub.hf_hub_download("org/tiny", name)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    Path("outputs/tiny").mkdir(parents=True)
+    for _ in range(2):  # the second start names the commit
+        Path("outputs/tiny/config.toml").write_text(to_toml(configured()), encoding="utf-8")
+        assert Path(titan.first_weights(started())).name == FIRST
+
+
+def test_model_without_safetensors_is_told_how_to_convert(server):
+    server.files["pytorch_model.bin"] = server.files.pop(WEIGHTS)
+    with pytest.raises(ConfigError, match="must have weights in safetensors, got 'org/tiny' without model"):
+        started()
+
+
 @pytest.mark.parametrize("validated", [False, True])
 def test_offline_host_is_told_how_to_get_the_model(server, monkeypatch, validated):
     if validated:
@@ -134,6 +153,8 @@ def test_offline_host_is_told_how_to_get_the_model(server, monkeypatch, validate
         ("GatedRepo", "request access at"),
         ("RepoNotFound", "must be a folder or a model on the Hugging Face Hub, got 'org/RepoNotFound'"),
         ("RevisionNotFound", "torchtitan.revision must be a branch, tag or commit"),
+        ("Forbidden", "check HF_TOKEN and its permission"),
+        ("Unauthorized", "HF_TOKEN"),
         ("not a name", "must be a folder or a model"),
     ],
 )

@@ -16,8 +16,9 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.common_rules import missing_eos_notes
-from monarch_titan.titan.hugging_face import complete, describe, find_experts, for_transformers
+from monarch_titan.titan.common_rules import tokenizer_notes
+from monarch_titan.titan.hugging_face import complete, find_experts, for_transformers
+from monarch_titan.titan.transformers_config import describe
 from monarch_titan.titan.v3 import cpu
 from monarch_titan.training.trainer import as_monarch
 from tests.integration.tiny import shrink
@@ -144,9 +145,9 @@ def test_generation_stops_at_the_token_that_ends_documents(tmp_path, assets, mak
     config, generation, tokenizer = exported(tmp_path, assets(template, **files), make)
     for known in (config, generation, tokenizer):
         assert (known.bos_token_id, known.eos_token_id) == (BEGIN, END)
-    trained = Tokenizer.from_file(str(tmp_path / "assets" / "tokenizer.json"))
+    trained = HuggingFaceTokenizer(tokenizer_path=str(tmp_path / "assets"))
     text = "It 's  3.14 , isn't it ?\n"
-    assert tokenizer(text)["input_ids"] == trained.encode(text).ids
+    assert tokenizer(text)["input_ids"] == trained.encode(text, add_bos=True, add_eos=False)
 
 
 def test_no_end_is_made_up_for_a_tokenizer_without_one(tmp_path, assets):
@@ -158,10 +159,10 @@ def test_missing_end_is_told_before_a_run(assets):
     folder = assets()
     config = as_monarch(llama3_debugmodel())
     config.hf_assets_path = str(folder)
-    (note,) = missing_eos_notes(config)
+    (note,) = tokenizer_notes(config)
     assert note.endswith(f"give {folder / 'tokenizer_config.json'} an eos_token")
     (folder / "tokenizer_config.json").write_text(json.dumps(NAMES))
-    assert missing_eos_notes(config) == []
+    assert tokenizer_notes(config) == []
 
 
 def test_settings_of_generate_are_kept(tmp_path, assets):

@@ -260,7 +260,10 @@ def test_private_names_are_seen():
 
 def test_what_is_imported_is_declared():
     project = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text())["project"]
-    extras = (project["optional-dependencies"][name] for name in ("float8", "kubernetes", "prometheus", "skypilot"))
+    extras = (
+        project["optional-dependencies"][name]
+        for name in ("float8", "kubernetes", "prometheus", "skypilot", "transformers")
+    )
     needed = [*project["dependencies"], *itertools.chain(*extras)]
     declared = {re.match(r"[\w-]+", requirement)[0] for requirement in needed}
     imported = {name.split(".")[0] for module in modules() for name in module.imports()}

@@ -200,7 +200,10 @@ def test_options(section):
     for path in OPTIONS[section].split():
         value = attrgetter(path)(section())
         given = parse(f"{name}.{path} = {json.dumps('null' if value is None else value)}", "old.toml")
-        assert apply(section(), given.value[name]) == section()
+        expected = section()
+        if path == "outer_optimizer.momentum":  # one that is set has no ramp
+            expected.outer_optimizer.ramp_momentum = False
+        assert apply(section(), given.value[name]) == expected
 
 
 @pytest.mark.parametrize("name", METHODS)

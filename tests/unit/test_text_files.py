@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from monarch_titan.data.documents import Unusable
-from monarch_titan.data.sources import check_files
 from monarch_titan.data.text_files import Corpus, Cursor
+from tests.unit.data_files import check_files
 
 
 def check_dataset_path(path, encoding="utf-8"):
@@ -263,10 +263,12 @@ def test_missing_path_is_refused():
 def test_nothing_to_read_is_refused(tmp_path, path):
     (tmp_path / "a.pdf").write_text("a")
     (tmp_path / "b.txt").touch()
+    example = "b.txt (empty)" if path == "/b.txt" else "a.pdf (unknown format)"
     assert_refused(
         f"{tmp_path}{path}",
-        "dataloader.dataset_path must hold a file that is not empty and ends in one of .bin, .jsonl, .md, .npy, "
-        f".parquet, .py, .txt (text and .jsonl also with .bz2, .gz, .xz, .zst, .zstd), got '{tmp_path}{path}'.",
+        "dataloader.dataset_path must hold a file that is not empty and ends in one of .arrow, .bin, .ds, .json, "
+        ".jsonl, .md, .ndjson, .npy, .parquet, .py, .txt (text and JSON also with .bz2, .gz, .xz, .zst, .zstd), "
+        f"got '{tmp_path}{path}' with only files such as {example}.",
     )
 
 
@@ -314,7 +316,7 @@ def test_parquet_without_a_text_column_is_refused(tmp_path):
     assert_refused(
         str(tmp_path),
         'dataloader.dataset_path must hold a column "text" in every .parquet file, '
-        f"got '{tmp_path}/b.parquet' with columns: id, body.",
+        f"got '{tmp_path}/b.parquet' with columns: id, body (name the one with the text in dataloader.text_field).",
     )
 
 

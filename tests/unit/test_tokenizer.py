@@ -1,43 +1,128 @@
-"""Bytes as tokens: nothing of a text is lost, and nothing that a model says is an error."""
+"""A run's ids are those of ``transformers`` for the same folder, or the folder is refused."""
+
+import json
+import random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+import transformers
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 
-from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan import titan
+from monarch_titan.config.loader import load
+from monarch_titan.config.notes import notes
+from monarch_titan.data import long_documents
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.hugging_face import complete
+from monarch_titan.titan.tokenizer import tokenizer_config
 
-ANY_TEXT = st.text(st.characters())  # lone surrogates too, unlike the default of st.text()
-
-
-@pytest.fixture(scope="module")
-def tokenizer():
-    return ByteTokenizer.Config().build(tokenizer_path="./no/such/folder")  # as TorchTitan's trainer builds it
-
-
-@given(text=ANY_TEXT, add_bos=st.booleans(), add_eos=st.booleans())
-def test_decode_gives_back_every_text(tokenizer, text, add_bos, add_eos):
-    assert tokenizer.decode(tokenizer.encode(text, add_bos=add_bos, add_eos=add_eos)) == text
+TEXTS = ["a", " Two  words\n", "# include <s> it</s>", "caf\u00e9 \u4f60\u597d 12345 " * 30, "<s>"]
+SPECIAL = ["<s>", "</s>", "<unk>", "<pad>", "<cls>"]
 
 
-@given(text=ANY_TEXT)
-def test_ids_are_in_the_vocabulary(tokenizer, text):
-    assert set(tokenizer.encode(text)) <= set(range(tokenizer.get_vocab_size()))
+def library(kind="bytes", template=None):
+    tokenizer = Tokenizer(models.BPE(unk_token=None if kind == "bytes" else "<unk>"))
+    if kind == "bytes":
+        tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(False), decoders.ByteLevel()
+    else:  # as sentencepiece's, which sees a text as one word
+        tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend("\u2581"), normalizers.Replace(" ", "\u2581")])
+    options = {
+        "special_tokens": SPECIAL,
+        "initial_alphabet": pre_tokenizers.ByteLevel.alphabet(),
+        "max_token_length": 6,
+    }
+    tokenizer.train_from_iterator(TEXTS * 3, trainers.BpeTrainer(vocab_size=300, show_progress=False, **options))
+    if template:
+        special = [(token, tokenizer.token_to_id(token)) for token in SPECIAL]
+        tokenizer.post_processor = processors.TemplateProcessing(single=template, special_tokens=special)
+    return tokenizer
 
 
-def test_ids_are_bytes_between_beginning_and_end(tokenizer):
-    assert tokenizer.encode("h\u00e9") == [tokenizer.bos_id, 104, 195, 169, tokenizer.eos_id]
-    assert tokenizer.encode("h\u00e9", add_bos=False, add_eos=False) == [104, 195, 169]
-    assert (tokenizer.bos_id, tokenizer.eos_id, tokenizer.get_vocab_size()) == (256, 257, 258)
+def saved(folder, kind="bytes", template=None, call=None, **settings):
+    names = {"bos_token": "<s>", "eos_token": "</s>", "pad_token": "<pad>"}
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=library(kind, template), **names)
+    if call:
+        tokenizer("a", **call)
+    tokenizer.save_pretrained(folder)
+    file = folder / "tokenizer_config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | settings))
+    return folder
 
 
-@given(ids=st.lists(st.integers(0, 2047)))
-def test_any_ids_of_a_model_can_be_decoded(tokenizer, ids):
-    assert isinstance(tokenizer.decode(ids), str)
+def configured(folder, *options):
+    return load("llama3_debug", f"hf_assets_path={folder}", f"dump_folder={folder}/run", *options)
 
 
-def test_ids_that_are_no_bytes_are_dropped(tokenizer):
-    assert tokenizer.decode([104, 256, 257, 2047, 105]) == "hi"
+def built(folder, *options):
+    titan.check_ids(config := configured(folder, *options))
+    return tokenizer_config(config).build(tokenizer_path=str(folder))
 
 
-def test_cut_characters_become_replacement_characters(tokenizer):
-    assert tokenizer.decode([169, 104, 195]) == "\ufffdh\ufffd"
+FOLDERS = {
+    "a BOS that is never added": {},
+    "BOS": {"template": "<s> $A"},
+    "BOS and EOS": {"template": "<s> $A </s>"},
+    "two tokens that the settings do not name": {"template": "<cls> <pad> $A"},
+    "truncation": {"template": "<s> $A", "call": {"truncation": True, "max_length": 4}},
+    "padding": {"call": {"padding": "max_length", "max_length": 64}},
+    "add_bos_token": {"add_bos_token": True},
+    "add_bos_token against the file": {"template": "<s> $A", "add_bos_token": False},
+    "split_special_tokens": {"split_special_tokens": True},
+    "sentencepiece": {"kind": "pieces", "template": "<s> $A"},
+    "a class with the same rules": {"tokenizer_class": "GPT2Tokenizer", "unk_token": "<unk>"},
+}
+
+
+@pytest.mark.parametrize("name", FOLDERS)
+def test_document_has_the_ids_of_transformers_and_one_eos(tmp_path, name):
+    ours, theirs = built(saved(tmp_path, **FOLDERS[name])), transformers.AutoTokenizer.from_pretrained(tmp_path)
+    for text in TEXTS:
+        ids = theirs(text)["input_ids"]
+        assert ours.encode(text) == ids
+        assert ours.encode(text, add_bos=True, add_eos=True) == ids + [theirs.eos_token_id] * (name != "BOS and EOS")
+
+
+@pytest.mark.parametrize("template", [None, "<s> $A"])
+def test_chat_has_the_ids_of_transformers(tmp_path, template):
+    chat, text = [{"role": "user", "content": "Two words"}], "{{ bos_token }}{{ messages[0].content }}{{ eos_token }}"
+    ours = built(saved(tmp_path, template=template, chat_template=text))
+    expected = transformers.AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(chat)["input_ids"]
+    assert ours.encode(ours.apply_chat_template(chat), add_bos=True, add_eos=False) == expected
+
+
+def test_ignored_add_bos_token_gets_a_note(tmp_path):
+    assert any("add_bos_token is ignored" in note for note in notes(configured(saved(tmp_path, add_bos_token=True))))
+
+
+def test_folder_whose_ids_are_not_sure_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="transformers uses other rules of Qwen2Tokenizer: if the file is right"):
+        built(saved(tmp_path, tokenizer_class="Qwen2Tokenizer"))
+    library().model.save(str(tmp_path))
+    (tmp_path / "tokenizer.json").unlink()
+    with pytest.raises(ConfigError, match=r"^hf_assets_path must hold a tokenizer\.json, got .*save_pretrained"):
+        built(tmp_path)
+    assert built(tmp_path, "torchtitan.tokenization=torchtitan").encode("a")
+
+
+@pytest.mark.parametrize("tokenization", ["transformers", "torchtitan"])
+def test_export_begins_a_text_as_training_did(tmp_path, tokenization):
+    config = configured(saved(tmp_path / "source"), f"torchtitan.tokenization={tokenization}")
+    ours = tokenizer_config(config).build(tokenizer_path=config.hf_assets_path)
+    complete(tmp_path, titan.facts(config).model, ours, config.hf_assets_path)
+    ids = transformers.AutoTokenizer.from_pretrained(tmp_path)("Two words")["input_ids"]
+    assert ids == ours.encode("Two words", add_bos=True, add_eos=False)
+    assert (ids[0] == ours.bos_id) == (tokenization == "torchtitan")
+
+
+@pytest.mark.parametrize("name", ["a BOS that is never added", "BOS and EOS", "sentencepiece"])
+@pytest.mark.parametrize("words", [[*TEXTS[:3], "\n\n", "123"], ["\u4f60", "\u597d"]], ids=["words", "no spaces"])
+def test_long_document_is_tokenized_in_pieces_with_the_ids_of_the_whole(tmp_path, monkeypatch, name, words):
+    monkeypatch.setattr(long_documents, "PIECE", 3000)
+    tokenizer, lengths = built(saved(tmp_path, **FOLDERS[name])), []
+    text = "".join(random.Random(0).choices(words, k=20_000))
+
+    def encode(part):
+        lengths.append(len(part))
+        return tokenizer.encode(part, add_eos=True)
+
+    assert long_documents.tokenize(encode, text).tolist() == tokenizer.encode(text, add_eos=True)
+    assert max(lengths) < 8000

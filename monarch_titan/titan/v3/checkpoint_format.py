@@ -12,6 +12,7 @@ from torchtitan.components.optimizer import LRSchedulersContainer
 
 from monarch_titan.titan.checkpoint_reader import Reader
 from monarch_titan.titan.hugging_face import find_experts
+from monarch_titan.titan.safetensors_folder import for_loading
 
 
 class CheckpointFormat:
@@ -49,19 +50,19 @@ class CheckpointFormat:
     def has_adapter(self) -> bool:
         return self._config.model_spec.state_dict_adapter is not None
 
-    def adapter(self) -> Any:
-        """Return the adapter that converts weights to the names and shapes of ``transformers``."""
-        adapter = self._config.model_spec.state_dict_adapter(self.model, self._config.hf_assets_path)
+    def adapter(self, model: Any = None) -> Any:
+        """Return the adapter that gives the weights of our model, or of ``model``, the form of ``transformers``."""
+        adapter = self._config.model_spec.state_dict_adapter(model or self.model, self._config.hf_assets_path)
         find_experts(adapter)
         return adapter
 
     def published_reader(self, folder: str) -> HuggingFaceStorageReader:
         """Return a reader for initial weights in safetensors."""
-        return self.adapter().get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
+        return for_loading(self.adapter()).get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
 
     def published(self, weights: dict[str, Any]) -> dict[str, Any]:
         """Return the tensors that initial weights in safetensors must have."""
-        return self.adapter().to_hf(weights)
+        return for_loading(self.adapter()).to_hf(weights)
 
     def to_record(self) -> object:
         """Return the options in the layout of 0.3, which checkpoints of every version record."""

@@ -126,3 +126,10 @@ def start_logging(config: Trainer.Config | None = None) -> None:
     init_logger()
     if config is not None:
         start_structured_log(config)
+
+
+def frozen(config: Any) -> Any:
+    """Return a module's configuration whose parameters are not trained, as LoRA makes them."""
+    from torchtitan.components.lora import _make_frozen_config
+
+    return _make_frozen_config(config)

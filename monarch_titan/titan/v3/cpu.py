@@ -7,7 +7,7 @@ accept the same masks. These use a dense mask, so memory and time are quadratic 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from weakref import WeakKeyDictionary
 
 import torch
@@ -93,16 +93,24 @@ class SdpaVarlenAttention(VarlenAttention):
         return attend(q_BLNH, k_BLNH, v_BLNH, mask.unsqueeze(1), **options)  # type: ignore[arg-type]
 
 
-@override(target=FlexAttention.Config, exact=True, description="attention without a GPU")
-def sdpa_attention(config: FlexAttention.Config) -> SdpaAttention.Config:
+def _swapped(config: Any, stock: Any, replacement: Any) -> Any:
+    """Replace a stock module, also if LoRA has frozen it. A module of another class stays."""
+    if compat.owner(type(config)) is not stock:
+        return config
+    swapped = derive(config, replacement.Config)
+    return compat.frozen(swapped) if type(config).__qualname__.startswith("Frozen") else swapped
+
+
+@override(target=FlexAttention.Config, description="attention without a GPU")
+def sdpa_attention(config: FlexAttention.Config) -> FlexAttention.Config:
     """Swap every FlexAttention of a model."""
-    return derive(config, SdpaAttention.Config)
+    return _swapped(config, FlexAttention, SdpaAttention)
 
 
-@override(target=VarlenAttention.Config, exact=True, description="attention without a GPU")
-def sdpa_varlen_attention(config: VarlenAttention.Config) -> SdpaVarlenAttention.Config:
+@override(target=VarlenAttention.Config, description="attention without a GPU")
+def sdpa_varlen_attention(config: VarlenAttention.Config) -> VarlenAttention.Config:
     """Swap every VarlenAttention of a model."""
-    return derive(config, SdpaVarlenAttention.Config)
+    return _swapped(config, VarlenAttention, SdpaVarlenAttention)
 
 
 class GptOssExperts(GptOssGroupedExperts):
@@ -117,10 +125,10 @@ class GptOssExperts(GptOssGroupedExperts):
         return super().forward(x_RD, num_tokens_per_expert_E).to(x_RD.dtype)
 
 
-@override(target=GptOssGroupedExperts.Config, exact=True, description="experts in float32")
-def gpt_oss_experts(config: GptOssGroupedExperts.Config) -> GptOssExperts.Config:
+@override(target=GptOssGroupedExperts.Config, description="experts in float32")
+def gpt_oss_experts(config: GptOssGroupedExperts.Config) -> GptOssGroupedExperts.Config:
     """Swap the experts of every layer."""
-    return derive(config, GptOssExperts.Config)
+    return _swapped(config, GptOssGroupedExperts, GptOssExperts)
 
 
 def adapt_to_device(config: Trainer.Config) -> None:

@@ -18,7 +18,7 @@ def _dataset(section: str, loader: Any) -> Dataset:
         section=section,
         name=getattr(loader, "dataset", ""),
         path=getattr(loader, "dataset_path", None),
-        encoding=getattr(loader, "encoding", ""),
+        loader=loader,
         infinite=getattr(loader, "infinite", True),
         sources=getattr(loader, "sources", []),
     )

@@ -18,8 +18,8 @@ from monarch_titan.titan.common_rules import (
     check_optimizer_arguments,
     check_pattern,
     check_vocabulary,
-    missing_eos_notes,
     schedule_notes,
+    tokenizer_notes,
 )
 from monarch_titan.titan.v3.facts import facts
 from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
@@ -87,4 +87,4 @@ def check_tokenizer(config: MonarchTrainer.Config) -> None:
 
 def notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    return [*unmatched_filter_notes(config), *schedule_notes(facts(config)), *missing_eos_notes(config)]
+    return [*unmatched_filter_notes(config), *schedule_notes(facts(config)), *tokenizer_notes(config)]

@@ -365,6 +365,8 @@ class LocalTextDataLoader(ParallelAwareDataloader):
     sources: list[Source] = field(default_factory=list)
     indexed: bool = False
     encoding: str = ""
+    text_field: str = ""
+    dtype: Literal["uint16", "uint32", "int64"] | None = None
     infinite: bool = False
 
 

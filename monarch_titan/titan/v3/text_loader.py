@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import pickle
 from dataclasses import dataclass, field
+from typing import Any
 
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from monarch_titan.data.content import UTF_8
-from monarch_titan.options.data import Source
-from monarch_titan.titan.local_text import open_texts
+from monarch_titan.options.data import DType, Source
+from monarch_titan.titan.local_text import WithManifest, open_texts, reopened
 
 
 class LocalTextDataLoader(ParallelAwareDataloader):
@@ -22,7 +24,7 @@ class LocalTextDataLoader(ParallelAwareDataloader):
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(ParallelAwareDataloader.Config):
+    class Config(ParallelAwareDataloader.Config, WithManifest):
         dataset: str = "local_text"
         """Always ``local_text``. ``dataset_path`` is a file, a folder or a pattern, with text, JSON Lines, Parquet
         or token files. It defaults to the sources of Python's standard library."""
@@ -35,6 +37,14 @@ class LocalTextDataLoader(ParallelAwareDataloader):
 
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
+
+        text_field: str = "text"
+        """Field of JSON objects, or column of tables, that holds the text."""
+
+        dtype: DType | None = None
+        """Type of the ids in token files that have neither a header nor an index."""
+
+        _manifest: str | None = None
 
         infinite: bool = True
         """Restart in a different order after all documents have been read."""
@@ -63,3 +73,9 @@ class LocalTextDataLoader(ParallelAwareDataloader):
             prefetch_factor=config.prefetch_factor,
             snapshot_every_n_steps=snapshot_every_n_steps,
         )
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Make the next iterator start at a position."""
+        if (own := f"dp_rank_{self.dp_rank}") in state_dict:
+            state_dict = state_dict | {own: pickle.dumps(reopened(pickle.loads(state_dict[own]), self.texts))}
+        super().load_state_dict(state_dict)

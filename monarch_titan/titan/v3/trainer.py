@@ -28,6 +28,9 @@ from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
 from monarch_titan.titan.published_weights import use_published_weights
+from monarch_titan.titan.safetensors_folder import for_loading
+from monarch_titan.titan.tokenizer import tokenizer_config
+from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.facts import facts
@@ -49,6 +52,10 @@ class Checkpointer(CheckpointManager):
         """Write the whole training state synchronously, regardless of the options."""
         compat.save_full_state(self, folder)
 
+    def keeps(self, step: int) -> bool:
+        """Return whether a step is exempt from ``keep_latest_k``. Only TorchTitan 0.4 has an option for that."""
+        return False
+
 
 class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
     """TorchTitan's trainer, which calls the port's hooks."""
@@ -63,11 +70,13 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
         super().__init__(config)
+        self.recorded_options |= model_record(config.model_spec.model)
         if isinstance(self.dataloader, LocalTextDataLoader):
             self.recorded_options |= data_record(self.dataloader.texts)
         self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
         if isinstance(self.checkpointer, Checkpointer):
-            find_experts(getattr(self.checkpointer, "sd_adapter", None))
+            find_experts(adapter := getattr(self.checkpointer, "sd_adapter", None))
+            for_loading(adapter)
         if self.parallel_dims.pp_enabled:
             compat.take_microbatches(self.pp_schedule)
 
@@ -145,6 +154,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
     use_published_weights(config)
+    config.tokenizer = tokenizer_config(config)
     read_whole_mxfp4_tensors()
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)

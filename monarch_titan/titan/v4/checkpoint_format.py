@@ -14,6 +14,7 @@ from torchtitan.components.optim import LRSchedulersContainer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
+from monarch_titan.titan.safetensors_folder import for_loading
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.migration import LOST_POSITION, MigratingReader, new_in_0_4
@@ -49,16 +50,16 @@ class CheckpointFormat:
     def has_adapter(self) -> bool:
         return compat.owner(type(self.model)).state_dict_adapter_cls is not None
 
-    def adapter(self) -> Any:
-        return compat.owner(type(self.model)).state_dict_adapter_cls(self.model, self._config.hf_assets_path)
+    def adapter(self, model: Any = None) -> Any:
+        return compat.owner(type(self.model)).state_dict_adapter_cls(model or self.model, self._config.hf_assets_path)
 
     def published_reader(self, folder: str) -> HuggingFaceStorageReader:
-        return self.adapter().get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
+        return for_loading(self.adapter()).get_hf_storage_reader(folder, self.options.initial_load_in_hf_quantized)
 
     def published(self, weights: dict[str, Any]) -> dict[str, Any]:
         quantized = self.options.initial_load_in_hf_quantized
         try:
-            return self.adapter().to_hf(weights, to_quantized_layout=quantized)
+            return for_loading(self.adapter()).to_hf(weights, to_quantized_layout=quantized)
         except ValueError as error:
             if not quantized:
                 raise
@@ -100,10 +101,8 @@ class CheckpointFormat:
                 "state is kept, but the losses differ slightly from those of 0.3"
             )
         if feature := new_in_0_4(self.model):
-            notes.append(
-                f"the model has {feature}, unlike those of TorchTitan 0.3, so the loss may jump. To keep the model, "
-                "name it in [torchtitan] as on 0.3"
-            )
+            remedy = "" if self._config.torchtitan.model else ". To keep the model, name it in [torchtitan] as on 0.3"
+            notes.append(f"the model has {feature}, unlike those of TorchTitan 0.3, so the loss may jump{remedy}")
         return notes
 
 

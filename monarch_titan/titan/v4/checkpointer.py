@@ -71,6 +71,10 @@ class Checkpointer(CheckpointManager):
         except (OSError, EOFError, pickle.UnpicklingError):  # safetensors, or a fault that loading reports
             return None
 
+    def keeps(self, step: int) -> bool:
+        """Return whether a step is exempt from ``keep_latest_k``."""
+        return self._is_purge_exempt(step)
+
     def _is_purge_exempt(self, step: int) -> bool:
         if step not in self._steps_of_0_3 and self._migration(f"{self.folder}/step-{step}") is not None:
             self._steps_of_0_3 |= {step}

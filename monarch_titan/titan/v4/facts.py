@@ -21,9 +21,8 @@ def _optional(path: str, default: Any) -> Any:
 
 def _dataset(section: str, loader: Any) -> Dataset:
     name, path = datasets.name_and_path(loader)
-    encoding, repeat = getattr(loader, "encoding", ""), getattr(loader, "repeat", True)
-    sources = getattr(loader, "sources", [])
-    return Dataset(section=section, name=name, path=path, encoding=encoding, infinite=repeat, sources=sources)
+    repeat, sources = getattr(loader, "repeat", True), getattr(loader, "sources", [])
+    return Dataset(section=section, name=name, path=path, loader=loader, infinite=repeat, sources=sources)
 
 
 def _microbatch(config: Any) -> int:

@@ -97,5 +97,5 @@ def notes(config: Any) -> list[str]:
         lines
         + unmatched_filter_notes(config)
         + common_rules.schedule_notes(view)
-        + common_rules.missing_eos_notes(config)
+        + common_rules.tokenizer_notes(config)
     )

@@ -19,8 +19,8 @@ from torchtitan.models.deepseek_v3.mtp import get_mtp_token_counts
 from monarch_titan.data.content import UTF_8
 from monarch_titan.data.packing import Sample, Tokenizer
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.data import Source
-from monarch_titan.titan.local_text import open_texts
+from monarch_titan.options.data import DType, Source
+from monarch_titan.titan.local_text import WithManifest, open_texts, reopened
 
 
 class LocalTextDataLoader(BaseDataLoader):
@@ -31,7 +31,7 @@ class LocalTextDataLoader(BaseDataLoader):
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseDataLoader.Config):
+    class Config(BaseDataLoader.Config, WithManifest):
         dataset: str = "local_text"
         """Always ``local_text``."""
         dataset_path: str | None = None
@@ -43,6 +43,11 @@ class LocalTextDataLoader(BaseDataLoader):
         """Use the document order of checkpoints without a fingerprint of the files. A continued run sets it."""
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
+        text_field: str = "text"
+        """Field of JSON objects, or column of tables, that holds the text."""
+        dtype: DType | None = None
+        """Type of the ids in token files that have neither a header nor an index."""
+        _manifest: str | None = None
         repeat: bool = True
         """Restart in a different order after all documents have been read."""
         num_workers: int = 0
@@ -107,7 +112,7 @@ class LocalTextDataLoader(BaseDataLoader):
             return
         if (stored := state_dict["world_size"]) != self.dp_world_size:
             raise ConfigError(f"the data must be split over the checkpoint's {stored} ranks, got {self.dp_world_size}.")
-        self._batches.load_state_dict(pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"]))
+        self._batches.load_state_dict(reopened(pickle.loads(state_dict[f"dp_rank_{self.dp_rank}"]), self.texts))
 
 
 def samples_per_microbatch(tokens: int, context_length: int) -> int:

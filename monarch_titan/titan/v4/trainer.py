@@ -32,6 +32,9 @@ from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
 from monarch_titan.titan.published_weights import use_published_weights
+from monarch_titan.titan.safetensors_folder import for_loading
+from monarch_titan.titan.tokenizer import tokenizer_config
+from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v4 import compat, cpu
 from monarch_titan.titan.v4.checkpointer import Checkpointer
@@ -107,6 +110,8 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         self.microbatch_generator = self.batch_generator
         self._validates_all = False
         super().__init__(config)
+        self.recorded_options |= model_record(config.model)
+        for_loading(getattr(self.checkpointer, "sd_adapter", None))
         if self._validates_all:
             config.validator.steps = self.validator.config.steps = -1
             self.validator.dl_config.repeat = False
@@ -267,6 +272,7 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
 def prepare(config: Any) -> None:
     """Adapt a configuration in place to this device, to FP8 communication and to low-precision layers."""
     use_published_weights(config)
+    config.tokenizer = tokenizer_config(config)
     read_whole_mxfp4_tensors()
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)

@@ -55,6 +55,7 @@ NAMES = [
     "replica_state",
     "replicas_differ",
     "replica_slow",
+    "export_refused",
     "write_failed",
     "replica_failed",
     "replica_lost",

@@ -1,0 +1,99 @@
+"""The local data of a run: listed and checked before it starts, and then given to all its processes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.control.checkpoints import saved_options
+from monarch_titan.data.inventory import Inventory, take_inventory
+from monarch_titan.data.manifest import FOLDER, ListedSource, read_manifest, write_manifest
+from monarch_titan.data.sources import Configured
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.local_text import MANIFEST, saved_fingerprints, sources_of
+from monarch_titan.titan.port import Dataset
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunData:
+    """The files of a configuration's dataloaders of ``local_text``."""
+
+    inventories: list[tuple[Dataset, Inventory]]
+    lines: list[str]
+    """What is read and what is ignored, one line for each source."""
+    record: object
+    """Identifies the data of the checkpoint that the files continue."""
+
+    @property
+    def first_files(self) -> list[str]:
+        """One file of each source that is read."""
+        return [file for _, inventory in self.inventories for file in inventory.first_files]
+
+    def store(self, folder: Path) -> None:
+        """Write the manifests to the run's folder, and name them in the configuration. Raises ConfigError."""
+        for dataset, inventory in self.inventories:
+            try:
+                dataset.loader.manifest = str(write_manifest(folder, inventory.manifest))
+            except OSError as error:
+                value = f"{str(folder)!r}: {error.strerror}"
+                raise ConfigError(f"dump_folder must have room for the list of the data, got {value}.") from error
+
+
+def local_sources(config: MonarchTrainer.Config) -> list[tuple[Dataset, list[Configured]]]:
+    """Return the sources of each dataloader of ``local_text``. Raises ConfigError. No file is read."""
+    facts = titan.facts(config)
+    options = {"vocab_size": getattr(facts.model, "vocab_size", None), "run_folder": config.dump_folder}
+    local = (each for each in (facts.data, facts.validation_data) if each is not None and each.name == "local_text")
+    ours = (each for each in local if isinstance(each.loader, titan.LocalTextDataLoader.Config))
+    return [(each, sources_of(each.loader, each.section, **options)) for each in ours]
+
+
+def list_data(config: MonarchTrainer.Config, step: int | None = None, listed: RunData | None = None) -> RunData:
+    """List and check the files. Raises ConfigError.
+
+    Args:
+        step: that of the checkpoint to continue from, or 0 for none. By default the one that a start would try first.
+        listed: an earlier result, which is returned if it continues the same data.
+    """
+    facts, run = titan.facts(config), Path(config.dump_folder)
+    step = facts.load_step if step is None else step
+    continues = step and facts.checkpoints and facts.loads_data_position
+    previous = saved_options(run, None if step == -1 else step) if continues else None
+    record = previous is not None and (previous.get(MANIFEST), saved_fingerprints(previous))
+    if listed is not None and listed.record == record:
+        return listed
+    inventories = []
+    for dataset, sources in local_sources(config):
+        if sources[0].options.held_out or previous is None:
+            inventory = take_inventory(sources, fingerprints=[0] * dataset.loader.indexed)
+        else:
+            inventory = take_inventory(sources, _manifest(run, previous), saved_fingerprints(previous))
+        inventories.append((dataset, inventory))
+    lines = [line for _, inventory in inventories for line in inventory.lines]
+    if len(inventories) == 2:
+        lines += _compare(inventories[0][1], inventories[1][1], continues=previous is not None)
+    return RunData(inventories=inventories, lines=lines, record=record)
+
+
+def _manifest(run: Path, previous: Mapping[str, Any]) -> list[ListedSource]:
+    """Return the data manifest of a checkpoint. Without it, as in a copy of only the checkpoints, fingerprints do."""
+    with contextlib.suppress(KeyError, OSError, ValueError):
+        return read_manifest(str(run.absolute() / FOLDER / previous[MANIFEST]))
+    return []
+
+
+def _compare(training: Inventory, validation: Inventory, *, continues: bool) -> list[str]:
+    """Raise ConfigError if a new run would train some of its validation files. The same data for both gets a note."""
+    if not (shared := sorted(training.owners.keys() & validation.owners.keys())):
+        return []
+    if continues or training.owners.keys() == validation.owners.keys():
+        return ["validation data: it is also trained, so the validation loss is too low"]
+    file = shared[0]
+    raise ConfigError(f"{validation.owners[file]} must share no file with {training.owners[file]}, got {file!r}.")

@@ -1,0 +1,112 @@
+"""What a run keeps from its earlier starts: the defaults of then, its checkpoints, and the model that it began with."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.control.checkpoints import saved_options
+from monarch_titan.control.files import write_atomically
+from monarch_titan.control.retention import KEEP, exempt_all
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan import hub
+from monarch_titan.titan.safetensors_folder import digest
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+FIRST_MODEL = "first_model.json"
+"""The file in a run's folder that identifies its ``torchtitan.model``."""
+
+
+def _last_config(run: Path) -> dict[str, Any]:
+    """Return the ``config.toml`` of the last start, or an empty table."""
+    with contextlib.suppress(OSError, ValueError):
+        return tomllib.loads((run / "config.toml").read_text(encoding="utf-8"))
+    return {}
+
+
+def tokenization_of(options: Mapping[str, Any]) -> Any:
+    """Return ``torchtitan.tokenization`` of a checkpoint's options. Version 0.1.0 had only TorchTitan's."""
+    return options.get("torchtitan", {}).get("tokenization", "torchtitan")
+
+
+def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
+    """Give the options that are not set, and whose default has changed, the values of the run. Returns notes."""
+    run, facts, notes = Path(config.dump_folder), titan.facts(config), []
+    previous = saved_options(run) if facts.checkpoints else None
+    if config.torchtitan.tokenization is None:
+        kept = "transformers" if previous is None else tokenization_of(previous)
+        config.torchtitan = dataclasses.replace(config.torchtitan, tokenization=kept)
+        if kept == "torchtitan" and facts.tokenizer_folder:
+            notes.append(
+                'torchtitan.tokenization stays "torchtitan", as when the run began; new runs use "transformers"'
+            )
+    outer, last = config.fault_tolerance.outer_optimizer, _last_config(run) if previous is not None else {}
+    before = last.get("fault_tolerance", {}).get("outer_optimizer", {})
+    if outer.ramp_is_default and before.get("momentum") == outer.momentum:
+        outer.ramp_momentum = before.get("ramp_momentum", False)
+    return notes
+
+
+def keep_checkpoints(config: MonarchTrainer.Config, folders: list[Path]) -> list[str]:
+    """Exempt the checkpoints that were written under a larger ``keep_latest_k``. Returns notes.
+
+    Call it before the run's ``config.toml`` is replaced.
+    """
+    last, limit = _last_config(Path(config.dump_folder)), titan.CheckpointFormat(config).options.keep_latest_k
+    before = (last.get("checkpoint") or last.get("checkpointer") or {}).get("keep_latest_k", limit)
+    if not limit or 0 < before <= limit:
+        return []
+    try:
+        steps = exempt_all(folders)
+    except OSError as error:
+        raise ConfigError(f"dump_folder must be writable, got {error.filename!r}: {error.strerror}.") from error
+    option = titan.CheckpointFormat.name("checkpoint.keep_latest_k")
+    note = f"the {len(steps)} checkpoints that were written with {option} = {before} stay until you delete them"
+    return [f"{note}, or their files {KEEP}"] if steps else []
+
+
+def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
+    """Record the published model of a new run. Raises ConfigError if a run continues with another one.
+
+    Args:
+        step: that of the checkpoint to continue from, or 0.
+    """
+    base, run = config.torchtitan, Path(config.dump_folder)
+    if not base.model or base.train_from_scratch:
+        return
+    folder = titan.CheckpointFormat(config).options.initial_load_path
+    now: dict[str, Any] = {
+        "model": base.model,
+        "revision": base.revision,
+        "weights": digest(Path(folder)) if folder else None,
+    }
+    first = _first_model(run, step) if step else now
+    if None not in (first["weights"], now["weights"]):
+        same = first["weights"] == now["weights"]
+    else:  # a folder may have moved, or have been downloaded
+        both_named = first["model"] and not any(hub.is_local(each["model"]) for each in (first, now))
+        same = not both_named or (first["model"], first["revision"]) == (base.model, base.revision)
+    if not same:
+        name, got = (f"{each['model']!r}{each['revision'] and ' at '}{each['revision'][:8]}" for each in (first, now))
+        raise ConfigError(
+            f"torchtitan.model must be the model that the run in {run} began with, {name}, got {got} with other "
+            "weights: use another dump_folder to start a new run."
+        )
+    with contextlib.suppress(OSError):  # writing config.toml reports a full disk
+        write_atomically(run / FIRST_MODEL, json.dumps(first if first["weights"] else now))
+
+
+def _first_model(run: Path, step: int) -> dict[str, Any]:
+    with contextlib.suppress(OSError, ValueError):
+        return json.loads((run / FIRST_MODEL).read_text(encoding="utf-8"))
+    base = (saved_options(run, step) or {}).get("torchtitan", {})  # of version 0.1.0
+    model = base.get("model", "")
+    return {"model": model, "revision": base.get("revision", ""), "weights": digest(Path(model)) if model else None}

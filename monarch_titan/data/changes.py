@@ -1,0 +1,174 @@
+"""List a source for a manifest: for the first time, or again, keeping the order of the files that it had before."""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from dataclasses import dataclass, replace
+
+from monarch_titan.data.ambiguity import refusal
+from monarch_titan.data.content import bom_encoding
+from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
+from monarch_titan.data.files import File, fingerprint, first_bytes
+from monarch_titan.data.listing import Listing, Reason, list_files, without_compression
+from monarch_titan.data.manifest import Entry, ListedSource, probe
+from monarch_titan.data.released_listing import indexed_files, released_files, released_paths
+from monarch_titan.data.search import absolute
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Listed:
+    """A source at one start of a run."""
+
+    source: ListedSource
+    listing: Listing
+    """Its ``ignored`` are all files that ``source`` lacks."""
+    added: int = 0
+    """Entries that an earlier start did not have."""
+    edited: int = 0
+    """Files of one document whose text has changed."""
+
+
+def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed:
+    """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
+    if (error := refusal(path, listing, options)) is not None:
+        raise error
+    return Listed(source=_source(path, listing, listing.files, options), listing=listing)
+
+
+def list_released(path: str | None, listing: Listing, options: ReadOptions, saved: str | int) -> Listed | None:
+    """List a source of a checkpoint that has no manifest. Returns None unless its files have that fingerprint.
+
+    A number is the fingerprint of an ``IndexedCorpus``. The trainers check it, because that takes a pass over the data.
+    """
+    indexed = isinstance(saved, int)
+    for found in [indexed_files(path)] if indexed else [released_files(path, options.dtype), listing.files]:
+        files = [File(absolute(file.path), file.size, file.format) for file in found]
+        if files and (indexed or fingerprint(files) == saved):
+            read = {file.path for file in files}
+            left_out = [listing.found.name(file.path) for file in listing.files if file.path not in read]
+            source = replace(_source(path, listing, files, options), left_out=left_out, indexed=indexed)
+            return _extended(source, path, listing, options)
+    return None
+
+
+def _source(path: str | None, listing: Listing, files: list[File], options: ReadOptions) -> ListedSource:
+    root = listing.found.root
+    entries = [Entry.of(file, os.path.relpath(file.path, root)) for file in files]
+    named = path and absolute(path)
+    return ListedSource(path=named, root=root, dtype=options.dtype, entries=entries, counts=[len(entries)])
+
+
+def holds(listing: Listing, source: ListedSource) -> bool:
+    """Return whether the first file of a source is among some files, under any name."""
+    return bool(source.entries) and any(
+        _is_same(path, source.entries[0]) for path in _sized(listing, source.entries[0])
+    )
+
+
+def _sized(listing: Listing, entry: Entry) -> list[str]:
+    return [file.path for file in listing.files if file.size == entry.end or file.path.endswith(f"/{entry.name}")]
+
+
+def _is_same(path: str, entry: Entry) -> bool:
+    """Return whether a file begins with the bytes of an entry."""
+    status = os.stat(path)
+    untouched = (status.st_size, status.st_mtime_ns) == (entry.end, entry.modified)
+    return untouched or (status.st_size >= entry.end and probe(path, entry.end) == entry.probe)
+
+
+def list_again(before: ListedSource, path: str | None, options: ReadOptions) -> Listed:
+    """List a source again, and append what is new. Raises ConfigError if a file of it is gone or has changed."""
+    old_files = before.files()
+    if old_files[0].format == "tokens" and before.dtype not in (None, options.dtype):
+        raise replace(options, option=options.beside("dtype")).error(f"be {before.dtype} as before", options.dtype)
+    return _extended(before, path, list_files(path, options, tokens=old_files[0].has_tokens), options)
+
+
+def _extended(before: ListedSource, path: str | None, listing: Listing, options: ReadOptions) -> Listed:
+    listing = replace(listing, files=[*listing.files], ignored={**listing.ignored})
+    paths, edited = _locate(before, path, listing, options)
+    entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
+    new = [*_appended(entries, listing, options), *_new_files(before, set(paths.values()), listing)]
+    if before.indexed:
+        listing.ignored |= {file.path: (Reason.EARLIER, file.size) for file in new}
+        new = []
+    entries += [Entry.of(file, listing.found.name(file.path)) for file in new]
+    counts = before.counts + [len(entries)] * bool(new)
+    named = path and absolute(path)
+    source = replace(before, path=named, root=listing.found.root, entries=entries, counts=counts)
+    return Listed(source=source, listing=listing, added=len(new), edited=len(edited))
+
+
+def _locate(
+    before: ListedSource, path: str | None, listing: Listing, options: ReadOptions
+) -> tuple[dict[str, str], set[str]]:
+    """Return name -> present path for the files of a source, and the names of the edited ones."""
+    root, present = listing.found.root, set(listing.found.paths)
+    if before.left_out is not None:
+        present |= {absolute(each) for each in released_paths(path)}
+    last = {entry.name: entry for entry in before.entries}
+    paths = {name: os.path.normpath(os.path.join(root, name)) for name in last}
+    present = {os.path.normpath(each): each for each in present}
+    paths = {name: present[each] for name, each in paths.items() if each in present and _is_same(each, last[name])}
+    unclaimed: dict[int, list[str]] = defaultdict(list)
+    for each in sorted({*present.values()} - {*paths.values()}) if len(paths) < len(last) else ():
+        unclaimed[os.path.getsize(each)].append(each)
+    edited, moved = set(), (path and absolute(path)) != before.path
+    for name, entry in last.items():
+        if name in paths:
+            continue
+        alike, same_name = unclaimed[entry.end], present.get(os.path.normpath(os.path.join(root, name)))
+        if (renamed := next((each for each in alike if probe(each, entry.end) == entry.probe), None)) is not None:
+            alike.remove(paths.setdefault(name, renamed))
+        elif same_name and not moved and same_name not in paths.values() and _is_edited_text(entry, same_name):
+            paths[name] = same_name
+            edited.add(name)
+        else:
+            problem = f"{name} has changed" if same_name else f"{name} is missing"
+            remedy = f"restore it, or give this source the weight 0 and add another; {TO_CHANGE_DATA}"
+            raise options.error("hold the data of the checkpoint", f"{path!r}, where {problem} ({remedy})")
+    return paths, edited
+
+
+def _is_edited_text(entry: Entry, path: str) -> bool:
+    """Return whether a file was and is one document, so that no other position depends on its content."""
+    sizes = entry.size, os.path.getsize(path)
+    return not entry.start and all(File(path, size, entry.format).is_whole_text for size in sizes)
+
+
+def _as_found(entry: Entry, path: str, listing: Listing, *, edited: bool) -> Entry:
+    name = os.path.relpath(path, listing.found.root)
+    listing.ignored.pop(path, None)
+    return Entry.of(File(path, os.path.getsize(path), entry.format), name) if edited else Entry(name, *entry[1:])
+
+
+def _appended(entries: list[Entry], listing: Listing, options: ReadOptions) -> list[File]:
+    """Return the bytes that were appended to plain text and JSON Lines. Those of other files are ignored."""
+    files = []
+    for entry in {entry.name: entry for entry in entries}.values():
+        path = os.path.join(listing.found.root, entry.name)
+        if size := os.path.getsize(path) - entry.end:
+            file = File(path, size, entry.format, entry.end)
+            wide = (bom_encoding(first_bytes(path, 4)) or options.encoding).lower().startswith(("utf-16", "utf-32"))
+            if file.format in ("text", "jsonl") and not (file.compressed or wide):
+                files.append(file)
+            else:
+                listing.ignored[path] = Reason.APPENDED, size
+    return files
+
+
+def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[File]:
+    """Return the new files that are of the same kind as the known ones. A continued run is never refused for others."""
+    listing.files = [file for file in listing.files if file.path not in known]
+    left_out, stems = set(before.left_out or ()), set(map(without_compression, known))
+    listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
+    listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
+    splits = {listing.splits.get(path, "train") for path in known}
+    splits = {"train"} if "train" in splits else splits
+    listing.ignore(Reason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)
+    tokens = before.files()[0].has_tokens
+    listing.ignore(Reason.TEXT if tokens else Reason.TOKENS, lambda file: file.has_tokens != tokens)
+    if listing.is_dataset and all(entry.format != "text" for entry in before.entries):
+        listing.ignore(Reason.METADATA, lambda file: file.format == "text")
+    return listing.files

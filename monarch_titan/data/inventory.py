@@ -1,0 +1,184 @@
+"""List and check all sources of a dataloader before a run starts, and describe what is read."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from rich.filesize import decimal
+
+from monarch_titan.data.changes import Listed, holds, list_again, list_new, list_released
+from monarch_titan.data.documents import TO_CHANGE_DATA
+from monarch_titan.data.files import fingerprint, suffixes
+from monarch_titan.data.listing import Listing, list_files
+from monarch_titan.data.manifest import ListedSource
+from monarch_titan.data.search import absolute
+from monarch_titan.data.sources import Configured, readable, require_sources
+from monarch_titan.data.text_files import Corpus
+
+SHOWN_REASONS = 4
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Inventory:
+    """The data of one dataloader."""
+
+    manifest: list[ListedSource]
+    lines: list[str]
+    """One for each source."""
+    owners: dict[str, str]
+    """Real path of each file that is read -> the option that names it."""
+    first_files: list[str]
+    """One file of each source that is read."""
+
+
+def take_inventory(
+    sources: Sequence[Configured], before: Sequence[ListedSource] = (), fingerprints: Sequence[str | int] = ()
+) -> Inventory:
+    """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
+
+    Args:
+        before: the manifest of the checkpoint to continue from.
+        fingerprints: those of its sources, if it has no manifest. That of a source that was not read is empty.
+    """
+    listings = _Listings(sources)
+    before = list(before) or _without_manifest(fingerprints, listings)
+    numbers = _match(before, listings)
+    pairs = [*zip(before, numbers, strict=True), *((None, n) for n in range(len(sources)) if n not in numbers)]
+    inventory = Inventory(manifest=[], lines=[], owners={}, first_files=[])
+    for earlier, number in pairs:
+        if number is None or not sources[number].weight:
+            source = earlier or ListedSource(path=listings.path(number or 0))
+            inventory.manifest.append(replace(source, number=number))
+            reason = "it is not among the sources any more" if number is None else "its weight is 0"
+            inventory.lines.append(f"data: {source.path or 'the standard library'} is not read: {reason}")
+            continue
+        with readable(sources[number].options.option):
+            listed = _list(sources[number], earlier, listings, number)
+            _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)))
+    return inventory
+
+
+class _Listings:
+    """The files of the configured sources, listed on first use."""
+
+    def __init__(self, sources: Sequence[Configured]) -> None:
+        self.sources, self._listings = sources, {}
+
+    def path(self, number: int) -> str | None:
+        path = self.sources[number].path
+        return path and absolute(path)
+
+    def __getitem__(self, number: int) -> Listing:
+        if number not in self._listings:
+            source = self.sources[number]
+            with readable(source.options.option):
+                self._listings[number] = list_files(source.path, source.options)
+        return self._listings[number]
+
+
+def _without_manifest(fingerprints: Sequence[str | int], listings: _Listings) -> list[ListedSource]:
+    """Find the sources of a checkpoint by their fingerprints, first at their own index."""
+    sources, found = listings.sources, []
+    require_sources(len(fingerprints), len(sources))
+    free = [number for number, source in enumerate(sources) if source.weight]
+    for index, saved in enumerate(fingerprints):
+        tried = [index] if isinstance(saved, int) else sorted(free, key=lambda number: number != index)
+        for number in tried if saved != "" and sources[index].weight else ():
+            with readable(sources[number].options.option):
+                listed = list_released(sources[number].path, listings[number], sources[number].options, saved)
+            if listed is not None:
+                found.append(listed.source)
+                free.remove(number)
+                break
+        else:
+            if saved != "" and sources[index].weight:
+                raise _other_data(sources[index], listings[index], saved)
+            found.append(ListedSource(path=listings.path(index), unlisted=None if saved == "" else saved))
+    return found
+
+
+def _other_data(source: Configured, listing: Listing, saved: str | int) -> Exception:
+    rule = f"hold the data of the checkpoint ({saved})"
+    return source.options.error(rule, f"{fingerprint(listing.files)} ({TO_CHANGE_DATA})")
+
+
+def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | None]:
+    """Return the index in the configuration of each earlier source: by its path, or else by its first file.
+
+    If a source has gone and an unknown one has come, they count as the same. Its files then say what differs, whereas a
+    new source would silently read moved data from its beginning again.
+    """
+    free = dict.fromkeys(range(len(listings.sources)))
+    numbers: list[int | None] = [None] * len(before)
+    tests = (
+        lambda source, number: source.path == listings.path(number),
+        lambda source, number: listings.sources[number].weight and holds(listings[number], source),
+        lambda source, number: listings.sources[number].weight and source.number is not None and source.entries,
+    )
+    for test in tests:
+        for index, source in enumerate(before):
+            if numbers[index] is None:
+                numbers[index] = next((number for number in free if test(source, number)), None)
+                free.pop(numbers[index], None)  # type: ignore[arg-type]
+    return numbers
+
+
+def _list(source: Configured, earlier: ListedSource | None, listings: _Listings, number: int) -> Listed:
+    if earlier is not None and earlier.unlisted is not None:
+        if (listed := list_released(source.path, listings[number], source.options, earlier.unlisted)) is None:
+            raise _other_data(source, listings[number], earlier.unlisted)
+        return listed
+    if earlier is None or not earlier.entries:
+        return list_new(source.path, listings[number], source.options)
+    return list_again(earlier, source.path, source.options)
+
+
+def _add(inventory: Inventory, source: Configured, listed: Listed) -> None:
+    options, found = source.options, listed.listing.found
+    corpus = Corpus.of(source.path, options, listed.source)
+    corpus.check()
+    root = os.path.realpath(found.root)
+    for file in corpus.files:
+        real = found.links.get(file.path) or os.path.join(root, found.name(file.path))
+        if (owner := inventory.owners.setdefault(real, options.option)) != options.option:
+            raise options.error(f"share no file with {owner}", repr(file.path))
+    inventory.manifest.append(listed.source)
+    inventory.first_files.append(corpus.files[0].path)
+    inventory.lines.append(_describe(source, listed))
+
+
+def _count(number: int, noun: str = "file") -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def _describe(source: Configured, listed: Listed) -> str:
+    """Return a line such as ``data: web: reads 2 .jsonl files (3.1 MB); ignores 1 file (2.0 kB): README.md (card)``."""
+    entries, listing = listed.source.entries, listed.listing
+    endings = Counter("".join(suffixes(name)) for name in {entry.name for entry in entries})
+    kinds = ", ".join(_count(count, f"{ending} file") for ending, count in sorted(endings.items()))
+    title = "validation data" if source.options.held_out else "data"
+    line = f"{title}: {source.path or 'the standard library'}: reads {kinds} ({decimal(sum(e.size for e in entries))})"
+    if listed.added:
+        line += f", {_count(listed.added)} new or longer ({decimal(sum(e.size for e in entries[-listed.added :]))})"
+    if listed.edited:
+        line += f", {listed.edited:,} edited"
+    groups: dict[str, list[tuple[int, str]]] = defaultdict(list)
+    for path, (reason, size) in listing.ignored.items():
+        groups[reason].append((size, listing.found.name(path)))
+    if groups:
+        total = decimal(sum(size for _, size in listing.ignored.values()))
+        ranked = sorted(groups.items(), key=lambda group: -sum(size for size, _ in group[1]))
+        examples = [f"{max(files)[1]}{_others(len(files))} ({reason})" for reason, files in ranked[:SHOWN_REASONS]]
+        line += f"; ignores {_count(len(listing.ignored))} ({total}): {', '.join(examples)}"
+        line += ", ..." * (len(ranked) > SHOWN_REASONS)
+    if skipped := listing.found.skipped:
+        folder, reason = next(iter(skipped.items()))
+        line += f"; skips the folder {listing.found.name(folder)} ({reason}){_others(len(skipped))}"
+    return line
+
+
+def _others(count: int) -> str:
+    return f" and {count - 1:,} more" if count > 1 else ""

@@ -1,0 +1,100 @@
+"""The data manifest: the files that all processes of a run read, listed once at each start.
+
+Positions in checkpoints count sources and files in the order of the manifest. So a later manifest keeps that order and
+only appends to it, whatever the order and the names in the configuration and on disk are by then. A manifest is named
+after its checksum and never changes, and each checkpoint names its own.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import hashlib
+import json
+import os
+import zlib
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from monarch_titan.control.files import write_atomically
+from monarch_titan.data.files import File, Format
+
+FOLDER = "data_manifests"
+"""The folder of the manifests, in the folder of the run."""
+
+PROBE_BYTES = 2**12
+
+
+class Entry(NamedTuple):
+    """A ``File`` in a manifest."""
+
+    name: str
+    """Its path below the root of its source."""
+    size: int
+    format: Format
+    start: int
+    probe: int
+    """The result of ``probe`` for its end."""
+    modified: int
+    """Nanoseconds. A file whose time and size are the same at a later start is not probed again."""
+
+    @property
+    def end(self) -> int:
+        return self.start + self.size
+
+    @classmethod
+    def of(cls, file: File, name: str) -> Entry:
+        checksum = probe(file.path, file.start + file.size)
+        return cls(name, file.size, file.format, file.start, checksum, os.stat(file.path).st_mtime_ns)
+
+
+def probe(path: str, end: int) -> int:
+    """Return a checksum of the first and the last of a file's bytes before ``end``, which tells files apart."""
+    with open(path, "rb", buffering=0) as file:
+        checksum = zlib.crc32(file.read(min(end, PROBE_BYTES)))
+        if end > PROBE_BYTES:
+            checksum = zlib.crc32(os.pread(file.fileno(), PROBE_BYTES, end - PROBE_BYTES), checksum)
+    return checksum
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ListedSource:
+    """The files of one source."""
+
+    path: str | None
+    """Its absolute path or pattern. None is the standard library."""
+    number: int | None = None
+    """Its index in the configuration, or None if it has been removed there."""
+    root: str = ""
+    dtype: str | None = None
+    entries: list[Entry] = field(default_factory=list)
+    counts: list[int] = field(default_factory=list)
+    """The number of entries after each start that has added some."""
+    left_out: list[str] | None = None
+    """In a source that version 0.1.0 began, the names of the files that it did not read. They stay unread."""
+    indexed: bool = False
+    """Whether ``IndexedCorpus`` reads it, which takes no new files."""
+    unlisted: str | int | None = None
+    """The fingerprint in the checkpoint, for a source of 0.1.0 that has had the weight 0 since."""
+
+    def files(self) -> list[File]:
+        return [File(os.path.join(self.root, each.name), each.size, each.format, each.start) for each in self.entries]
+
+
+def write_manifest(run: Path, sources: list[ListedSource]) -> Path:
+    """Store a manifest in the folder of a run, and return its path. Raises OSError."""
+    tables = [{each.name: getattr(source, each.name) for each in dataclasses.fields(source)} for source in sources]
+    text = json.dumps({"format": 1, "sources": tables})
+    path = run / FOLDER / f"{hashlib.sha256(text.encode()).hexdigest()[:16]}.json"
+    if not path.is_file() or path.stat().st_size != len(text):
+        path.parent.mkdir(exist_ok=True)
+        write_atomically(path, text)
+    return path
+
+
+@functools.lru_cache(maxsize=2)  # that of the training data, and that of the validation data
+def read_manifest(path: str) -> list[ListedSource]:
+    """Return the sources of a manifest. Raises OSError, and ValueError for a damaged file."""
+    tables: list[dict[str, Any]] = json.loads(Path(path).read_bytes())["sources"]
+    return [ListedSource(**table | {"entries": [Entry(*row) for row in table["entries"]]}) for table in tables]

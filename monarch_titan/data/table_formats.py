@@ -1,0 +1,144 @@
+"""Parquet and Arrow files as blocks of documents, with one document per row."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+from collections.abc import Generator, Iterator
+from typing import Any
+
+from monarch_titan.data.documents import LONGEST_DOCUMENT, Block, ReadOptions, Unusable, too_long, valid_text
+from monarch_titan.data.files import File, first_bytes
+
+
+def _require_text_column(schema: Any, path: str, options: ReadOptions, ending: str) -> None:
+    from pyarrow import types  # takes a quarter of a second, and the other formats do not need it
+
+    name = options.text_field
+    if name not in schema.names:
+        value = f"{path!r} with columns: {', '.join(schema.names) or 'none'} ({options.field_remedy(schema.names)})"
+        raise options.error(f'hold a column "{name}" in every {ending} file', value)
+    kind = schema.field(name).type
+    value = kind.value_type if types.is_dictionary(kind) else kind
+    tests = types.is_string, types.is_large_string, types.is_string_view, types.is_binary, types.is_large_binary
+    if not any(test(value) for test in tests):
+        raise options.error(f'hold strings in the column "{name}" of every {ending} file', f"{path!r} with {kind}")
+
+
+@contextlib.contextmanager
+def _as_config_error(path: str, options: ReadOptions, name: str) -> Generator[None]:
+    """Raise ConfigError for damaged content. Errors of the file system stay what they are."""
+    from pyarrow import ArrowException
+
+    try:
+        yield
+    except (ArrowException, OSError) as error:
+        if getattr(error, "errno", None) is not None or isinstance(error, MemoryError):
+            raise
+        reason = str(error).splitlines()[0].rstrip(".")
+        raise options.error(f"hold {name} data in every .{name.lower()} file", f"{path!r}: {reason}") from error
+
+
+def _text(cell: Any, where: str, options: ReadOptions) -> str | Unusable:
+    try:
+        text = cell.as_py()
+        text = text.decode() if isinstance(text, bytes) else text
+    except UnicodeDecodeError:
+        return Unusable(where, "is not utf-8")
+    return too_long(where) if text and len(text) > LONGEST_DOCUMENT else valid_text(text, where, options.text_field)
+
+
+class Parquet:
+    """A file with one block per row group. Raises ConfigError for another schema."""
+
+    lost = 0
+
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._path, self._options = file.path, options
+        with self._open() as parquet:
+            schema, metadata = parquet.schema_arrow, parquet.metadata
+        if metadata.num_rows:  # pandas writes an empty table without the types of its columns
+            _require_text_column(schema, file.path, options, ".parquet")
+        self.rows = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
+        """Number of rows in each group."""
+        self._first = list(itertools.accumulate(self.rows, initial=1))
+        self.blocks: int | None = len(self.rows)
+
+    @contextlib.contextmanager
+    def _open(self) -> Generator[Any]:
+        from pyarrow.parquet import ParquetFile
+
+        with (
+            _as_config_error(self._path, self._options, "Parquet"),
+            ParquetFile(self._path, page_checksum_verification=True) as parquet,
+        ):
+            yield parquet
+
+    def block(self, index: int, line: int | None = None) -> Block:
+        name = self._options.text_field
+
+        @functools.cache
+        def column() -> Any:
+            """Return the texts of the row group, or the reason why it is damaged."""
+            try:
+                with self._open() as parquet:
+                    return parquet.read_row_group(index, columns=[name]).column(name)
+            except ValueError as error:
+                return str(error.__cause__ or error).splitlines()[0].rstrip(".")
+
+        def read(row: int) -> str | Unusable:
+            where = f"{self._path!r} row {self._first[index] + row}"
+            if isinstance(texts := column(), str):
+                return Unusable(where, f"is in a damaged row group: {texts}")
+            return _text(texts[row], where, self._options)
+
+        return Block(self.rows[index], read)
+
+    def check(self) -> None:
+        """Do nothing: opening the file has checked its schema."""
+
+
+class Arrow:
+    """A stream or a file of Arrow, as ``datasets`` saves it, with one block per record batch.
+
+    Raises ConfigError for another schema.
+    """
+
+    blocks: int | None = None
+    lost = 0
+
+    def __init__(self, file: File, options: ReadOptions) -> None:
+        self._file, self._options = file, options
+        self._batches, self._index, self._first = self._read(), 0, 1
+        self._batch = next(self._batches, None)
+
+    def _read(self) -> Iterator[Any]:
+        from pyarrow import OSFile, ipc
+
+        path = self._file.path
+        with _as_config_error(path, self._options, "Arrow"), OSFile(path) as file:
+            has_footer = first_bytes(path, 6) == b"ARROW1"
+            reader = ipc.open_file(file) if has_footer else ipc.open_stream(file)
+            _require_text_column(reader.schema, path, self._options, ".arrow")
+            yield from map(reader.get_batch, range(reader.num_record_batches)) if has_footer else reader
+
+    def block(self, index: int, line: int | None = None) -> Block | None:
+        assert index >= self._index, "a stream is read in order"
+        while self._batch is not None and self._index < index:
+            self._index, self._first = self._index + 1, self._first + self._batch.num_rows
+            try:
+                self._batch = next(self._batches, None)
+            except ValueError as error:  # a truncated file
+                self._batch, damage = (
+                    None,
+                    Unusable(repr(self._file.path), f"cannot be read to its end: {error.__cause__}"),
+                )
+                return Block(1, lambda _, damage=damage: damage) if self._index == index else None
+        if self._batch is None:
+            return None
+        texts, first, path = self._batch.column(self._options.text_field), self._first, self._file.path
+        return Block(len(texts), lambda row: _text(texts[row], f"{path!r} row {first + row}", self._options))
+
+    def check(self) -> None:
+        """Do nothing: opening the file has checked its schema."""

@@ -1,0 +1,118 @@
+"""Tokenize a folder of Hugging Face as ``transformers`` does.
+
+TorchTitan's tokenizer applies the truncation and the padding that ``tokenizer.json`` was saved with, and begins every
+document with the ``bos_token``, whether or not the model ever saw one there.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.hub import TOKENIZER_CONFIG
+from monarch_titan.titan.hugging_face import read_json
+
+TORCHTITAN = 'torchtitan.tokenization = "torchtitan"'
+
+PLAIN_CLASSES = ("PreTrainedTokenizerFast", "PreTrainedTokenizer", "TokenizersBackend")
+"""The values of ``tokenizer_class`` with which ``transformers`` takes ``tokenizer.json`` as it is."""
+
+PROBE = "It's 12345.6 \u00b0C,  na\u00efve cafe\u0301\n\n\t#include <a_b>  \u4f60\u597d \U0001f600 DON'T \n"
+"""A text that the usual rules of splitting and normalizing treat differently."""
+
+
+class TransformersTokenizer(HuggingFaceTokenizer):
+    """TorchTitan's tokenizer with the ids of ``AutoTokenizer``."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(HuggingFaceTokenizer.Config):
+        pass
+
+    def __init__(self, config: Config | None = None, *, tokenizer_path: str) -> None:
+        super().__init__(config, tokenizer_path=tokenizer_path)
+        self.settings = read_json(Path(tokenizer_path, TOKENIZER_CONFIG))
+        self.tokenizer.no_truncation()
+        self.tokenizer.no_padding()
+        self.tokenizer.encode_special_tokens = bool(self.settings.get("split_special_tokens"))
+        encoded = self.tokenizer.encode("a")
+        own = [index for index, sequence in enumerate(encoded.sequence_ids) if sequence is not None]
+        self.opening: list[int] = encoded.ids[: own[0]] if own else encoded.ids
+        """The ids that the tokenizer puts before a text."""
+        self._closing: list[int] = encoded.ids[own[-1] + 1 :] if own else []
+
+    def encode(self, text: str = "", *, add_bos: bool = True, add_eos: bool | None = None, **_: Any) -> list[int]:
+        """Return the ids of a text.
+
+        Args:
+            add_bos: begin with the tokens that the tokenizer puts before a text, if there are any.
+            add_eos: end with the EOS token. By default, end as the tokenizer does.
+        """
+        closing = [] if add_eos is False else self._closing
+        if add_eos and self.eos_id is not None and self.eos_id not in closing:
+            closing = [*closing, self.eos_id]
+        return self.opening * add_bos + self.tokenizer.encode(text, add_special_tokens=False).ids + closing
+
+    def apply_chat_template(self, messages: Any, **options: Any) -> str:
+        """Render a chat with the special tokens that templates name. ``encode`` may add the BOS token itself."""
+        begin = "" if self.bos_id in self.opening else self.bos_token or ""
+        return super().apply_chat_template(
+            messages, **{"bos_token": begin, "eos_token": self.eos_token or ""} | options
+        )
+
+
+def tokenizer_config(config: Any) -> Any:
+    """Return the configuration of the tokenizer that a run uses. A user's own class stays."""
+    ours = type(config.tokenizer) is HuggingFaceTokenizer.Config and config.torchtitan.tokenization != "torchtitan"
+    return TransformersTokenizer.Config() if ours else config.tokenizer
+
+
+def require_known_ids(tokenizer: Any) -> None:
+    """Raise ConfigError if ``transformers`` may give other ids for a tokenizer's folder."""
+    if not isinstance(tokenizer, TransformersTokenizer):
+        return
+    path = tokenizer.tokenizer_path
+    code = f"from transformers import AutoTokenizer as A; A.from_pretrained({path!r}).save_pretrained('tokenizer')"
+    remedy = f"write one with python -c {shlex.quote(code)} and name the folder tokenizer"
+    if not os.path.isfile(os.path.join(path, "tokenizer.json")):
+        raise ConfigError(f"hf_assets_path must hold a tokenizer.json, got {path!r}: {remedy}, or set {TORCHTITAN}.")
+    if (kind := _class_with_other_ids(tokenizer)) is not None:
+        raise ConfigError(
+            f"hf_assets_path must hold a tokenizer.json with the rules of its class, got {path!r}, for which "
+            f"transformers uses other rules of {kind}: if the file is right, set tokenizer_class in "
+            f'{TOKENIZER_CONFIG} to "{PLAIN_CLASSES[0]}"; if the class is right, {remedy}.'
+        )
+
+
+def _class_with_other_ids(tokenizer: TransformersTokenizer) -> str | None:
+    """Compare with ``transformers`` if it is installed: the class of a model family replaces rules of the file."""
+    folder, named = tokenizer.tokenizer_path, tokenizer.settings.get("tokenizer_class")
+    may_replace = named not in PLAIN_CLASSES and (named or os.path.isfile(os.path.join(folder, "config.json")))
+    if not may_replace or importlib.util.find_spec("transformers") is None:
+        return None
+    from transformers import AutoTokenizer
+
+    try:
+        reference: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    except Exception:  # noqa: BLE001 (it has no ids for this folder, for example without the folder's own code)
+        return None
+    return None if reference(PROBE)["input_ids"] == tokenizer.encode(PROBE) else type(reference).__name__
+
+
+def begin_notes(tokenizer: Any) -> list[str]:
+    """Return a note if the settings ask for a BOS token that only ``transformers`` 4 adds."""
+    if not isinstance(tokenizer, TransformersTokenizer) or tokenizer.bos_id is None:
+        return []
+    asked = tokenizer.settings.get("add_bos_token")
+    if not asked or tokenizer.bos_id in tokenizer.opening:
+        return []
+    return [
+        f"hf_assets_path: as in transformers 5, add_bos_token is ignored and documents begin without "
+        f"{tokenizer.bos_token}; {TORCHTITAN} adds it"
+    ]

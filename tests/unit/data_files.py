@@ -1,0 +1,57 @@
+"""The controller's listing of data, and the reading of what it lists, without a whole configuration."""
+
+import json
+from itertools import islice
+
+from monarch_titan.data.documents import ReadOptions
+from monarch_titan.data.inventory import take_inventory
+from monarch_titan.data.manifest import write_manifest
+from monarch_titan.data.sources import configured
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.text_loader import LocalTextDataLoader
+
+SEQ_LEN = 6
+"""A sample is one document of ``numbered``."""
+
+
+def check_files(path, encoding="utf-8", sources=(), before=(), fingerprints=(), **options):
+    sources = configured(path and str(path), sources, ReadOptions(encoding=encoding, **options))
+    return take_inventory(sources, before, fingerprints)
+
+
+def numbered(name, numbers):
+    return [f"{name}{number:04}" for number in numbers]
+
+
+def jsonl(documents, field="text"):
+    return "".join(json.dumps({field: text}) + "\n" for text in documents).encode()
+
+
+def write(folder, files):
+    """Write name -> text or bytes below a folder, and return the folder."""
+    for name, content in files.items():
+        (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content if isinstance(content, bytes) else content.encode())
+    return folder
+
+
+class Start:
+    """One start of a run: the controller's listing, and the loaders of its shards."""
+
+    def __init__(self, run, path=None, sources=(), before=None, shards=1, fingerprints=(), **options):
+        listing = {name: options[name] for name in ("dtype", "text_field") if name in options}
+        manifest = before.inventory.manifest if before and not fingerprints else ()
+        self.inventory = check_files(path, "utf-8", sources, manifest, fingerprints, run_folder=str(run), **listing)
+        run.mkdir(exist_ok=True)
+        stored = str(write_manifest(run, self.inventory.manifest))
+        options = {"infinite": False, "dataset_path": path and str(path), "sources": [*sources], **options}
+        sizes = {"dp_world_size": shards, "seq_len": SEQ_LEN, "local_batch_size": 1}
+        config = LocalTextDataLoader.Config(_manifest=stored, **options)
+        self.loaders = [config.build(dp_rank=shard, tokenizer=ByteTokenizer(), **sizes) for shard in range(shards)]
+        for loader, earlier in zip(self.loaders, before.loaders if before else (), strict=False):
+            loader.load_state_dict(earlier.state_dict())
+
+    def read(self, count=None):
+        """Return the next documents of each shard, one shard after the other."""
+        batches = (batch for loader in self.loaders for batch in islice(loader, count))
+        return [ByteTokenizer().decode(labels[0].tolist()) for _, labels in batches]
