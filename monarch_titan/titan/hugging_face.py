@@ -91,6 +91,9 @@ def save_tokenizer(
         del names["bos_token"]  # Qwen's tokenizer has none, although its config.json has an id
     tables = [name for name, value in settings.items() if name.endswith("_token") and isinstance(value, dict)]
     settings |= {name: _token_text(settings[name]) for name in tables if "__type" not in settings[name]}
+    is_gpt2 = str(settings.get("tokenizer_class")).startswith("GPT2Tokenizer")
+    if is_gpt2 and type(library.pre_tokenizer).__name__ != "ByteLevel":
+        del settings["tokenizer_class"]  # in transformers 5 it drops further rules, such as SmolLM2's for digits
     # The default class depends on the model family, and Qwen's splits text by different rules.
     defaults: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast"}
     defaults |= {kind: library.id_to_token(number) for kind, number in names.items() if number is not None}

@@ -113,6 +113,22 @@ def test_export_begins_a_text_as_training_did(tmp_path, tokenization):
     assert (ids[0] == ours.bos_id) == (tokenization == "torchtitan")
 
 
+def test_rule_for_digits_that_the_class_of_gpt_2_drops_holds_in_training_and_in_the_export(tmp_path):
+    source = saved(tmp_path / "source", tokenizer_class="GPT2Tokenizer", unk_token="<unk>")
+    file = Tokenizer.from_file(str(source / "tokenizer.json"))
+    file.pre_tokenizer = pre_tokenizers.Sequence([pre_tokenizers.Digits(individual_digits=True), file.pre_tokenizer])
+    file.save(str(source / "tokenizer.json"))
+    ours = tokenizer_config(config := configured(source)).build(tokenizer_path=str(source))
+    complete(tmp_path, titan.facts(config).model, ours, str(source))
+    text = "a  12345"
+    assert transformers.AutoTokenizer.from_pretrained(source)(text)["input_ids"] != ours.encode(text)
+    assert (
+        transformers.AutoTokenizer.from_pretrained(tmp_path)(text)["input_ids"]
+        == ours.encode(text)
+        == file.encode(text).ids
+    )
+
+
 @pytest.mark.parametrize("name", ["a BOS that is never added", "BOS and EOS", "sentencepiece"])
 @pytest.mark.parametrize("words", [[*TEXTS[:3], "\n\n", "123"], ["\u4f60", "\u597d"]], ids=["words", "no spaces"])
 def test_long_document_is_tokenized_in_pieces_with_the_ids_of_the_whole(tmp_path, monkeypatch, name, words):
