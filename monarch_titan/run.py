@@ -126,7 +126,8 @@ def _checkpoint_to_continue(config: MonarchTrainer.Config, folder: Path, notes: 
     """Choose the checkpoint, check the model against it, and add ``notes`` to its own. Raises ConfigError."""
     checkpoint, folders = resume_point(config, folder), checkpoint_folders(config, folder)
     if checkpoint.step:
-        titan.check_continued(config, step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
+        titan.check_continued(config, saved := step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
+        notes = [*notes, *titan.model_notes(config, saved)]
     keep_first_model(config, checkpoint.step)
     if checkpoint.step:
         checkpoint.notes.extend([*notes, *keep_checkpoints(config, folders)])

@@ -177,6 +177,7 @@ def export(options: argparse.Namespace) -> int:
     with upstream.quiet_libraries():
         config = load_for_export(run / "config.toml")
     from monarch_titan.titan.export import INSTEAD, Export, require_exportable
+    from monarch_titan.titan.trained_model import RECORD
 
     require_exportable(config)
     folders = checkpoint_folders(config, run)
@@ -199,6 +200,9 @@ def export(options: argparse.Namespace) -> int:
         model = dataclasses.replace(model, weights_only=True)
     elif obstacle := model.obstacle():
         raise ConfigError(f"the model must be one that transformers can run, got {part}, where {obstacle}. {INSTEAD}")
+    if RECORD not in read_options(part):
+        assumed = "the model is taken from config.toml, which lacks any change that a program has made in Python"
+        print(f"{PROGRAM}: this checkpoint is of version 0.1.0: {assumed}", file=sys.stderr)
     if not (_write_model(model, console) or options.weights_only):
         print(f"{PROGRAM}: transformers has no such model: {folder} has no config.json", file=sys.stderr)
     print(f"{PROGRAM}: exported {part.relative_to(run)}", file=sys.stderr)

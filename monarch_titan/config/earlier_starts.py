@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import hashlib
 import json
 import tomllib
 from collections.abc import Mapping
@@ -83,25 +84,38 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
     if not base.model or base.train_from_scratch:
         return
     folder = titan.CheckpointFormat(config).options.initial_load_path
-    now: dict[str, Any] = {
-        "model": base.model,
-        "revision": base.revision,
-        "weights": digest(Path(folder)) if folder else None,
-    }
+    now = _identity(base.model, base.revision, folder, config.hf_assets_path)
     first = _first_model(run, step) if step else now
     if None not in (first["weights"], now["weights"]):
         same = first["weights"] == now["weights"]
     else:  # a folder may have moved, or have been downloaded
         both_named = first["model"] and not any(hub.is_local(each["model"]) for each in (first, now))
         same = not both_named or (first["model"], first["revision"]) == (base.model, base.revision)
+    other = "weights"
+    if same and None not in (first["tokens"], now["tokens"]):
+        same, other = first["tokens"] == now["tokens"], "tokens"
     if not same:
         name, got = (f"{each['model']!r}{each['revision'] and ' at '}{each['revision'][:8]}" for each in (first, now))
         raise ConfigError(
             f"torchtitan.model must be the model that the run in {run} began with, {name}, got {got} with other "
-            "weights: use another dump_folder to start a new run."
+            f"{other}: use another dump_folder to start a new run."
         )
     with contextlib.suppress(OSError):  # writing config.toml reports a full disk
         write_atomically(run / FIRST_MODEL, json.dumps(first if first["weights"] else now))
+
+
+def _identity(model: str, revision: str, weights: str | None, tokenizer: str) -> dict[str, Any]:
+    """Describe a model by its name, and by checksums of the weights and of the vocabulary in two folders."""
+    tokens = None
+    with contextlib.suppress(OSError, ValueError, KeyError):
+        vocabulary = json.loads(Path(tokenizer, "tokenizer.json").read_bytes())["model"]["vocab"]
+        tokens = hashlib.sha256(json.dumps(vocabulary, sort_keys=True).encode()).hexdigest()[:16]
+    return {
+        "model": model,
+        "revision": revision,
+        "weights": digest(Path(weights)) if weights else None,
+        "tokens": tokens,
+    }
 
 
 def _first_model(run: Path, step: int) -> dict[str, Any]:
@@ -109,4 +123,4 @@ def _first_model(run: Path, step: int) -> dict[str, Any]:
         return json.loads((run / FIRST_MODEL).read_text(encoding="utf-8"))
     base = (saved_options(run, step) or {}).get("torchtitan", {})  # of version 0.1.0
     model = base.get("model", "")
-    return {"model": model, "revision": base.get("revision", ""), "weights": digest(Path(model)) if model else None}
+    return _identity(model, base.get("revision", ""), model, _last_config(run).get("hf_assets_path", model))

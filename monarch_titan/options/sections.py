@@ -98,6 +98,8 @@ class OuterOptimizer:
         object.__setattr__(self, name, value)
         if "_default_ramp" not in vars(self):  # the other fields are not there yet
             return
+        if name == "momentum" and value == 0:
+            self.nesterov = False
         if name == "ramp_momentum" and value is not None:
             self._default_ramp = None
         elif name == "ramp_momentum" or (name == "momentum" and self.ramp_is_default):

@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     )
     from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
     from monarch_titan.titan.v3.trainer import Checkpointer, Trainer, canonical_fqn, init_optim_state, prepare
-    from monarch_titan.titan.weight_checks import check_continued, check_weights, first_weights
+    from monarch_titan.titan.weight_checks import check_continued, check_weights, first_weights, model_notes
 
 MODULES = {
     # Configurations
@@ -78,7 +78,7 @@ MODULES = {
 
 SHARED = {
     "checkpoint_checks": "change_notes check_changes options_then",
-    "weight_checks": "check_continued check_weights first_weights",
+    "weight_checks": "check_continued check_weights first_weights model_notes",
     "common_rules": "check_ids",
     "optimizers": "scale_learning_rate",
     "published_weights": "check_published fetch_published published_notes use_published_weights",

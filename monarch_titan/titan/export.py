@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-import json
 import re
 import shutil
 import warnings
@@ -37,7 +36,7 @@ from monarch_titan.titan.hub import INDEX
 from monarch_titan.titan.hugging_face import complete, for_transformers, write_json
 from monarch_titan.titan.safetensors_folder import DOWN, UP
 from monarch_titan.titan.tokenizer import tokenizer_config
-from monarch_titan.titan.trained_model import RECORD, merge_adapters, model_record
+from monarch_titan.titan.trained_model import RECORD, changed_fields, merge_adapters, model_record
 from monarch_titan.titan.transformers_config import try_describe
 
 FILE_BYTES = 2 * 10**9
@@ -66,7 +65,7 @@ class Export:
     """``hf_assets_path``."""
     dtype: str
     """A valid value of ``checkpoint.export_dtype``."""
-    record: Mapping[str, Any] = field(default_factory=lambda: {"adapters": {}, "own": {}, "config": None})
+    record: Mapping[str, Any] = field(default_factory=lambda: {"adapters": {}, "change": "", "config": None})
     """The ``model_record`` of the trained model."""
     weights_only: bool = False
     """Write all weights, those without a name in ``transformers`` under TorchTitan's, and no ``config.json``."""
@@ -90,8 +89,7 @@ class Export:
             record: the checkpoint's ``model_record``, if it is at hand. If it is empty, ``config`` was trained.
         """
         view, assets, options = titan.CheckpointFormat(config), config.hf_assets_path, read_options(checkpoint)
-        if record is None and written_by(options) == versions.torchtitan():
-            record = options.get(RECORD)
+        record = options.get(RECORD) if record is None else record
         model, record = view.model, record or model_record(view.model)[RECORD]
         if "lm_head" in record["adapters"] and model.enable_weight_tying:  # the head differs from the embedding now
             model = copy.copy(model)
@@ -118,16 +116,17 @@ class Export:
         Args:
             saved: whether the checkpoint exists. Otherwise only the model is looked at.
         """
-        if own := self.record["own"]:
-            return f"{own['module']} is a {own['class']}, which transformers does not have"
-        trained, derived = self.record["config"], json.loads(json.dumps(try_describe(self.model)))
-        for key in (
-            sorted({*trained, *derived} - {"max_position_embeddings", "tie_word_embeddings"})
-            if trained and derived
-            else ()
+        if self.record["change"]:
+            return self.record["change"]
+        if (
+            saved
+            and self.record["adapters"]
+            and (then := written_by(read_options(self.checkpoint))) != versions.torchtitan()
         ):
-            if trained.get(key) != derived.get(key):
-                return f"it was trained with {key} = {trained.get(key)}, and its config.toml gives {derived.get(key)}"
+            return f"only TorchTitan 0.{then} can merge its LoRA adapters"
+        if changed := changed_fields(self.record["config"], try_describe(self.model)):
+            key, trained, derived = changed[0]
+            return f"it was trained with {key} = {trained}, and its config.toml gives {derived}"
         if not hasattr(self.model, "layers"):
             return ""
         tensors = _empty(_weights(self._reader().read_metadata()), "meta") if saved else self._on_meta().state_dict()
@@ -217,7 +216,18 @@ class Export:
         return titan.CheckpointFormat.reader(self.checkpoint, [self._on_meta()])
 
     def _renamed(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        return for_transformers(self.adapter).to_hf(tensors)
+        """Convert tensors. Some adapters skip a name that they do not know, and others raise: here all skip it."""
+        try:
+            return for_transformers(self.adapter).to_hf(tensors)
+        except KeyError as error:
+            known = {
+                name: each
+                for name, each in tensors.items()
+                if error.args[0] not in (name, re.sub(r"\d+", "{}", name, count=1))
+            }
+            if len(known) == len(tensors):
+                raise
+            return self._renamed(known)
 
     def _converter(self, stored: Mapping[str, TensorStorageMetadata]) -> Convert:
         """Return the function that turns some of a checkpoint's tensors into those of the export."""

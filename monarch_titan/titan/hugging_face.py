@@ -20,6 +20,7 @@ BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
 DROPPED_KEYS = (
     *("_name_or_path", "auto_map", "dtype", "torch_dtype", "transformers_version"),
     *("layer_types", "num_nextn_predict_layers", "quantization_config", "rope_parameters", "task_specific_params"),
+    "transformers_weights",
 )
 """Keys of a published ``config.json`` that describe the published weights, not the exported, unquantized ones."""
 
@@ -48,7 +49,7 @@ def special_tokens(tokenizer: Any, assets: Path, vocab_size: int) -> dict[str, i
     model = read_json(assets / "config.json")
 
     def configured_id(kind: str) -> int | None:
-        token = _token_text(tokens.get(f"{kind}_token"))
+        token = token_text(tokens.get(f"{kind}_token"))
         number = tokenizer.token_to_id(token) if token and hasattr(tokenizer, "token_to_id") else None
         number = model.get(f"{kind}_token_id") if number is None else number
         number = number[0] if isinstance(number, list) and number else number
@@ -90,7 +91,7 @@ def save_tokenizer(
     if "bos_token" in settings and document_delimiters(tokenizer)[0] is None:
         del names["bos_token"]  # Qwen's tokenizer has none, although its config.json has an id
     tables = [name for name, value in settings.items() if name.endswith("_token") and isinstance(value, dict)]
-    settings |= {name: _token_text(settings[name]) for name in tables if "__type" not in settings[name]}
+    settings |= {name: token_text(settings[name]) for name in tables if "__type" not in settings[name]}
     is_gpt2 = str(settings.get("tokenizer_class")).startswith("GPT2Tokenizer")
     if is_gpt2 and type(library.pre_tokenizer).__name__ != "ByteLevel":
         del settings["tokenizer_class"]  # in transformers 5 it drops further rules, such as SmolLM2's for digits
@@ -116,7 +117,7 @@ def _adding_begin(library: Any, begin: int | None) -> Any:
     return adding
 
 
-def _token_text(token: Any) -> Any:
+def token_text(token: Any) -> Any:
     """Return a token's text. TorchTitan also accepts tables that ``transformers`` rejects."""
     return token.get("content") if isinstance(token, dict) else token
 

@@ -15,14 +15,15 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.titan.hub import INDEX
+from monarch_titan.titan.hugging_face import read_json
 
 SINGLE = "model.safetensors"
 
 DOWN, UP = ".lora_a.weight", ".lora_b.weight"
 """Endings of the names of the two matrices of a LoRA adapter."""
 
-SAMPLED_TENSORS, SAMPLED_BYTES = 2048, 256
-"""What ``digest`` reads."""
+SAMPLED_TENSORS, SAMPLES, SAMPLED_BYTES = 1024, 8, 256
+"""The tensors that ``digest`` reads, the places in each, and the bytes at each place."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -46,8 +47,11 @@ class Stored:
 
 
 def indexed_names(folder: Path) -> list[str]:
-    """Return the files that a folder's index names; none without an index."""
-    index = folder / INDEX
+    """Return the files that a folder's index names, or the one in ``config.json``; none without either."""
+    named = read_json(folder / "config.json").get("transformers_weights") or INDEX
+    if named.endswith(".safetensors"):
+        return [named]
+    index = folder / named
     return sorted({*json.loads(index.read_text(encoding="utf-8"))["weight_map"].values()}) if index.is_file() else []
 
 
@@ -76,7 +80,13 @@ def digest(folder: Path) -> str | None:
     try:
         tensors = sorted(stored_tensors(folder), key=lambda each: hashlib.sha256(each.name.encode()).digest())
         for tensor in tensors[:SAMPLED_TENSORS]:
-            result.update(tensor.name.encode() + next(tensor.parts(SAMPLED_BYTES), b""))
+            result.update(tensor.name.encode())
+            with tensor.path.open("rb", buffering=0) as file:
+                for place in range(SAMPLES):
+                    offset = place * tensor.size // SAMPLES
+                    result.update(
+                        os.pread(file.fileno(), min(SAMPLED_BYTES, tensor.size - offset), tensor.start + offset)
+                    )
     except (OSError, ValueError, KeyError):
         return None
     return result.hexdigest()[:16] if tensors else None

@@ -17,7 +17,7 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.hub import TOKENIZER_CONFIG
-from monarch_titan.titan.hugging_face import read_json
+from monarch_titan.titan.hugging_face import read_json, token_text
 
 TORCHTITAN = 'torchtitan.tokenization = "torchtitan"'
 
@@ -26,6 +26,15 @@ PLAIN_CLASSES = ("PreTrainedTokenizerFast", "PreTrainedTokenizer", "TokenizersBa
 
 PROBE = "It's 12345.6 \u00b0C,  na\u00efve cafe\u0301\n\n\t#include <a_b>  \u4f60\u597d \U0001f600 DON'T \n"
 """A text that the usual rules of splitting and normalizing treat differently."""
+
+
+class _Chat(str):
+    """A rendered chat, whose template has placed all special tokens. TorchTitan's loaders strip it."""
+
+    __slots__ = ()
+
+    def rstrip(self, chars: str | None = None, /) -> _Chat:  # type: ignore[override]
+        return _Chat(super().rstrip(chars))
 
 
 class TransformersTokenizer(HuggingFaceTokenizer):
@@ -38,6 +47,10 @@ class TransformersTokenizer(HuggingFaceTokenizer):
     def __init__(self, config: Config | None = None, *, tokenizer_path: str) -> None:
         super().__init__(config, tokenizer_path=tokenizer_path)
         self.settings = read_json(Path(tokenizer_path, TOKENIZER_CONFIG))
+        if "added_tokens_decoder" not in self.settings:  # as in transformers, the older file then wins
+            self.settings |= read_json(Path(tokenizer_path, "special_tokens_map.json"))
+        if (end := token_text(self.settings.get("eos_token"))) and self.token_to_id(end) is not None:
+            self.eos_token, self.eos_id = end, self.token_to_id(end)
         self.tokenizer.no_truncation()
         self.tokenizer.no_padding()
         self.tokenizer.encode_special_tokens = bool(self.settings.get("split_special_tokens"))
@@ -51,20 +64,20 @@ class TransformersTokenizer(HuggingFaceTokenizer):
         """Return the ids of a text.
 
         Args:
-            add_bos: begin with the tokens that the tokenizer puts before a text, if there are any.
+            add_bos: begin with the tokens that the tokenizer puts before a text, if there are any. A chat gets none.
             add_eos: end with the EOS token. By default, end as the tokenizer does.
         """
         closing = [] if add_eos is False else self._closing
         if add_eos and self.eos_id is not None and self.eos_id not in closing:
             closing = [*closing, self.eos_id]
-        return self.opening * add_bos + self.tokenizer.encode(text, add_special_tokens=False).ids + closing
+        opening = self.opening if add_bos and not isinstance(text, _Chat) else []
+        return opening + self.tokenizer.encode(text, add_special_tokens=False).ids + closing
 
     def apply_chat_template(self, messages: Any, **options: Any) -> str:
-        """Render a chat with the special tokens that templates name. ``encode`` may add the BOS token itself."""
-        begin = "" if self.bos_id in self.opening else self.bos_token or ""
-        return super().apply_chat_template(
-            messages, **{"bos_token": begin, "eos_token": self.eos_token or ""} | options
-        )
+        """Render a chat with the special tokens that templates name."""
+        named = {name: token_text(value) for name, value in self.settings.items() if name.endswith("_token")}
+        tokens = {name: text for name, text in named.items() if isinstance(text, str)}
+        return _Chat(super().apply_chat_template(messages, **tokens | options))
 
 
 def tokenizer_config(config: Any) -> Any:
@@ -82,6 +95,13 @@ def require_known_ids(tokenizer: Any) -> None:
     remedy = f"write one with python -c {shlex.quote(code)} and name the folder tokenizer"
     if not os.path.isfile(os.path.join(path, "tokenizer.json")):
         raise ConfigError(f"hf_assets_path must hold a tokenizer.json, got {path!r}: {remedy}, or set {TORCHTITAN}.")
+    declared = [*read_json(Path(path, "added_tokens.json"))]
+    for name in ("additional_special_tokens", "extra_special_tokens"):
+        tokens = tokenizer.settings.get(name) or []
+        declared += map(token_text, tokens.values() if isinstance(tokens, dict) else tokens)
+    if missing := [token for token in declared if tokenizer.token_to_id(token) is None]:
+        value = f"{path!r} without {missing[0]}: {remedy}"
+        raise ConfigError(f"hf_assets_path must have all its tokens in tokenizer.json, got {value}.")
     if (kind := _class_with_other_ids(tokenizer)) is not None:
         raise ConfigError(
             f"hf_assets_path must hold a tokenizer.json with the rules of its class, got {path!r}, for which "
@@ -93,7 +113,7 @@ def require_known_ids(tokenizer: Any) -> None:
 def _class_with_other_ids(tokenizer: TransformersTokenizer) -> str | None:
     """Compare with ``transformers`` if it is installed: the class of a model family replaces rules of the file."""
     folder, named = tokenizer.tokenizer_path, tokenizer.settings.get("tokenizer_class")
-    may_replace = named not in PLAIN_CLASSES and (named or os.path.isfile(os.path.join(folder, "config.json")))
+    may_replace = (named and named not in PLAIN_CLASSES) or os.path.isfile(os.path.join(folder, "config.json"))
     if not may_replace or importlib.util.find_spec("transformers") is None:
         return None
     from transformers import AutoTokenizer

@@ -1,17 +1,25 @@
-"""How a trained model differs from TorchTitan's stock one: LoRA adapters, and modules of the user's own.
+"""How a trained model differs from TorchTitan's stock one: LoRA adapters, and changed modules.
 
 Checkpoints record this, because ``config.toml`` does not know what a program has changed in Python.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import re
+import tempfile
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
 from torchtitan.config import Configurable
 
+from monarch_titan import titan
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.sections import Base
 from monarch_titan.titan.compat import owner
+from monarch_titan.titan.hugging_face import write_json
 from monarch_titan.titan.safetensors_folder import DOWN, UP
 from monarch_titan.titan.transformers_config import try_describe
 
@@ -20,6 +28,16 @@ RECORD = "trained_model"
 
 STOCK_PACKAGES = frozenset({"torchtitan", "torch", "torchao", "monarch_titan", "abc", "builtins", "typing"})
 """Those whose modules compute what ``transformers`` does for the same weights."""
+
+
+FORMULAS = re.compile("Norm|RoPE|Sigmoid|Softmax|GLU|SiLU|GELU")
+"""In the names of the classes that are a formula, and not one of several ways to compute the same."""
+
+CONSTANTS = (
+    *("eps", "elementwise_affine", "theta", "scaling", "sliding_window_size", "swiglu_limit"),
+    *("score_func", "route_norm", "route_scale", "top_k"),
+)
+"""Options of modules that change what the same weights compute."""
 
 
 def _modules(model: Any) -> Iterator[tuple[str, Any, type]]:
@@ -32,22 +50,61 @@ def _modules(model: Any) -> Iterator[tuple[str, Any, type]]:
 def model_record(model: Any) -> dict[str, Any]:
     """Return the entry of a checkpoint's options for a model's configuration.
 
-    It has ``adapters``, module -> scale; ``own``, a module of the user's; and ``config``, from ``describe``.
+    It has ``adapters``, module -> scale; ``config``, from ``describe``; and ``change``, the first reason why that does
+    not describe the model, or an empty string.
     """
-    adapters, own = {}, {}
-    for name, part, kind in _modules(model):
-        if kind.__name__.startswith("LoRA") and hasattr(part, "rank"):
-            adapters[name] = part.alpha / part.rank
-        foreign = [base for base in kind.__mro__ if base.__module__.partition(".")[0] not in STOCK_PACKAGES]
-        if foreign and not own:
-            own = {"module": name or "the model", "class": f"{foreign[0].__module__}.{foreign[0].__qualname__}"}
-    return {RECORD: {"adapters": adapters, "own": own, "config": None if own else try_describe(model)}}
+    modules = {name: (part, kind) for name, part, kind in _modules(model)}
+    lora = (
+        name for name, (part, kind) in modules.items() if kind.__name__.startswith("LoRA") and hasattr(part, "rank")
+    )
+    adapters = {name: modules[name][0].alpha / modules[name][0].rank for name in lora}
+    own = next(_own_modules(modules), "")
+    config = None if own else try_describe(model)
+    change = own or (next(_differences(modules, config), "") if config else "")
+    return {RECORD: {"adapters": adapters, "config": config, "change": change}}
+
+
+def _own_modules(modules: Mapping[str, tuple[Any, type]]) -> Iterator[str]:
+    for name, (_, kind) in modules.items():
+        for base in kind.__mro__:
+            if base.__module__.partition(".")[0] not in STOCK_PACKAGES:
+                yield f"{name or 'the model'} is a {base.__module__}.{base.__qualname__}, which transformers lacks"
+
+
+def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, Any]) -> Iterator[str]:
+    """Compare a model of stock modules with the one that its ``config.json`` builds. Kernels and layouts may differ."""
+    with tempfile.TemporaryDirectory() as folder:
+        write_json(Path(folder, "config.json"), dict(config))
+        try:
+            stock = titan.facts(titan.base_config(Base(model=folder))).model
+        except ConfigError:  # transformers has models that TorchTitan cannot continue
+            return
+    expected = {name: (part, kind) for name, part, kind in _modules(stock)}
+    for name in [*expected, *(modules.keys() - expected.keys())]:
+        (part, kind), (stock_part, stock_kind) = (each.get(name, (None, None)) for each in (modules, expected))
+        ours, theirs = (getattr(each, "__name__", "") for each in (kind, stock_kind))
+        if FORMULAS.search(f"{ours} {theirs}") and not (kind and stock_kind and issubclass(kind, stock_kind)):
+            yield f"{name} is {ours or 'missing'}, where transformers has {theirs or 'nothing'}"
+        for option in CONSTANTS if part is not None and stock_part is not None else ():
+            value, stock_value = getattr(part, option, None), getattr(stock_part, option, None)
+            # transformers fixes the eps of DeepSeek's latent norms at 1e-6, and TorchTitan's flavors have 1e-5.
+            negligible = option == "eps" and None not in (value, stock_value) and max(value, stock_value) <= 1e-5
+            if value != stock_value and not (negligible or dataclasses.is_dataclass(value)):
+                yield f"{name}.{option} is {value}, where transformers has {stock_value}"
+
+
+def changed_fields(before: Mapping[str, Any] | None, now: Mapping[str, Any] | None) -> list[tuple[str, Any, Any]]:
+    """Return the name and both values of each field in which two results of ``describe`` compute differently."""
+    if not (before and now):
+        return []
+    names = sorted({*before, *now} - {"max_position_embeddings", "tie_word_embeddings"})
+    return [(name, before.get(name), now.get(name)) for name in names if before.get(name) != now.get(name)]
 
 
 def merge_adapters(
     tensors: Mapping[str, torch.Tensor], scales: Mapping[str, float], model: torch.nn.Module
 ) -> dict[str, torch.Tensor]:
-    """Return the tensors of a checkpoint with each LoRA adapter among them added to its weights.
+    """Return the tensors of a checkpoint with each LoRA adapter among them added to its weights, in float32.
 
     Args:
         scales: the ``adapters`` of ``model_record``.
@@ -58,7 +115,7 @@ def merge_adapters(
         down, up = merged.pop(name + DOWN).float(), merged.pop(name + UP).float()
         update = scales[name] * up.reshape(*down.shape[:-2], -1, down.shape[-2]) @ down
         for stored, part in _as_stored(model, name, update).items():
-            merged[stored] = (merged[stored].float() + part).to(merged[stored].dtype)
+            merged[stored] = merged[stored].float() + part
     return merged
 
 

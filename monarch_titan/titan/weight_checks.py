@@ -15,6 +15,7 @@ from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.hub import INDEX
 from monarch_titan.titan.hugging_face import read_json
 from monarch_titan.titan.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
+from monarch_titan.titan.trained_model import RECORD, changed_fields, model_record
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -85,6 +86,17 @@ def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
         raise ConfigError(f"the model must {rule}, got {titan.facts(config).model_name}: {remedy}.")
 
 
+def model_notes(config: MonarchTrainer.Config, step: Path) -> list[str]:
+    """Return a note for each change since a checkpoint with which its weights compute something else."""
+    if (before := read_options(step).get(RECORD)) is None or not titan.facts(config).is_language_model:
+        return []
+    now = model_record(titan.facts(config).model)[RECORD]
+    changes = changed_fields(before["config"], now["config"])
+    scales = [sorted({*record["adapters"].values()}) for record in (before, now)]
+    changes += [("LoRA's alpha / rank", *scales)] * (scales[0] != scales[1])
+    return [f"the model's {name} was {old} and is now {new}, so the loss may jump" for name, old, new in changes]
+
+
 def _difference(config: MonarchTrainer.Config, folder: str, *, in_hf: bool) -> str:
     """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
     if not titan.facts(config).is_language_model:
@@ -144,7 +156,12 @@ def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
         if not files:
             raise ConfigError(f"{option} must be a folder with safetensors, {got}.")
         listed = indexed_names(folder)
-        if listed and SINGLE in files - {*listed}:
+        if (folder / "adapter_config.json").is_file():
+            raise ConfigError(f"{option} must hold no PEFT adapter, {got}: merge it with merge_and_unload, or move it.")
+        if not (listed or SINGLE in files) and (other := next(folder.glob("pytorch_model*.bin"), None)):
+            raise ConfigError(f"{option} must have its weights in safetensors, {got} with {other.name}: convert it.")
+        named = read_json(folder / "config.json").get("transformers_weights")
+        if listed and not named and SINGLE in files - {*listed}:
             raise ConfigError(f"{option} must hold one model, {got} with both {SINGLE} and {INDEX}: remove one.")
         if missing := sorted({*listed} - files):
             raise ConfigError(f"{option} must have all files of its index, {got} without {missing[0]}.")

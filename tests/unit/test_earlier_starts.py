@@ -46,6 +46,8 @@ def test_momentum_that_is_set_in_python_is_constant_like_one_in_a_file():
     assert dataclasses.replace(default, lr=0.5).ramp_momentum is True
     for each in (assigned, OuterOptimizer(momentum=0.8), dataclasses.replace(copy.deepcopy(default), momentum=0.8)):
         assert each.ramp_momentum is False
+    assigned.momentum = 0
+    assert not assigned.nesterov
     default.ramp_momentum = True
     default.momentum = 0.8
     assert default.ramp_momentum is OuterOptimizer(momentum=0.8, ramp_momentum=True).ramp_momentum is True
@@ -124,6 +126,9 @@ def test_run_refuses_another_model_of_the_same_shape_and_accepts_its_own_elsewhe
     with pytest.raises(ConfigError, match=r"must be the model that the run in .* began with, '.*/a/.*', got '.*/b/"):
         keep_first_model(configured(other, f"dump_folder={run}"), 20)
     keep_first_model(configured(moved, f"dump_folder={run}"), 20)
+    (file := moved / "tokenizer.json").write_text(file.read_text().replace('"a":', '"ab":'))
+    with pytest.raises(ConfigError, match="with other tokens"):
+        keep_first_model(configured(moved, f"dump_folder={run}"), 20)
 
 
 def test_schedule_that_starts_again_gets_a_note():

@@ -82,11 +82,22 @@ def test_document_has_the_ids_of_transformers_and_one_eos(tmp_path, name):
 
 
 @pytest.mark.parametrize("template", [None, "<s> $A"])
-def test_chat_has_the_ids_of_transformers(tmp_path, template):
-    chat, text = [{"role": "user", "content": "Two words"}], "{{ bos_token }}{{ messages[0].content }}{{ eos_token }}"
+@pytest.mark.parametrize("begin", ["{{ bos_token }}", "<s>", "", "{{ pad_token }}"])
+def test_chat_has_the_ids_of_transformers(tmp_path, template, begin):
+    chat = [{"role": "user", "content": "Two words"}] * 2
+    text = "{% for each in messages %}" + begin + "{{ each.content }}{{ eos_token }}{% endfor %}"
     ours = built(saved(tmp_path, template=template, chat_template=text))
     expected = transformers.AutoTokenizer.from_pretrained(tmp_path).apply_chat_template(chat)["input_ids"]
-    assert ours.encode(ours.apply_chat_template(chat), add_bos=True, add_eos=False) == expected
+    assert ours.encode(ours.apply_chat_template(chat).rstrip("\n"), add_bos=True, add_eos=False) == expected
+
+
+def test_eos_token_of_the_older_file_ends_documents(tmp_path):
+    (saved(tmp_path) / "special_tokens_map.json").write_text('{"eos_token": "<cls>"}')
+    assert (
+        built(tmp_path).encode("a", add_eos=True)[-1]
+        == transformers.AutoTokenizer.from_pretrained(tmp_path).eos_token_id
+        == 4
+    )
 
 
 def test_ignored_add_bos_token_gets_a_note(tmp_path):
@@ -96,6 +107,8 @@ def test_ignored_add_bos_token_gets_a_note(tmp_path):
 def test_folder_whose_ids_are_not_sure_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="transformers uses other rules of Qwen2Tokenizer: if the file is right"):
         built(saved(tmp_path, tokenizer_class="Qwen2Tokenizer"))
+    with pytest.raises(ConfigError, match=r"must have all its tokens in tokenizer\.json, got .* without <tool>"):
+        built(saved(tmp_path, extra_special_tokens=["<tool>"]))
     library().model.save(str(tmp_path))
     (tmp_path / "tokenizer.json").unlink()
     with pytest.raises(ConfigError, match=r"^hf_assets_path must hold a tokenizer\.json, got .*save_pretrained"):

@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 import torch
@@ -16,6 +16,7 @@ from monarch_titan.control.checkpoints import write_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.export import Export, is_exportable
 from monarch_titan.titan.trained_model import model_record
+from monarch_titan.titan.transformers_config import moe_of
 from tests.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 
 
@@ -164,21 +165,75 @@ def test_module_of_the_user_is_refused_by_name_and_its_weights_can_be_had(tmp_pa
     assert not is_exportable(with_own_block(configured(source, "checkpoint.last_save_in_hf=false")))
     _, export = exported(with_own_block(configured(source), extra=True), tmp_path, configured(source))
     assert export.obstacle().startswith("layers.1 is a ")
-    folder = written(
-        type(export)(**{name: getattr(export, name) for name in export.__slots__} | {"weights_only": True})
-    )
+    folder = written(replace(export, weights_only=True))
     names = json.loads((folder / "model.safetensors.index.json").read_text())["weight_map"]
     assert {"layers.1.gain", NORM} <= names.keys() and not (folder / "config.json").exists()
 
 
 def test_model_that_was_changed_in_python_is_not_exported_as_that_of_config_toml(tmp_path):
-    config = configured(source := save_model(tmp_path / "model", "llama_scaled"))
+    edit_config(source := save_model(tmp_path / "model", "llama_scaled"), rms_norm_eps=0.5)
+    config = configured(source)
+    edit_config(source, rms_norm_eps=0.25)
+    obstacle = exported(config, tmp_path, configured(source))[1].obstacle()
+    assert obstacle == "it was trained with rms_norm_eps = 0.5, and its config.toml gives 0.25"
+
+
+def layer(config, number=1):
+    return titan.facts(config).model.layers[number]
+
+
+def with_layer_norm(config):
+    from torchtitan.models.common import LayerNorm
+
+    titan.facts(config).model.norm = LayerNorm.Config(normalized_shape=64, eps=1e-3)
+
+
+def with_option(part, name, **options):
+    setattr(part, name, replace(getattr(part, name), **options))
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "message"),
+    [
+        ("llama_tied", lambda config: with_option(layer(config), "ffn_norm", eps=0.5), "layers.1.ffn_norm.eps is 0.5"),
+        ("llama_tied", lambda config: with_option(layer(config).attention, "rope", theta=7.0), "rope.theta is 7.0"),
+        ("llama_tied", with_layer_norm, "norm is LayerNorm, where transformers has RMSNorm"),
+        ("qwen3", lambda config: with_option(layer(config), "attention", qk_norm=None), "qk_norm is missing"),
+        ("qwen3_moe", lambda config: with_option(moe_of(layer(config)), "router", route_scale=3.0), "scale is 3.0"),
+    ],
+)
+def test_stock_modules_that_config_json_cannot_describe_are_refused(tmp_path, name, change, message):
+    change(config := configured(source := save_model(tmp_path / "model", name), "checkpoint.last_save_in_hf=false"))
+    assert not is_exportable(config)
+    _, export = exported(config, tmp_path, configured(source))
+    assert message in export.obstacle()
+    assert any(written(replace(export, weights_only=True)).glob("*.safetensors"))
+
+
+def test_continued_run_is_told_of_a_changed_constant(tmp_path):
+    exported(config := configured(save_model(tmp_path / "model", "llama_tied")), tmp_path)
+    assert titan.model_notes(config, tmp_path / "step-1") == []
     titan.facts(config).model.norm.eps = 0.5
-    assert (
-        exported(config, tmp_path, configured(source))[1]
-        .obstacle()
-        .startswith("it was trained with rms_norm_eps = 0.5")
+    assert "rms_norm_eps was 0.001 and is now 0.5" in titan.model_notes(config, tmp_path / "step-1")[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "message"), [("adapter_config.json", "no PEFT adapter"), ("pytorch_model.bin", "convert it")]
+)
+def test_folder_of_which_transformers_would_read_other_files_is_refused(tmp_path, name, message):
+    ((folder := save_model(tmp_path / "model", "llama_tied")) / name).write_text("{}")
+    (folder / "model.safetensors").rename(folder / "ema.safetensors")
+    with pytest.raises(ConfigError, match=message):
+        titan.check_weights(configured(folder))
+
+
+def test_file_that_config_json_names_is_read(tmp_path):
+    shutil.copy(
+        (folder := save_model(tmp_path / "model", "llama_tied")) / "model.safetensors", folder / "final.safetensors"
     )
+    edit_weights(folder, lambda old: {NORM: old[NORM] * 0})
+    edit_config(folder, transformers_weights="final.safetensors")
+    assert (titan_logits(titan_model(configured(folder))) - reference_logits(folder)).abs().max() < 1e-4
 
 
 def test_routing_bias_that_transformers_lacks_is_refused(tmp_path):
