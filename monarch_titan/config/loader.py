@@ -149,7 +149,7 @@ def _with_local_validation(given: SourcedValue) -> SourcedValue:
         return given
     path = table.value["dataset_path"].value if "dataset_path" in table.value else None
     if isinstance(path, str) and path != "null":
-        is_c4 = os.path.isdir(os.path.join(path, "en")) or path.rstrip("/").endswith(("/c4", "c4_test"))
+        is_c4 = any(Path(path, "en").glob("c4-*")) or path.rstrip("/").endswith(("/c4", "c4_test"))
     else:
         is_c4 = "sources" not in table.value
     if is_c4:

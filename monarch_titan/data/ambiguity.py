@@ -7,18 +7,26 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
+from typing import TypeAlias
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.files import COMPRESSIONS, FORMATS, File, first_bytes, suffixes
-from monarch_titan.data.listing import SPLITS, Listing, Reason, list_files
+from monarch_titan.data.listing import Listing, Reason, list_files
 from monarch_titan.data.search import absolute, is_run_folder
+from monarch_titan.data.splits import SPLITS
 from monarch_titan.errors import ConfigError
 
-MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS
+MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS, Reason.SCRIPT
 """The reasons of ignored files that must not be the larger part of a folder."""
+
+TOKEN_BYTES = 12
+"""Bytes of token files for each byte of text, above which they were not made from that text."""
 
 REVISION = re.compile(r"(?:^|/)snapshots/[0-9a-f]{40}/")
 """A revision in a cache of the Hugging Face Hub."""
+
+Doubt: TypeAlias = tuple[str, str, list[str] | None]
+"""A broken rule, what breaks it, and the files that are probably meant. They are None if no other path helps."""
 
 
 def refusal(path: str | None, listing: Listing, options: ReadOptions) -> ConfigError | None:
@@ -29,6 +37,8 @@ def refusal(path: str | None, listing: Listing, options: ReadOptions) -> ConfigE
         return None
     rule, problem, wanted = doubt
     assert path is not None
+    if wanted is None:
+        return options.error(rule, f"{path!r} with {problem}")
     return options.error(rule, f"{path!r} with {problem}: {_remedy(path, listing, wanted, options)}")
 
 
@@ -50,8 +60,7 @@ def _without_data(path: str | None, listing: Listing, options: ReadOptions) -> C
     return options.error(f"hold a file that is not empty and ends in one of {endings}", value)
 
 
-def _doubt(listing: Listing, options: ReadOptions) -> tuple[str, str, list[str]] | None:
-    """Return a broken rule, what breaks it, and the files that are probably meant."""
+def _doubt(listing: Listing, options: ReadOptions) -> Doubt | None:
     found, files = listing.found, listing.files
     if found.kind == "folder" and is_run_folder(found.root, options.run_folder):
         return "be a folder that no run writes to", "the files of dump_folder", []
@@ -69,11 +78,38 @@ def _doubt(listing: Listing, options: ReadOptions) -> tuple[str, str, list[str]]
     if listing.is_dataset and len({file.format == "text" for file in files}) == 2:
         text = next(found.name(file.path) for file in files if file.format == "text")
         return "hold only the files of one dataset", f"the plain text {text} beside them", _meant(listing, options)
-    example, ignored = _largest(listing, MAY_BE_DATA)
-    if found.kind == "folder" and ignored > sum(file.size for file in files):
-        problem = f"more bytes in files such as {example}"
-        return "hold mostly files that can be read", problem, [file.path for file in files]
+    return _larger_part(listing)
+
+
+def _larger_part(listing: Listing) -> Doubt | None:
+    """Return the doubt about a path whose data is probably among what is left out."""
+    rule, read = "hold mostly files that are read", sum(file.size for file in listing.files)
+    for reasons, limit in (
+        ((Reason.LFS,), read),
+        ((Reason.SCRIPT,), read),
+        ((Reason.TOKENS,), TOKEN_BYTES * read),
+    ):
+        example, size = _largest(listing, reasons)
+        if size > limit:
+            larger = [path for path, (reason, _) in listing.ignored.items() if reason in reasons]
+            return rule, f"more bytes in files such as {example}", None if Reason.LFS in reasons else larger
+    example, size = _largest(listing, MAY_BE_DATA)
+    if listing.found.kind == "folder" and size > read:
+        return rule, f"more bytes in files such as {example}", [file.path for file in listing.files]
+    for folder in listing.found.guessed:
+        if sum(map(os.path.getsize, paths := list(_documents_below(folder)))) > read:
+            problem = f"more bytes in the folder {listing.found.name(folder)} ({listing.found.skipped[folder]})"
+            return rule, problem, paths
     return None
+
+
+def _documents_below(folder: str) -> Iterator[str]:
+    """Yield the files of text or rows in a skipped folder. Caches hold arrays, Arrow tables and descriptions."""
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            kind, path = FORMATS.get(suffixes(name)[0]), os.path.join(parent, name)
+            if kind in ("text", "jsonl", "parquet") and not name.endswith("-description.txt") and os.path.isfile(path):
+                yield path
 
 
 def _meant(listing: Listing, options: ReadOptions, within: str = "") -> list[str]:

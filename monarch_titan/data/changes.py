@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -14,6 +15,9 @@ from monarch_titan.data.listing import Listing, Reason, list_files, without_comp
 from monarch_titan.data.manifest import Entry, ListedSource, probe
 from monarch_titan.data.released_listing import indexed_files, released_files, released_paths
 from monarch_titan.data.search import absolute
+
+LAST_LINE = 2**20
+"""Bytes up to which the last line of JSON Lines is tested for being unfinished."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -33,7 +37,33 @@ def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed
     """List a source that the run has not read yet. Raises ConfigError if it has no data or is ambiguous."""
     if (error := refusal(path, listing, options)) is not None:
         raise error
-    return Listed(source=_source(path, listing, listing.files, options), listing=listing)
+    return Listed(source=_source(path, listing, _finished(listing.files, listing), options), listing=listing)
+
+
+def _finished(files: list[File], listing: Listing) -> list[File]:
+    """Return the files without last lines that are still being written. A later start reads those whole."""
+    for file in files:
+        if rest := _unfinished_bytes(file):
+            listing.ignored[file.path] = Reason.UNFINISHED, rest
+    rests = {path: size for path, (reason, size) in listing.ignored.items() if reason is Reason.UNFINISHED}
+    return [file._replace(size=size) for file in files if (size := file.size - rests.get(file.path, 0))]
+
+
+def _unfinished_bytes(file: File) -> int:
+    if file.format != "jsonl" or file.compressed:
+        return 0
+    with open(file.path, "rb", buffering=0) as opened:
+        end, size = file.start + file.size, min(file.size, LAST_LINE)
+        if os.pread(opened.fileno(), 1, end - 1) == b"\n":
+            return 0
+        _, newline, line = os.pread(opened.fileno(), size, end - size).rpartition(b"\n")
+    if b"\0" in line or not line.strip() or not (newline or (file.start and size == file.size)):
+        return 0  # UTF-16, or the only line
+    try:
+        json.loads(line.decode("latin-1"))
+    except (ValueError, RecursionError):
+        return len(line)
+    return 0
 
 
 def list_released(path: str | None, listing: Listing, options: ReadOptions, saved: str | int) -> Listed | None:
@@ -89,7 +119,7 @@ def _extended(before: ListedSource, path: str | None, listing: Listing, options:
     listing = replace(listing, files=[*listing.files], ignored={**listing.ignored})
     paths, edited = _locate(before, path, listing, options)
     entries = [_as_found(entry, paths[entry.name], listing, edited=entry.name in edited) for entry in before.entries]
-    new = [*_appended(entries, listing, options), *_new_files(before, set(paths.values()), listing)]
+    new = _finished([*_appended(entries, listing, options), *_new_files(before, {*paths.values()}, listing)], listing)
     if before.indexed:
         listing.ignored |= {file.path: (Reason.EARLIER, file.size) for file in new}
         new = []
@@ -111,22 +141,24 @@ def _locate(
     paths = {name: os.path.normpath(os.path.join(root, name)) for name in last}
     present = {os.path.normpath(each): each for each in present}
     paths = {name: present[each] for name, each in paths.items() if each in present and _is_same(each, last[name])}
-    unclaimed: dict[int, list[str]] = defaultdict(list)
-    for each in sorted({*present.values()} - {*paths.values()}) if len(paths) < len(last) else ():
-        unclaimed[os.path.getsize(each)].append(each)
+    unclaimed: dict[tuple[int, int], list[str]] = defaultdict(list)
+    lost_sizes = {entry.end for name, entry in last.items() if name not in paths}
+    for each in sorted({*present.values()} - {*paths.values()}) if lost_sizes else ():
+        if (size := os.path.getsize(each)) in lost_sizes:
+            unclaimed[size, probe(each, size)].append(each)
     edited, moved = set(), (path and absolute(path)) != before.path
     for name, entry in last.items():
         if name in paths:
             continue
-        alike, same_name = unclaimed[entry.end], present.get(os.path.normpath(os.path.join(root, name)))
-        if (renamed := next((each for each in alike if probe(each, entry.end) == entry.probe), None)) is not None:
-            alike.remove(paths.setdefault(name, renamed))
+        same_name = present.get(os.path.normpath(os.path.join(root, name)))
+        if renamed := unclaimed[entry.mark]:
+            paths[name] = renamed.pop(0)
         elif same_name and not moved and same_name not in paths.values() and _is_edited_text(entry, same_name):
             paths[name] = same_name
             edited.add(name)
         else:
             problem = f"{name} has changed" if same_name else f"{name} is missing"
-            remedy = f"restore it, or give this source the weight 0 and add another; {TO_CHANGE_DATA}"
+            remedy = f"restore it, or give this source the weight 0 and add one with other files; {TO_CHANGE_DATA}"
             raise options.error("hold the data of the checkpoint", f"{path!r}, where {problem} ({remedy})")
     return paths, edited
 
@@ -164,6 +196,9 @@ def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[
     left_out, stems = set(before.left_out or ()), set(map(without_compression, known))
     listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
     listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
+    marks = {entry.mark for entry in before.entries}
+    sizes = {size for size, _ in marks}
+    listing.ignore(Reason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in marks)
     splits = {listing.splits.get(path, "train") for path in known}
     splits = {"train"} if "train" in splits else splits
     listing.ignore(Reason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)

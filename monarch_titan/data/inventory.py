@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from rich.filesize import decimal
@@ -13,7 +13,7 @@ from monarch_titan.data.changes import Listed, holds, list_again, list_new, list
 from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.files import fingerprint, suffixes
 from monarch_titan.data.listing import Listing, list_files
-from monarch_titan.data.manifest import ListedSource
+from monarch_titan.data.manifest import Entry, ListedSource
 from monarch_titan.data.search import absolute
 from monarch_titan.data.sources import Configured, readable, require_sources
 from monarch_titan.data.text_files import Corpus
@@ -57,7 +57,10 @@ def take_inventory(
             continue
         with readable(sources[number].options.option):
             listed = _list(sources[number], earlier, listings, number)
-            _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)))
+            is_new = earlier is None or not (earlier.entries or earlier.unlisted is not None)
+            known = 0 if is_new else len(listed.source.entries) - listed.added
+            _refuse_known(sources[number], listed.source.entries[known:], (e for e in before if e is not earlier))
+            _add(inventory, sources[number], replace(listed, source=replace(listed.source, number=number)), known)
     return inventory
 
 
@@ -113,17 +116,35 @@ def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | No
     """
     free = dict.fromkeys(range(len(listings.sources)))
     numbers: list[int | None] = [None] * len(before)
-    tests = (
-        lambda source, number: source.path == listings.path(number),
-        lambda source, number: listings.sources[number].weight and holds(listings[number], source),
-        lambda source, number: listings.sources[number].weight and source.number is not None and source.entries,
+    by_path: dict[str | None, list[int]] = defaultdict(list)
+    for number in free:
+        by_path[listings.path(number)].append(number)
+
+    def read(candidates: Iterable[int]) -> Iterator[int]:
+        return (number for number in candidates if number in free and listings.sources[number].weight)
+
+    searches = (
+        lambda source: read(by_path[source.path]),
+        lambda source: (number for number in read(free) if holds(listings[number], source)),
+        lambda source: (number for number in by_path[source.path] if number in free),
+        lambda source: read(free if source.number is not None and source.entries else ()),
     )
-    for test in tests:
+    for search in searches:
         for index, source in enumerate(before):
             if numbers[index] is None:
-                numbers[index] = next((number for number in free if test(source, number)), None)
+                numbers[index] = next(search(source), None)
                 free.pop(numbers[index], None)  # type: ignore[arg-type]
     return numbers
+
+
+def _refuse_known(source: Configured, new: list[Entry], others: Iterable[ListedSource]) -> None:
+    """Refuse new files that are mostly those of another source, or most of them. They would be trained again."""
+    marks, total = {entry.mark for entry in new}, sum(entry.size for entry in new)
+    for other in others if new else ():
+        shared = sum(entry.size for entry in other.entries if entry.mark in marks)
+        if 2 * shared > min(total, sum(entry.size for entry in other.entries)):
+            value = f"{source.path!r} with files of {other.path!r} (keep them a source of their own; {TO_CHANGE_DATA})"
+            raise source.options.error("gain no files that the run has read in another source", value)
 
 
 def _list(source: Configured, earlier: ListedSource | None, listings: _Listings, number: int) -> Listed:
@@ -136,10 +157,10 @@ def _list(source: Configured, earlier: ListedSource | None, listings: _Listings,
     return list_again(earlier, source.path, source.options)
 
 
-def _add(inventory: Inventory, source: Configured, listed: Listed) -> None:
+def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -> None:
     options, found = source.options, listed.listing.found
     corpus = Corpus.of(source.path, options, listed.source)
-    corpus.check()
+    corpus.check(known)
     root = os.path.realpath(found.root)
     for file in corpus.files:
         real = found.links.get(file.path) or os.path.join(root, found.name(file.path))

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.files import File, first_bytes, format_of, is_json_lines, suffixes
 from monarch_titan.data.search import Found, search
+from monarch_titan.data.splits import find_splits, is_script
 
 CARD = re.compile(
     r"(readme([._-]\w{2,5})?|licen[cs]e(-(mit|apache|code|data))?|copying|notice|citation|dataset_card)"
@@ -35,18 +36,13 @@ NOT_IDS = re.compile(r"(.*[._-])?(masks?|labels|position_ids|token_type_ids|offs
 
 LFS_POINTER = re.compile(rb"version https://git-lfs\S+\s+oid \S+\s+size (\d+)\s*")
 
-SPLITS = {
-    **dict.fromkeys(("train", "training"), "train"),
-    **dict.fromkeys(("dev", "eval", "evaluation", "heldout", "holdout", "val", "valid", "validation"), "validation"),
-    **dict.fromkeys(("test", "testing"), "test"),
-}
-
 
 class Reason(enum.StrEnum):
     """Why a file is ignored."""
 
     EMPTY = "empty"
-    CARD = "card or script"
+    CARD = "card"
+    SCRIPT = "script or notes"
     METADATA = "metadata"
     CACHE = "cache"
     COPY = "copy"
@@ -59,6 +55,7 @@ class Reason(enum.StrEnum):
     TEXT = "text beside tokens"
     SPLIT = "another split"
     APPENDED = "appended to a file that cannot grow"
+    UNFINISHED = "an unfinished last line"
     EARLIER = "not read when the run began"
 
 
@@ -94,19 +91,16 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
     if listing.found.kind in ("file", "standard library"):
         return listing
     _ignore_copies(listing)
-    _find_splits(listing)
+    listing.splits = find_splits(listing.found, listing.files)
     has_card = any(reason is Reason.CARD for reason, _ in listing.ignored.values())
     listing.is_dataset = any(file.format != "text" for file in listing.files) and (has_card or bool(listing.splits))
-    if listing.is_dataset or any(file.has_tokens for file in listing.files):
-        listing.ignore(Reason.CARD, _is_script)
+    others = [file for file in listing.files if tokens is not False or not file.has_tokens]
+    if any(file.has_tokens or (listing.is_dataset and file.format != "text") for file in others):
+        listing.ignore(Reason.SCRIPT, is_script)
     if len({file.has_tokens for file in listing.files}) == 2:
         wanted = bool(options.dtype) if tokens is None else tokens
         listing.ignore(Reason.TEXT if wanted else Reason.TOKENS, lambda file: file.has_tokens != wanted)
     return listing
-
-
-def _is_script(file: File) -> bool:
-    return suffixes(file.path)[0] in (".md", ".py")
 
 
 def _add(listing: Listing, path: str, options: ReadOptions) -> None:
@@ -151,17 +145,3 @@ def _ignore_copies(listing: Listing) -> None:
     for path, (_, size) in listing.ignored.items():
         if path not in found.links and real(path) in targets:  # as the blobs in a cache of the Hugging Face Hub
             listing.ignored[path] = Reason.COPY, size
-
-
-def _find_splits(listing: Listing) -> None:
-    """Name each file's split after the last word of its path that is the name of one."""
-    splits, plain = listing.splits, set()
-    for file in listing.files:
-        name = re.sub(r"held.out", "heldout", listing.found.name(file.path).lower())
-        if not _is_script(file) and (words := [word for word in re.findall("[a-z]+", name) if word in SPLITS]):
-            splits[file.path] = SPLITS[words[-1]]
-            # Among books or articles, "blood test.txt" is no split.
-            if file.format == "text" and not any(part.partition(".")[0] in SPLITS for part in name.split("/")):
-                plain.add(file.path)
-    if plain and ("train" not in splits.values() or 2 * len(splits) < len(listing.files)):
-        listing.splits = {path: split for path, split in splits.items() if path not in plain}

@@ -43,6 +43,11 @@ class Entry(NamedTuple):
     def end(self) -> int:
         return self.start + self.size
 
+    @property
+    def mark(self) -> tuple[int, int]:
+        """What its file has in common with a copy, and with hardly any other file."""
+        return self.end, self.probe
+
     @classmethod
     def of(cls, file: File, name: str) -> Entry:
         checksum = probe(file.path, file.start + file.size)

@@ -31,6 +31,8 @@ class Found:
     """Path -> real path, for files that are reached through a link below the root."""
     skipped: dict[str, str] = field(default_factory=dict)
     """Folder -> the reason why it was not searched."""
+    guessed: list[str] = field(default_factory=list)
+    """The skipped folders whose names do not rule out that they hold the data."""
 
     def name(self, path: str) -> str:
         """Return a path relative to the root."""
@@ -120,10 +122,11 @@ class _Search:
         if self._is_skipped(os.path.dirname(folder)):
             return True
         name = os.path.basename(folder)
-        if name.startswith("_"):
-            self._found.skipped[folder] = "its name begins with _"
-        elif name.lower() in CACHES:
-            self._found.skipped[folder] = "a cache"
-        elif is_run_folder(folder, self._run_folder):
+        if is_run_folder(folder, self._run_folder):
             self._found.skipped[folder] = "the folder of a run"
+        elif name == "attributes" and os.path.isdir(os.path.join(os.path.dirname(folder), "documents")):
+            self._found.skipped[folder] = "the attributes of Dolma's documents"
+        elif name.startswith("_") or name.lower() in CACHES:
+            self._found.skipped[folder] = "its name begins with _" if name.startswith("_") else "a cache"
+            self._found.guessed += [folder] * (name != "_temporary")
         return folder in self._found.skipped

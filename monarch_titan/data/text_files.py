@@ -26,7 +26,7 @@ from monarch_titan.data.content import UTF_8
 from monarch_titan.data.documents import TO_CHANGE_DATA, Block, DataFile, Document, ReadOptions
 from monarch_titan.data.files import File, fingerprint
 from monarch_titan.data.listing import list_files
-from monarch_titan.data.manifest import ListedSource
+from monarch_titan.data.manifest import ListedSource, probe
 from monarch_titan.data.released_listing import released_files
 from monarch_titan.errors import ConfigError
 
@@ -99,8 +99,12 @@ class Corpus:
         """Index of a damaged file -> its lost bytes."""
         self.ambiguity: ConfigError | None = None
         """The error to raise unless a checkpoint shows which files are meant."""
+        self._probes: dict[File, int] = {}
         if listed is not None:
             self._use(listed.files(), listed.counts)
+            self._probes = {
+                file: e.probe for file, e in zip(self.files, listed.entries, strict=True) if not file.is_whole_text
+            }
             return
         listing = list_files(path, self.options)
         self.ambiguity = refusal(path, listing, self.options)
@@ -134,10 +138,13 @@ class Corpus:
         rule = f"hold the data of the checkpoint ({saved})"
         raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")
 
-    def check(self) -> None:
+    def check(self, known: int = 0) -> None:
         """Check the permissions and headers of all files, and sample a hundred. Raises ConfigError and OSError.
 
         Isolated unusable rows are not an error.
+
+        Args:
+            known: the number of files that the run has already. A guess about their ids must not stop it.
         """
         if self.ambiguity is not None:
             raise self.ambiguity
@@ -146,18 +153,30 @@ class Corpus:
             if not os.access(file.path, os.R_OK):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), file.path)
             if number % stride == 0 and self.path is not None:  # the standard library is text
-                self.open(file).check()
+                self.check_file(file, new=number >= known)
             elif file.format not in ("text", "jsonl"):
                 self.open(file)
         self.count(1)
+
+    def check_file(self, file: File, *, new: bool) -> None:
+        """Sample one of the files. Raises ConfigError."""
+        opened = self.open(file)
+        if new and file.has_tokens:
+            from monarch_titan.data.token_formats import TokenArray  # imports numpy
+
+            if isinstance(opened, TokenArray):
+                opened.check_type()
+        opened.check()
 
     def open(self, file: File) -> DataFile:
         """Open one of the files. Raises ConfigError for a wrong header, or if it is not the file that was listed."""
         if not file.is_whole_text:  # only the shard that reads it needs it
             size, end = os.path.getsize(file.path), file.start + file.size
+            rule = "hold files that stay as they were when the run started"
             if size < end or (size > end and file.format in ("parquet", "arrow", "llm.c")):
-                value = f"{file.path!r} with {size} bytes instead of {end}"
-                raise self.options.error("hold files that stay as they were when the run started", value)
+                raise self.options.error(rule, f"{file.path!r} with {size} bytes instead of {end}")
+            if file in self._probes and probe(file.path, end) != self._probes[file]:
+                raise self.options.error(rule, f"{file.path!r} with other content")
         if file.has_tokens:
             from monarch_titan.data.token_formats import Megatron, TokenArray  # imports numpy
 

@@ -192,6 +192,10 @@ class TokenArray:
         return int((ids == self._options.eos_id).argmax()) if len(ids) else 0
 
     def check(self) -> None:
+        _check_start(self, self._options)
+
+    def check_type(self) -> None:
+        """Raise ConfigError if the ids look like parts of wider ones, or like a mask."""
         path, options = self._path, self._options
         ids = self._ids(0, min(CHECKED_IDS, math.prod(self._shape)))
         if not self._start and _are_halves(ids, options.vocab_size):
@@ -200,4 +204,3 @@ class TokenArray:
             raise ConfigError(f"{options.beside('dtype')} must be the type of the ids, probably {wider}, got {value}.")
         if len(ids) >= MIN_CHECKED_IDS and ids.max() <= 1 and ids.min() >= 0:
             raise options.error("hold token ids", f"{path!r} with only zeros and ones, like a mask")
-        _check_start(self, self._options)

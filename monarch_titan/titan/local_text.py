@@ -55,7 +55,8 @@ def open_texts(
     opened, readers = _open(config, tokenizer), dp_world_size * max(1, config.num_workers)
     for corpus in filter(None, (corpus for corpus, _ in opened)):
         if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:
-            corpus.open(corpus.files[0]).check()  # the controller has checked only the model's vocabulary
+            # The controller has checked only the model's vocabulary.
+            corpus.check_file(corpus.files[0], new=config.manifest is None)
         if dp_rank == 0 and (documents := corpus.count(readers)) < readers:
             logger.warning(
                 f"{corpus.options.option} holds {documents} documents for {dp_world_size} ranks with "
@@ -117,14 +118,12 @@ def saved_fingerprints(previous: Mapping[str, Any]) -> list[str | int]:
 def continue_data(previous: Mapping[str, Any], config: Any) -> None:
     """Give a dataloader's configuration the document order of a checkpoint that has no data manifest.
 
-    Raises ConfigError if the checkpoint holds a count of documents, and another path has another count.
+    Raises ConfigError if the checkpoint holds a count of documents, and the files have another count.
 
     Args:
         previous: the options that the checkpoint was written with.
     """
     saved, first = saved_fingerprints(previous)[0], sources_of(config)[0]
     config.indexed = isinstance(saved, int)
-    # Counting takes a pass over the data, and the trainers do it anyway.
-    moved = first.path != previous.get("dataloader.dataset_path")
-    if MANIFEST not in previous and config.indexed and saved and first.weight and moved:
+    if MANIFEST not in previous and config.indexed and saved and first.weight:
         IndexedCorpus(first.path, first.options.encoding).continue_from(saved)

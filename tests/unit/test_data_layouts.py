@@ -150,6 +150,10 @@ TRAINED = {
     "empty shard": files({"a.parquet": parquet(TRAIN), "b.parquet": parquet([], "other")}),
     "binary column": files({"a.parquet": parquet([text.encode() for text in TRAIN])}),
     "padded xz": files({"a.jsonl.xz": lzma.compress(HALF) + bytes(4) + lzma.compress(REST) + bytes(8)}),
+    "Dolma's attributes": files({"documents/a.jsonl": ALL, "attributes/quality/a.jsonl": jsonl(TRAIN * 2, "id")}),
+    "topics": files({"dev-ops.jsonl": HALF, "dev.to.jsonl": REST}),
+    "words below train": files({"train/web.jsonl": HALF, "train/unit_test_code.jsonl": REST}),
+    "code with tests": files({f"{'tests' if n else 'test'}/{text}.py": text for n, text in enumerate(TRAIN)}),
     "titles": files({f"{text}{' test' * (text == TRAIN[3])}.txt": text for text in TRAIN} | {"cover.png": "x" * 999}),
 }
 
@@ -166,7 +170,12 @@ REFUSED = {
     "llm.c": files({"web_train_000001.bin": llm_c(TRAIN), "web_val_000000.bin": llm_c(HELD_OUT)}),
     "larger CSV": files({"a.jsonl": ALL, "b.csv": "text\n" * 999}),
     "larger array": files({"a.jsonl": ALL, "b.json": json.dumps([{"text": "x" * 999}])}),
-    "larger LFS pointer": files({"a.jsonl": ALL, "b.parquet": pointer(10**9)}),
+    "joined words": files({"trainset.jsonl": ALL, "testData.jsonl": jsonl(HELD_OUT)}),
+    "one text for validation": files({f"{text}.txt": text for text in TRAIN} | {"shard_val.txt": HELD_OUT[0]}),
+    "Markdown in splits": files({f"train/{text}.md": text for text in TRAIN} | {"val/a.md": HELD_OUT[0]}),
+    "Markdown and an index": files({f"{text}.md": text for text in TRAIN} | {"README.md": CARD, "a.jsonl": HALF[:18]}),
+    "tokens and notes": files({"web.bin": bare(TRAIN), "notes.txt": "made in May"}),
+    "skipped folder": files({"_posts/a.jsonl": ALL, "about.txt": "a blog"}),
 }
 
 
@@ -190,6 +199,13 @@ def test_ambiguous_layout_is_refused_with_the_path_that_trains_exactly_its_docum
     assert sorted(Start(tmp_path / "run", path, **options).read()) == TRAIN
 
 
+@pytest.mark.parametrize("path", ["", "*.parquet"])
+def test_data_that_git_lfs_has_not_fetched_is_refused(tmp_path, path):
+    write(tmp_path, {"a.parquet": parquet(TRAIN), "b.parquet": pointer(10**9)})
+    with pytest.raises(ConfigError, match=r"such as b\.parquet \(Git LFS pointer, run git lfs pull\)\.$"):
+        check_files(tmp_path / path)
+
+
 def test_folder_of_the_run_is_left_out_before_it_exists_and_refused_as_the_data(tmp_path):
     write(tmp_path, {"a.jsonl": ALL, "run/logs/b.jsonl": HALF})
     for path in (tmp_path, tmp_path / "**" / "*.jsonl"):
@@ -208,7 +224,7 @@ def test_line_of_a_source_names_what_is_read_and_what_is_ignored(tmp_path):
         tmp_path, {"a.jsonl": ALL, "b.jsonl": HALF, "README.md": "x" * 2000, "c.csv": "ab", "d.csv": "a", "_t/a": "a"}
     )
     assert check_files(tmp_path).lines == [
-        f"data: {tmp_path}: reads 2 .jsonl files (1.1 kB); ignores 3 files (2.0 kB): README.md (card or script), "
+        f"data: {tmp_path}: reads 2 .jsonl files (1.1 kB); ignores 3 files (2.0 kB): README.md (card), "
         "c.csv and 1 more (unknown format); skips the folder _t (its name begins with _)"
     ]
 

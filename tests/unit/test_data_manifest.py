@@ -94,6 +94,43 @@ def test_file_that_shrinks_during_a_run_is_named(run, data):
         start.read()
 
 
+def test_file_that_is_replaced_by_a_larger_one_during_a_run_is_named(run, data):
+    start = Start(run, data)
+    write(data, {"m.jsonl": jsonl([*C, *A])})
+    with pytest.raises(ConfigError, match=r"must hold files that stay as they were .*m\.jsonl' with other content"):
+        start.read()
+
+
+def test_line_that_is_being_written_is_read_whole_by_a_later_start(run, tmp_path):
+    start, read, content = None, [], jsonl(A)
+    for size, lines in ((40, 2), (45, 0), (100, 3), (len(content) - 1, 7), (len(content), None)):
+        start = Start(run, write(tmp_path / "data", {"a.jsonl": content[:size]}), before=start)
+        assert ("(an unfinished last line)" in start.inventory.lines[0]) == (size <= 100)
+        read += start.read(lines)
+    assert read == A
+
+
+def test_copy_of_a_file_is_not_trained_again(run, data):
+    first = Start(run, data)
+    first.read()
+    write(data, {"backup/m.jsonl": jsonl(A), "p.jsonl": jsonl(C)})
+    assert Start(run, data, before=first).read() == C
+
+
+def test_text_keeps_growing_when_token_files_appear_beside_it(run, tmp_path):
+    first = Start(run, data := write(tmp_path / "data", {"a.md": A[0], "README.md": "a card"}))
+    write(data, {"b.md": A[1], "a.bin": b"ids!"})
+    assert Start(run, data, before=first).read() == A[:2]
+
+
+def test_run_of_0_1_0_continues_with_a_file_that_a_new_run_would_refuse(run, tmp_path):
+    data = write(tmp_path / "data", {"a.bin": bytes([1, 0]) * 99})
+    saved = [fingerprint(released_files(str(data), "uint16"))]
+    assert Start(run, data, fingerprints=saved, dtype="uint16").read()
+    with pytest.raises(ConfigError, match="like a mask"):
+        Start(run, data, dtype="uint16")
+
+
 def test_moved_folder_continues(run, data):
     first = Start(run, data)
     read = first.read(5)
@@ -166,6 +203,23 @@ def test_source_that_is_removed_or_has_no_weight_needs_no_files_and_keeps_its_po
     (three / "away").rename(three / "a")
     second.loaders[0].load_state_dict(second.loaders[0].state_dict())
     assert sorted(read + Start(run, sources=sources(three, "a", "b"), before=second).read()) == [*A, *B]
+
+
+def test_source_that_moves_while_its_old_path_has_no_weight_keeps_its_position(run, three):
+    first = Start(run, sources=sources(three, "a", "b"))
+    read = first.read(8)
+    (three / "a").rename(three / "moved")
+    second = Start(run, sources=sources(three, "a", "b", "moved", a=0), before=first)
+    read += second.read(2)
+    third = Start(run, sources=sources(three, "a", "b", "moved", a=0), before=second)
+    assert sorted(read + third.read()) == [*A, *B]
+
+
+def test_source_that_is_merged_into_another_is_refused(run, three):
+    first = Start(run, sources=sources(three, "a", "b"))
+    (three / "a").rename(three / "b" / "a")
+    with pytest.raises(ConfigError, match="must gain no files that the run has read in another source"):
+        Start(run, sources=sources(three, "b"), before=first)
 
 
 def test_run_of_0_1_0_keeps_the_files_that_it_read_and_takes_only_new_ones(run, tmp_path):
