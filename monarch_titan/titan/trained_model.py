@@ -88,7 +88,7 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
         for option in CONSTANTS if part is not None and stock_part is not None else ():
             value, stock_value = getattr(part, option, None), getattr(stock_part, option, None)
             # transformers fixes the eps of DeepSeek's latent norms at 1e-6, and TorchTitan's flavors have 1e-5.
-            negligible = option == "eps" and None not in (value, stock_value) and max(value, stock_value) <= 1e-5
+            negligible = option == "eps" and all(isinstance(e, float) and e <= 1e-5 for e in (value, stock_value))
             if value != stock_value and not (negligible or dataclasses.is_dataclass(value)):
                 yield f"{name}.{option} is {value}, where transformers has {stock_value}"
 
