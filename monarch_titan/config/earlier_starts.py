@@ -84,7 +84,7 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
     if not base.model or base.train_from_scratch:
         return
     folder = titan.CheckpointFormat(config).options.initial_load_path
-    now = _identity(base.model, base.revision, folder, config.hf_assets_path)
+    now = _identity(base.model, base.revision, folder, titan.facts(config).tokenizer_folder)
     first = _first_model(run, step) if step else now
     if None not in (first["weights"], now["weights"]):
         same = first["weights"] == now["weights"]
@@ -104,12 +104,13 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
         write_atomically(run / FIRST_MODEL, json.dumps(first if first["weights"] else now))
 
 
-def _identity(model: str, revision: str, weights: str | None, tokenizer: str) -> dict[str, Any]:
+def _identity(model: str, revision: str, weights: str | None, tokenizer: str | None) -> dict[str, Any]:
     """Describe a model by its name, and by checksums of the weights and of the vocabulary in two folders."""
     tokens = None
     with contextlib.suppress(OSError, ValueError, KeyError):
-        vocabulary = json.loads(Path(tokenizer, "tokenizer.json").read_bytes())["model"]["vocab"]
-        tokens = hashlib.sha256(json.dumps(vocabulary, sort_keys=True).encode()).hexdigest()[:16]
+        if tokenizer is not None:
+            vocabulary = json.loads(Path(tokenizer, "tokenizer.json").read_bytes())["model"]["vocab"]
+            tokens = hashlib.sha256(json.dumps(vocabulary, sort_keys=True).encode()).hexdigest()[:16]
     return {
         "model": model,
         "revision": revision,

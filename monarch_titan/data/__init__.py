@@ -1,1 +1,1 @@
-"""Local text and token files as documents, and mixtures of them as packed samples."""
+"""Local text and token files: which of them are read, their manifest, their documents, and packed mixtures of them."""

@@ -46,7 +46,8 @@ def _finished(files: list[File], listing: Listing) -> list[File]:
         if rest := _unfinished_bytes(file):
             listing.ignored[file.path] = Reason.UNFINISHED, rest
     rests = {path: size for path, (reason, size) in listing.ignored.items() if reason is Reason.UNFINISHED}
-    return [file._replace(size=size) for file in files if (size := file.size - rests.get(file.path, 0))]
+    shortened = (File(path, size - rests.get(path, 0), kind, start) for path, size, kind, start in files)
+    return [file for file in shortened if file.size]
 
 
 def _unfinished_bytes(file: File) -> int:

@@ -118,12 +118,14 @@ def saved_fingerprints(previous: Mapping[str, Any]) -> list[str | int]:
 def continue_data(previous: Mapping[str, Any], config: Any) -> None:
     """Give a dataloader's configuration the document order of a checkpoint that has no data manifest.
 
-    Raises ConfigError if the checkpoint holds a count of documents, and the files have another count.
+    Raises ConfigError if the checkpoint holds a count of documents, and another path has another count.
 
     Args:
         previous: the options that the checkpoint was written with.
     """
     saved, first = saved_fingerprints(previous)[0], sources_of(config)[0]
     config.indexed = isinstance(saved, int)
-    if MANIFEST not in previous and config.indexed and saved and first.weight:
+    # Counting takes a pass over the data, and the trainers do it anyway.
+    moved = first.path != previous.get("dataloader.dataset_path")
+    if MANIFEST not in previous and config.indexed and saved and first.weight and moved:
         IndexedCorpus(first.path, first.options.encoding).continue_from(saved)
