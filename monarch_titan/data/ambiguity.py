@@ -16,7 +16,7 @@ from monarch_titan.data.search import absolute, is_run_folder
 from monarch_titan.data.splits import SPLITS
 from monarch_titan.errors import ConfigError
 
-MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS, Reason.SCRIPT
+MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS
 """The reasons of ignored files that must not be the larger part of a folder."""
 
 TOKEN_BYTES = 12
@@ -24,6 +24,9 @@ TOKEN_BYTES = 12
 
 REVISION = re.compile(r"(?:^|/)snapshots/[0-9a-f]{40}/")
 """A revision in a cache of the Hugging Face Hub."""
+
+FEW_SCRIPTS = 2
+"""Number of scripts and notes that are not the data, whatever their size."""
 
 Doubt: TypeAlias = tuple[str, str, list[str] | None]
 """A broken rule, what breaks it, and the files that are probably meant. They are None if no other path helps."""
@@ -84,15 +87,11 @@ def _doubt(listing: Listing, options: ReadOptions) -> Doubt | None:
 def _larger_part(listing: Listing) -> Doubt | None:
     """Return the doubt about a path whose data is probably among what is left out."""
     rule, read = "hold mostly files that are read", sum(file.size for file in listing.files)
-    for reasons, limit in (
-        ((Reason.LFS,), read),
-        ((Reason.SCRIPT,), read),
-        ((Reason.TOKENS,), TOKEN_BYTES * read),
-    ):
-        example, size = _largest(listing, reasons)
-        if size > limit:
-            larger = [path for path, (reason, _) in listing.ignored.items() if reason in reasons]
-            return rule, f"more bytes in files such as {example}", None if Reason.LFS in reasons else larger
+    for reason, limit in ((Reason.LFS, read), (Reason.SCRIPT, read), (Reason.TOKENS, TOKEN_BYTES * read)):
+        example, size = _largest(listing, (reason,))
+        larger = [path for path, (why, _) in listing.ignored.items() if why is reason]
+        if size > limit and (reason is not Reason.SCRIPT or len(larger) > FEW_SCRIPTS):
+            return rule, f"more bytes in files such as {example}", None if reason is Reason.LFS else larger
     example, size = _largest(listing, MAY_BE_DATA)
     if listing.found.kind == "folder" and size > read:
         return rule, f"more bytes in files such as {example}", [file.path for file in listing.files]

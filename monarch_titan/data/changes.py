@@ -160,6 +160,9 @@ def _locate(
         else:
             problem = f"{name} has changed" if same_name else f"{name} is missing"
             remedy = f"restore it, or give this source the weight 0 and add one with other files; {TO_CHANGE_DATA}"
+            if moved and paths:
+                remedy = f"restore it, or leave out {min(paths)} and the other files that {before.path!r} had"
+                remedy += f" to make this a new source; {TO_CHANGE_DATA}"
             raise options.error("hold the data of the checkpoint", f"{path!r}, where {problem} ({remedy})")
     return paths, edited
 
@@ -193,11 +196,13 @@ def _appended(entries: list[Entry], listing: Listing, options: ReadOptions) -> l
 
 def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[File]:
     """Return the new files that are of the same kind as the known ones. A continued run is never refused for others."""
+    marks = {entry.mark for entry in before.entries}
+    ends = {entry.end for entry in before.entries}
+    marks |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out, stems = set(before.left_out or ()), set(map(without_compression, known))
     listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
     listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
-    marks = {entry.mark for entry in before.entries}
     sizes = {size for size, _ in marks}
     listing.ignore(Reason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in marks)
     splits = {listing.splits.get(path, "train") for path in known}

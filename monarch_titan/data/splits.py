@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ SPLITS = {
 }
 
 TOPICS = frozenset({"dev", "evaluation", "testing", "training"})
-"""Words that name a split only at the end of a name. Elsewhere they are its topic, as in ``dev-ops``."""
+"""Unless some file is for training, these name a split only at the end of a name. ``dev-ops`` is a topic."""
 
 FEW_FILES = 16
 """Number of files up to which a text such as ``corpus_test.txt`` is a split."""
@@ -27,6 +28,8 @@ class _Named(NamedTuple):
     """Whether the word is the whole name of a folder or of the file, apart from numbers."""
     last: bool
     """Whether it ends a name that has no spaces."""
+    topic: bool
+    in_folder: bool
 
 
 def is_script(file: File) -> bool:
@@ -35,7 +38,15 @@ def is_script(file: File) -> bool:
 
 def find_splits(found: Found, files: list[File]) -> dict[str, str]:
     """Return path -> ``train``, ``validation`` or ``test``, for the files whose paths say so."""
-    named = {file: each for file in files if (each := _named(found.name(file.path), script=is_script(file)))}
+    mentions = {file: _mentions(found.name(file.path), script=is_script(file)) for file in files}
+    training = [each for each in itertools.chain(*mentions.values()) if each.split == "train"]
+    # The last word decides. A folder such as train/ outranks the words in file names, unless those name training, too.
+    by_folder = all(each.in_folder for each in training)
+    named = {
+        file: max(counted, key=lambda each: each.alone and by_folder)
+        for file, words in mentions.items()
+        if (counted := [each for each in reversed(words) if training or not each.topic])
+    }
     if not any(each.split == "train" and each.alone for each in named.values()):  # code has a folder of tests
         named = {file: each for file, each in named.items() if not is_script(file)}
     # Among books or articles, "blood test.txt" is no split.
@@ -48,16 +59,17 @@ def find_splits(found: Found, files: list[File]) -> dict[str, str]:
     }
 
 
-def _named(name: str, *, script: bool) -> _Named | None:
-    """Return the split of the last part of a path that is only its name, or else of the last word that is one."""
+def _mentions(name: str, *, script: bool) -> list[_Named]:
+    """Return the words of a path that are names of splits. The file name of a script does not count."""
     parts = name[: len(name) - len("".join(suffixes(name)))].split("/")
     found = []
-    for part in parts[:-1] if script else parts:
+    for depth, part in enumerate(parts[:-1] if script else parts, 1):
         words = _words(part)
         for number, word in enumerate(words, 1):
-            if word in SPLITS and (word not in TOPICS or number == len(words)):
-                found.append(_Named(SPLITS[word], len(words) == 1, number == len(words) and " " not in part))
-    return max(reversed(found), key=lambda each: each.alone, default=None)
+            if word in SPLITS:
+                last, topic = number == len(words), word in TOPICS and number < len(words)
+                found.append(_Named(SPLITS[word], len(words) == 1, last and " " not in part, topic, depth < len(parts)))
+    return found
 
 
 def _words(part: str) -> list[str]:

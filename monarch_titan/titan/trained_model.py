@@ -88,9 +88,23 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
         for option in CONSTANTS if part is not None and stock_part is not None else ():
             value, stock_value = getattr(part, option, None), getattr(stock_part, option, None)
             # transformers fixes the eps of DeepSeek's latent norms at 1e-6, and TorchTitan's flavors have 1e-5.
-            negligible = option == "eps" and all(isinstance(e, float) and e <= 1e-5 for e in (value, stock_value))
+            latent = option == "eps" and "kv_lora_rank" in config and name.endswith(("q_norm", "kv_norm"))
+            negligible = latent and all(isinstance(eps, float) and eps <= 1e-5 for eps in (value, stock_value))
             if value != stock_value and not (negligible or dataclasses.is_dataclass(value)):
                 yield f"{name}.{option} is {value}, where transformers has {stock_value}"
+    yield from _uneven_layers(modules, expected)
+
+
+def _uneven_layers(modules: Mapping[str, tuple[Any, type]], expected: Mapping[str, tuple[Any, type]]) -> Iterator[str]:
+    """Yield the numbers and switches that differ between layers, although ``config.json`` has one for all of them."""
+    first: dict[tuple[str, str, object], tuple[str, object]] = {}
+    for name, (stock_part, _) in expected.items():
+        for option in (each.name for each in dataclasses.fields(stock_part)) if name in modules else ():
+            value, stock_value = getattr(modules[name][0], option, None), getattr(stock_part, option)
+            if isinstance(value, int | float) and isinstance(stock_value, int | float | None):
+                other, usual = first.setdefault((re.sub(r"\d+", "", name), option, stock_value), (name, value))
+                if value != usual:
+                    yield f"{name}.{option} is {value} and {other}.{option} is {usual}, but transformers has one value"
 
 
 def changed_fields(before: Mapping[str, Any] | None, now: Mapping[str, Any] | None) -> list[tuple[str, Any, Any]]:

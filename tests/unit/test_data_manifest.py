@@ -117,6 +117,13 @@ def test_copy_of_a_file_is_not_trained_again(run, data):
     assert Start(run, data, before=first).read() == C
 
 
+def test_copy_of_a_file_that_has_grown_is_not_trained_again(run, data):
+    first = Start(run, data)
+    first.read()
+    write(data, dict.fromkeys(("m.jsonl", "backup.jsonl"), jsonl([*A, *C])))
+    assert Start(run, data, before=first).read() == C
+
+
 def test_text_keeps_growing_when_token_files_appear_beside_it(run, tmp_path):
     first = Start(run, data := write(tmp_path / "data", {"a.md": A[0], "README.md": "a card"}))
     write(data, {"b.md": A[1], "a.bin": b"ids!"})
@@ -213,6 +220,15 @@ def test_source_that_moves_while_its_old_path_has_no_weight_keeps_its_position(r
     read += second.read(2)
     third = Start(run, sources=sources(three, "a", "b", "moved", a=0), before=second)
     assert sorted(read + third.read()) == [*A, *B]
+
+
+def test_replacement_that_repeats_a_file_is_refused_with_its_name(run, tmp_path):
+    write(tmp_path, {"a/0.jsonl": jsonl(A), "a/1.jsonl": jsonl(B), "b/0.jsonl": jsonl(A), "b/1.jsonl": jsonl(C)})
+    first = Start(run, sources=sources(tmp_path, "a"))
+    with pytest.raises(ConfigError, match=r"1\.jsonl has changed \(restore it, or leave out 0\.jsonl and"):
+        Start(run, sources=sources(tmp_path, "a", "b", a=0), before=first)
+    (tmp_path / "b/0.jsonl").unlink()
+    assert Start(run, sources=sources(tmp_path, "a", "b", a=0), before=first).read() == C
 
 
 def test_source_that_is_merged_into_another_is_refused(run, three):

@@ -197,6 +197,7 @@ def with_option(part, name, **options):
     [
         ("llama_tied", lambda config: with_option(layer(config), "ffn_norm", eps=0.5), "layers.1.ffn_norm.eps is 0.5"),
         ("llama_tied", lambda config: with_option(layer(config).attention, "rope", theta=7.0), "rope.theta is 7.0"),
+        ("llama_scaled", lambda c: with_option(layer(c).attention, "rope", scaling_factor=1.0), "factor is 1.0 and"),
         ("llama_tied", with_layer_norm, "norm is LayerNorm, where transformers has RMSNorm"),
         ("qwen3", lambda config: with_option(layer(config), "attention", qk_norm=None), "qk_norm is missing"),
         ("qwen3_moe", lambda config: with_option(moe_of(layer(config)), "router", route_scale=3.0), "scale is 3.0"),
