@@ -1,7 +1,10 @@
 """The controller's listing of data, and the reading of what it lists, without a whole configuration."""
 
 import json
-from itertools import islice
+import struct
+from itertools import accumulate, islice
+
+import numpy
 
 from monarch_titan.data.documents import ReadOptions
 from monarch_titan.data.inventory import take_inventory
@@ -33,6 +36,18 @@ def write(folder, files):
         (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
     return folder
+
+
+def write_megatron(prefix, documents, dtype="uint16"):
+    """Write each document as two sequences, as preprocessing with ``--split-sentences`` does."""
+    sequences = [numpy.array(part, dtype) for ids in documents for part in (ids[:2], ids[2:])]
+    count, code = len(sequences), {"uint16": 8, "int32": 4}[dtype]
+    offsets = list(accumulate((each.nbytes for each in sequences[:-1]), initial=0))
+    bounds = range(0, count + 1, 2)
+    layout = f"<QBQQ{count}i{count}q{len(bounds)}q"
+    index = struct.pack(layout, 1, code, count, len(bounds), *map(len, sequences), *offsets, *bounds)
+    prefix.with_suffix(".idx").write_bytes(b"MMIDIDX\0\0" + index)
+    prefix.with_suffix(".bin").write_bytes(b"".join(each.tobytes() for each in sequences))
 
 
 class Start:

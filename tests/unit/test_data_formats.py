@@ -7,9 +7,8 @@ import json
 import lzma
 import os
 import random
-import struct
 import tracemalloc
-from itertools import accumulate, islice, pairwise
+from itertools import islice, pairwise
 
 import numpy
 import pyarrow
@@ -21,7 +20,7 @@ from monarch_titan.data import content, text_formats, token_formats
 from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
-from tests.unit.data_files import check_files
+from tests.unit.data_files import check_files, write_megatron
 from tests.unit.test_text_dataset import TOKENIZER, lists, loader
 from tests.unit.test_text_files import check_dataset_path, defects, find_files, texts, write_jsonl
 
@@ -51,18 +50,6 @@ def small_blocks():
 
 def jsonl(documents):
     return "".join(json.dumps({"text": text}, ensure_ascii=False) + "\n" for text in documents).encode()
-
-
-def write_megatron(prefix, documents, dtype="uint16"):
-    """Write each document as two sequences, as preprocessing with ``--split-sentences`` does."""
-    sequences = [numpy.array(part, dtype) for ids in documents for part in (ids[:2], ids[2:])]
-    count, code = len(sequences), {"uint16": 8, "int32": 4}[dtype]
-    offsets = list(accumulate((each.nbytes for each in sequences[:-1]), initial=0))
-    bounds = range(0, count + 1, 2)
-    layout = f"<QBQQ{count}i{count}q{len(bounds)}q"
-    index = struct.pack(layout, 1, code, count, len(bounds), *map(len, sequences), *offsets, *bounds)
-    prefix.with_suffix(".idx").write_bytes(b"MMIDIDX\0\0" + index)
-    prefix.with_suffix(".bin").write_bytes(b"".join(each.tobytes() for each in sequences))
 
 
 def samples(path, dtype=None, seq_len=16, **options):

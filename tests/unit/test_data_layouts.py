@@ -20,8 +20,7 @@ from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.unit.data_files import Start, check_files, jsonl, numbered, write
-from tests.unit.test_data_formats import write_megatron
+from tests.unit.data_files import Start, check_files, jsonl, numbered, write, write_megatron
 from tests.unit.test_text_files import defects, texts
 
 TRAIN, HELD_OUT = numbered("t", range(40)), numbered("v", range(10))
