@@ -26,7 +26,7 @@ from monarch_titan.launch.local import local_devices
 from monarch_titan.launch.skypilot import user_task
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.training import callbacks
-from monarch_titan.training.outer_optimizer import custom_outer_optimizer
+from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer
 
 if TYPE_CHECKING:
     from monarch_titan.options.schedulers import Kubernetes

@@ -158,6 +158,55 @@ class ReplicaRejoined(Event):
     """Inner step after which it continues."""
     source: int | None
     """The peer that it healed from; None if it restored its own copy from host memory."""
+    transport: str = ""
+    """The way of rank 0's state: ``memory`` on the same host, ``tcp`` or ``rdma``. Empty in files of 0.1.0."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SourceUsed(Event):
+    """A restarted or added replica has a state, from the first of its sources that could give one."""
+
+    replica: int
+    source: str
+    """``own copy``, ``peer's copy``, ``peer`` (a snapshot that a peer took on request), ``outer step`` (healing in a
+    quorum), ``checkpoint`` or ``initial state``."""
+    step: int
+    """Inner step of that state."""
+    peer: int | None = None
+    """The replica behind ``peer's copy`` or ``peer``."""
+    transport: str = ""
+    """As in ``replica_rejoined``; empty for ``checkpoint`` and ``initial state``."""
+    passed_over: dict[str, str] = field(default_factory=dict)
+    """Better source -> why it was not used, as in ``{"own copy": "its host was lost"}``. The best comes first."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TransportLimited(Event):
+    """A replica cannot use RDMA hardware, which ``monarch.state_transport`` asks for or its host seems to have."""
+
+    replica: int
+    reason: str
+    """A whole sentence without its full stop: the cause, and the way that snapshots take instead."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CheckpointSaved(Event):
+    """All ranks of a replica have written its part of a checkpoint."""
+
+    replica: int
+    step: int
+    outer_step: int
+    members: int
+    """Number of replicas that save this step. The checkpoint is complete when each has sent this event."""
+    seconds: float
+    """Time from the start of the save until its last file was on disk."""
+    paused_seconds: float
+    """The part of ``seconds`` for which rank 0 did not train."""
+    bytes: int
+    """Bytes that the replica has written. Files that it shares with its peers count only for their writer."""
 
 
 @_kind

@@ -15,7 +15,13 @@ from torch.distributed import AllreduceOptions
 from monarch_titan import upstream
 from monarch_titan.gpu_check import devices
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training.process_groups import AbortableGloo, AbortableNCCL, QuorumPeers, member_name, process_group
+from monarch_titan.training.sync.process_groups import (
+    AbortableGloo,
+    AbortableNCCL,
+    QuorumPeers,
+    member_name,
+    process_group,
+)
 
 SURVIVOR, VICTIM, SUCCESSOR = member_name(0, 0), member_name(1, 0), member_name(1, 1)
 NOTIFY_SECONDS = 1.0

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
 from monarch_titan.control.import_path import imported
-from monarch_titan.training.global_request import GlobalRequest
+from monarch_titan.training.sync.global_request import GlobalRequest
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed

@@ -19,8 +19,8 @@ from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.data.text_dataset import LocalTextDataset
-from monarch_titan.training.process_groups import QuorumPeers, member_name
 from monarch_titan.training.progress import Progress
+from monarch_titan.training.sync.process_groups import QuorumPeers, member_name
 
 
 @dataclass(kw_only=True, slots=True)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.training import healing
-from monarch_titan.training.checkpoints import ReplicaCheckpoints
-from monarch_titan.training.diloco import OuterSync
-from monarch_titan.training.extra_state import random_state, set_random_state
+from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
+from monarch_titan.training.state import healing
+from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.tensors import local, sharded
 
 if TYPE_CHECKING:

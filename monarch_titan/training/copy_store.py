@@ -26,8 +26,8 @@ import xxhash
 
 from monarch_titan.control.copies import MEMORY_SHARE, StoreAddress
 from monarch_titan.control.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
-from monarch_titan.training.host_memory import available_bytes
 from monarch_titan.training.sockets import listening_socket
+from monarch_titan.training.state.host_memory import available_bytes
 
 PIECE_BYTES = 2**20
 """Size of one read or write, and the maximum size of a request."""

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.training.global_request import GlobalRequest
+from monarch_titan.training.sync.global_request import GlobalRequest
 
 AWAY_STEPS, AWAY_OUTER_STEPS = 50, 3
 """Inner and outer steps that a replica must miss before another takes over its shard. A shorter absence is not worth

@@ -15,7 +15,7 @@ from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
-    from monarch_titan.training.quorum import ReplicaManager
+    from monarch_titan.training.sync.quorum import ReplicaManager
 
 
 @dataclass(frozen=True, slots=True)

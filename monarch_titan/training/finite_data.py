@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.training.gradients import GradientSync, NoGradients
-from monarch_titan.training.healing import advance_schedule
+from monarch_titan.training.state.healing import advance_schedule
+from monarch_titan.training.sync.gradients import GradientSync, NoGradients
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:

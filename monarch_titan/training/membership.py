@@ -13,16 +13,16 @@ from torch.distributed import ReduceOp
 from monarch_titan import titan
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState, ShardOpened
 from monarch_titan.errors import ConfigError
-from monarch_titan.training import healing
+from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
-from monarch_titan.training.diloco import OuterSync, SyncResult
-from monarch_titan.training.extra_state import random_state, set_random_state
 from monarch_titan.training.finite_data import TOO_LITTLE_DATA, FiniteData
-from monarch_titan.training.global_request import GlobalRequest
-from monarch_titan.training.gradients import GradientSync
-from monarch_titan.training.quorum import PeersFinished, ReplicaManager, TooFewReplicas
-from monarch_titan.training.rejoin import Rejoin
+from monarch_titan.training.state import healing
+from monarch_titan.training.state.rejoin import Rejoin
+from monarch_titan.training.sync.diloco import OuterSync, SyncResult
+from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.sync.gradients import GradientSync
+from monarch_titan.training.sync.quorum import PeersFinished, ReplicaManager, TooFewReplicas
 from monarch_titan.training.tensors import digest
 
 if TYPE_CHECKING:

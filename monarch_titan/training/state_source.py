@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from monarch_titan.control import tasks
-from monarch_titan.training.peer_status import Activity, PeerStatus
+from monarch_titan.training.state.peer_status import Activity, PeerStatus
 from monarch_titan.training.state_bytes import StateBytes
 from monarch_titan.training.tensors import on_side_stream
 

@@ -30,8 +30,8 @@ from torchft.checkpointing.transport import CheckpointTransport
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.data_interface import data_address
 from monarch_titan.control.timeouts import PEER_STATUS_SECONDS
-from monarch_titan.training.peer_status import Activity, PeerStatus
 from monarch_titan.training.sockets import listening_socket
+from monarch_titan.training.state.peer_status import Activity, PeerStatus
 from monarch_titan.training.state_bytes import StateBytes, TensorBytes, allocate
 from monarch_titan.training.state_source import ServedState, StateSource
 

@@ -18,15 +18,15 @@ from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.titan.port import BuildShard, Hooks
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
-from monarch_titan.training.checkpoints import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.context import Assignment, ReplicaContext
-from monarch_titan.training.copies import Copies
 from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, QuorumShardedConfig, open_shard
-from monarch_titan.training.gradients import StepSuperseded
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.step_vote import StepVote
+from monarch_titan.training.sync.gradients import StepSuperseded
+from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import on_all_ranks
 
 SHOWN_ROWS = 3

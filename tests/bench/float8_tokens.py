@@ -23,8 +23,8 @@ from torchtitan.distributed import ParallelDims
 
 from monarch_titan.config_registry import llama3_debug_diloco
 from monarch_titan.control.events import OuterStep, Step
-from monarch_titan.training import gradients
-from monarch_titan.training.exchange import Attempt, Exchange
+from monarch_titan.training.sync import gradients
+from monarch_titan.training.sync.exchange import Attempt, Exchange
 from tests.bench.common import Tables, events, short_run, spread
 from tests.bench.float8_link import RANKS, RATE
 from tests.integration import warm

@@ -11,8 +11,8 @@ import torch
 from torchft.process_group import ProcessGroupDummy
 
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, Step
-from monarch_titan.training import quorum
 from monarch_titan.training.context import Assignment
+from monarch_titan.training.sync import quorum
 from monarch_titan.training.trainer import MonarchTrainer
 
 WINDOW = 10.0

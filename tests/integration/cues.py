@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 import monarch_titan as mt
-from monarch_titan.training.exchange import Exchange
+from monarch_titan.training.sync.exchange import Exchange
 
 WAIT_SECONDS = 90
 

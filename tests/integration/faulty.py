@@ -23,8 +23,8 @@ from monarch_titan import upstream
 from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
 from monarch_titan.float8.fsdp import Message
 from monarch_titan.titan.text_loader import LocalTextDataLoader
-from monarch_titan.training.fragments import Fragment
-from monarch_titan.training.process_groups import AbortableGloo, AbortableNCCL
+from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
 from tests.integration.network import INTERFACE
 
 GROUP: Any = AbortableGloo if upstream.accelerator() is None else AbortableNCCL

@@ -6,7 +6,7 @@ import os
 
 from monarch_titan.control.restart import Restart
 from monarch_titan.training.membership import Membership
-from monarch_titan.training.rejoin import Rejoin
+from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.state_transport import StateServer
 from monarch_titan.training.trainer import MonarchTrainer
 

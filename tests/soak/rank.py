@@ -28,16 +28,17 @@ from monarch_titan.control.contracts import DataPositions, Failure, Launch, Ligh
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import SpareReady
 from monarch_titan.errors import one_line
-from monarch_titan.training import copy_state, peer_status, rejoin
+from monarch_titan.training import copy_state
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.copy_slots import Snapshot
 from monarch_titan.training.data_position import CommittedBatches
-from monarch_titan.training.exchange import Exchange
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.progress import Progress
-from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training.state import peer_status, rejoin
 from monarch_titan.training.state_bytes import StateBytes
+from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.soak import mutations
 from tests.soak.audit import Audit
 from tests.soak.schedule import Kind, Moment

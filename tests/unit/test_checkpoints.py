@@ -30,9 +30,9 @@ from monarch_titan.control.checkpoints import (
     step_folder,
 )
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.training import checkpoints as training_checkpoints
-from monarch_titan.training.checkpoints import ReplicaCheckpoints
-from monarch_titan.training.extra_state import random_state, set_random_state
+from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
+from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.progress import Progress
 
 

@@ -20,10 +20,10 @@ from torchft.local_sgd import DiLoCo
 from monarch_titan.control.fingerprint import difference
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.training.data_position import CommittedBatches
-from monarch_titan.training.diloco import OuterSync
-from monarch_titan.training.fragments import Fragment, split
-from monarch_titan.training.outer_optimizer import outer_optimizer, outer_sgd
-from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.sync.fragments import Fragment, split
+from monarch_titan.training.sync.outer_optimizer import outer_optimizer, outer_sgd
+from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.unit.numbers import shards
 
 # Bytes that counts of batches, requests and fingerprints take in a buffer, of three replicas.

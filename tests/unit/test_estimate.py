@@ -30,8 +30,8 @@ from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
 from monarch_titan.titan import model_size
 from monarch_titan.titan.model_parts import local
 from monarch_titan.titan.v3.meta_model import MetaModel
-from monarch_titan.training.fragments import Fragment
-from monarch_titan.training.outer_optimizer import outer_optimizer
+from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.outer_optimizer import outer_optimizer
 from monarch_titan.training.trainer import as_monarch
 
 LLAMA, MOE = ("llama3", "llama3_debugmodel"), ("deepseek_v3", "deepseek_v3_debugmodel")

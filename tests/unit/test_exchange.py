@@ -17,10 +17,10 @@ from monarch_titan.float8 import collectives
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.training.data_position import CommittedBatches
-from monarch_titan.training.exchange import Exchange
-from monarch_titan.training.gradients import GradientSync
-from monarch_titan.training.process_groups import AbortableGloo, QuorumPeers, member_name
-from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.sync.gradients import GradientSync
+from monarch_titan.training.sync.process_groups import AbortableGloo, QuorumPeers, member_name
+from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.unit import test_diloco
 from tests.unit.numbers import shards
 from tests.unit.test_diloco import Replica

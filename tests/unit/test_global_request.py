@@ -12,7 +12,7 @@ from monarch_titan.control.events import ReplicaFailed, Scaled, Step
 from monarch_titan.monitor.observers import callback_observer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.training.callbacks import Callback, CallbackFailed
-from monarch_titan.training.global_request import GlobalRequest
+from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.trainer import MonarchTrainer
 
 NOBODY = (0.0, 0.0)

@@ -11,7 +11,7 @@ from torchtitan.components.optimizer.optimizer import ParamGroupConfig
 from torchtitan.trainer import Trainer
 
 from monarch_titan.titan.trainer import ReplicaServices
-from monarch_titan.training import healing
+from monarch_titan.training.state import healing
 from monarch_titan.training.tensors import digest
 
 KEYS = ["model", "optimizer", "lr_scheduler", "trainer"]

@@ -18,13 +18,14 @@ from monarch_titan.control.copies import CopyLost, automatic_interval
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
-from monarch_titan.training import copies, copy_state
+from monarch_titan.training import copy_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.copy_slots import RankSlots, Snapshot
 from monarch_titan.training.copy_store import CopyStore, Label, request, socket_path
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
-from monarch_titan.training.diloco import OuterSync
-from monarch_titan.training.host_memory import cgroup_headroom
+from monarch_titan.training.state import copies
+from monarch_titan.training.state.host_memory import cgroup_headroom
+from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.upstream import LOOPBACK
 
 

@@ -10,7 +10,7 @@ from monarch_titan import load
 from monarch_titan.config.notes import notes
 from monarch_titan.config.writer import to_toml
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
-from monarch_titan.training.outer_optimizer import ramped_momentum
+from monarch_titan.training.sync.outer_optimizer import ramped_momentum
 from tests.unit import test_diloco
 from tests.unit.test_diloco import replicas
 from tests.unit.test_exchange import same

@@ -19,8 +19,8 @@ from torchft.manager import extract_trailing_digits
 
 from monarch_titan import upstream
 from monarch_titan.options.sections import FaultTolerance
-from monarch_titan.training import process_groups
-from monarch_titan.training.process_groups import AbortableGloo, MemberLost, QuorumPeers, member_name
+from monarch_titan.training.sync import process_groups
+from monarch_titan.training.sync.process_groups import AbortableGloo, MemberLost, QuorumPeers, member_name
 
 A, B, C = (member_name(replica, 0) for replica in range(3))
 

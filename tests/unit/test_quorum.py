@@ -12,9 +12,9 @@ import torchft
 
 from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
 from monarch_titan.options.sections import FaultTolerance, Monarch
-from monarch_titan.training import quorum
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.quorum import (
+from monarch_titan.training.sync import quorum
+from monarch_titan.training.sync.quorum import (
     NEEDS_STATE,
     PeersFinished,
     ReplicaManager,

@@ -15,11 +15,12 @@ import torch
 from monarch_titan.control import tasks
 from monarch_titan.control.events import ReplicaRejoined
 from monarch_titan.options.sections import Monarch
-from monarch_titan.training import healing, rejoin, state_source, state_transport
-from monarch_titan.training.peer_status import Activity, PeerStatus, slowest, snapshot_step, step_to_reach
-from monarch_titan.training.quorum import ReplicaManager
+from monarch_titan.training import state_source, state_transport
+from monarch_titan.training.state import healing, rejoin
+from monarch_titan.training.state.peer_status import Activity, PeerStatus, slowest, snapshot_step, step_to_reach
 from monarch_titan.training.state_bytes import StateBytes
 from monarch_titan.training.state_transport import StateServer, fetch_status
+from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import digest
 from tests.unit import test_diloco
 from tests.unit.test_healing import FakeTrainer

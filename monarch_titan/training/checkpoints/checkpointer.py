@@ -47,8 +47,8 @@ from monarch_titan.control.events import ExportRefused, WriteFailed
 from monarch_titan.control.retention import retire
 from monarch_titan.control.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.titan.export import Export
+from monarch_titan.training.checkpoints.extra_state import REPLICA, ExtraState, random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.extra_state import REPLICA, ExtraState, random_state, set_random_state
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:

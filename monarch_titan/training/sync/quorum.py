@@ -20,9 +20,9 @@ from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.peer_status import Activity
-from monarch_titan.training.process_groups import member_name, process_group
+from monarch_titan.training.state.peer_status import Activity
 from monarch_titan.training.state_transport import StateServer
+from monarch_titan.training.sync.process_groups import member_name, process_group
 
 logger = logging.getLogger(__name__)
 

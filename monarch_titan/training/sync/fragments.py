@@ -1,4 +1,4 @@
-"""The state that outer steps synchronise: parameter fragments and float buffers. See ``training.diloco``."""
+"""The state that outer steps synchronise: parameter fragments and float buffers. See ``training.sync.diloco``."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from monarch_titan.control.fingerprint import Fingerprint, difference
 
 if TYPE_CHECKING:
     from monarch_titan.training.data_position import CommittedBatches
-    from monarch_titan.training.quorum import ReplicaManager
+    from monarch_titan.training.sync.quorum import ReplicaManager
 
 BASE = 2**24
 """A float32 holds smaller integers exactly."""

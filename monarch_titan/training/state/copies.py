@@ -31,8 +31,8 @@ from monarch_titan.training import copy_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.copy_slots import RankSlots, Snapshot
 from monarch_titan.training.copy_store import Label, NoRoom, socket_path
-from monarch_titan.training.diloco import OuterSync
 from monarch_titan.training.progress import Phase
+from monarch_titan.training.sync.diloco import OuterSync
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -4,11 +4,11 @@ DiLoCo (https://arxiv.org/abs/2311.08105). With g the global parameters of the l
 i after its inner steps, each replica contributes the pseudo-gradient d_i = g - p_i, and
 
     d = sum_i(w_i d_i) / sum_i(w_i)        one all-reduce of a flat buffer, see OuterSync._begin
-    g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``training.outer_optimizer``
+    g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``training.sync.outer_optimizer``
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
 w_i is the share of its window's tokens that the replica has trained: 1 unless it has rejoined within the window, see
-``training.rejoin``. It is 0 after healing in a quorum, which copies a peer's parameters: they would count twice.
+``training.state.rejoin``. It is 0 after healing in a quorum, which copies a peer's parameters: they would count twice.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -20,7 +20,7 @@ With a delay, the buffer is sent that many inner steps before the outer step whi
 these steps are only in p_i, so they have weight alpha, and the committed data position is the one at sending time.
 
 Float buffers, such as router biases, are averaged with the same weights. A replica whose parameters are not finite
-fails instead of sending them. The buffer also carries the fingerprints of ``training.comparison``.
+fails instead of sending them. The buffer also carries the fingerprints of ``training.sync.comparison``.
 
 After the last inner step, every fragment that was trained since its last outer step takes another, with no delay and
 alpha 0. All replicas thus end with the same model for any number of steps.
@@ -40,17 +40,17 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control import tasks
-from monarch_titan.training.comparison import Comparison
-from monarch_titan.training.exchange import Exchange, PendingSum
-from monarch_titan.training.fragments import FloatBuffers, Fragment, split
-from monarch_titan.training.global_request import MAX_STEPS_CUT
-from monarch_titan.training.outer_optimizer import outer_optimizer, ramped_momentum
+from monarch_titan.training.sync.comparison import Comparison
+from monarch_titan.training.sync.exchange import Exchange, PendingSum
+from monarch_titan.training.sync.fragments import FloatBuffers, Fragment, split
+from monarch_titan.training.sync.global_request import MAX_STEPS_CUT
+from monarch_titan.training.sync.outer_optimizer import outer_optimizer, ramped_momentum
 from monarch_titan.training.tensors import digest, on_side_stream
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance, Float8Comm
     from monarch_titan.training.data_position import CommittedBatches, Position, Shards
-    from monarch_titan.training.quorum import ReplicaManager
+    from monarch_titan.training.sync.quorum import ReplicaManager
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

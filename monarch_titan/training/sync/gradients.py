@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.training.comparison import Comparison
-from monarch_titan.training.diloco import SyncResult
-from monarch_titan.training.exchange import Exchange
+from monarch_titan.training.sync.comparison import Comparison
+from monarch_titan.training.sync.diloco import SyncResult
+from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.tensors import digest, local, quick_checksum, sharded
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Float8Comm
     from monarch_titan.training.data_position import CommittedBatches, Shards
-    from monarch_titan.training.quorum import ReplicaManager
+    from monarch_titan.training.sync.quorum import ReplicaManager
 
 
 class StepSuperseded(Exception):

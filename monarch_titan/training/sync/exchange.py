@@ -18,7 +18,7 @@ from monarch_titan.float8.regions import Regions
 if TYPE_CHECKING:
     from monarch_titan.float8.collectives import Wire
     from monarch_titan.options.sections import Float8Comm
-    from monarch_titan.training.quorum import ReplicaManager
+    from monarch_titan.training.sync.quorum import ReplicaManager
 
 
 @dataclass(kw_only=True, slots=True)

@@ -21,8 +21,8 @@ from monarch_titan import titan
 from monarch_titan.control import tasks
 from monarch_titan.control.events import ReplicaRejoined, StateAdopted, StateServed
 from monarch_titan.errors import one_line
-from monarch_titan.training import healing
-from monarch_titan.training.peer_status import (
+from monarch_titan.training.state import healing
+from monarch_titan.training.state.peer_status import (
     MIN_REMAINING_SECONDS,
     NOTICE_SECONDS,
     Activity,
@@ -35,8 +35,8 @@ from monarch_titan.training.peer_status import (
 from monarch_titan.training.state_transport import fetch_status
 
 if TYPE_CHECKING:
-    from monarch_titan.training.diloco import OuterSync
     from monarch_titan.training.membership import Membership
+    from monarch_titan.training.sync.diloco import OuterSync
 
 logger = logging.getLogger(__name__)
 

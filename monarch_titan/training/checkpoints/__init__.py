@@ -1,0 +1,1 @@
+"""Checkpoints of a replica: their contents, and their writing in the background."""

@@ -1,0 +1,1 @@
+"""Synchronisation between replicas: the quorum, outer steps, averaged gradients and their exchange."""
