@@ -136,6 +136,9 @@ class History:
             "replicas": self._replicas(),
             "hosts": self._hosts(),
             "timeline": self._timeline_data(),
+            "checkpoints": [
+                [round(summary.seconds_at(each.time), 3), each.step, each.cost] for each in summary.checkpoints.complete
+            ],
             "failures": self._failures(),
             "failure_count": len(summary.all_failures),
             "failures_since": summary.parts[0].resumed,

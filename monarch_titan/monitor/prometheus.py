@@ -7,6 +7,7 @@ import math
 import re
 import socket
 import threading
+import time
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -195,6 +196,10 @@ class RunMetrics:
         yield _gauge("loss", "Mean loss of the replicas that train, at their newest common step", run.loss)
         yield _counter("committed_tokens", "Tokens that have reached the global parameters", self._committed.total)
         yield _gauge("last_commit_timestamp_seconds", "Time of the last committed outer step", self._last_commit)
+        saved = run.checkpoints.newest
+        age = None if saved is None else max(0.0, time.time() - saved.time)
+        yield _gauge("checkpoint_step", "Step of the newest complete checkpoint", None if saved is None else saved.step)
+        yield _gauge("checkpoint_age_seconds", "Age of the newest complete checkpoint", age)
         for name, text, histogram in (
             ("outer_step_seconds", "Duration of committed outer steps, seen by each replica", self._outer_steps),
             ("recovery_seconds", "Time from a failure until the replica has recovered", self._recoveries),

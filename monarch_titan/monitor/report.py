@@ -170,7 +170,9 @@ def _failure_count(summary: RunSummary) -> str:
 
 def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
     """Print the last saved step and the command that continues from it, unwrapped so that it can be copied."""
-    saved = saved_step(run_dir)
+    saved, newest = saved_step(run_dir), summary.checkpoints.newest
+    if newest is not None and newest.cost:
+        console.print(Text(f"Newest complete checkpoint: step {newest.step}, {newest.cost}"))
     if summary.data_ended:
         console.print(f"All data is trained. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
     elif saved:
@@ -185,6 +187,8 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
                 console.print("If the controller ran in a job, put any such options in your file and resubmit the job.")
             if not unfinished and (summary.started is None or summary.started.exportable):
                 console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
+    elif newest is not None and newest.cost:
+        console.print(Text(f"Its files are not in {run_dir}"), soft_wrap=True)
     elif summary.finished is None:
         console.print("No checkpoint is complete yet")
     else:

@@ -17,6 +17,8 @@ from typing import Literal
 
 from monarch_titan.control import events
 from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
+from monarch_titan.monitor.sources import return_text
 from monarch_titan.monitor.step_means import StepMeans
 
 SMOOTHING = 0.5
@@ -119,6 +121,8 @@ class ReplicaSummary:
     """Whether its current or next attempt starts without a state."""
     healed: bool = False
     """Whether the state came from a peer since the last committed outer step."""
+    source: events.SourceUsed | None = None
+    """The source of its state, until the note about its return has named it."""
     faults: list[events.FaultInjected] = field(default_factory=list)
     """Injected faults not yet matched to a failure."""
     recent_tokens: float = 0.0
@@ -166,6 +170,9 @@ class RunSummary:
         self.data_ended = False
         self.lighthouse_failures = 0
         self.notes: list[Note] = []
+        self.checkpoints = SavedCheckpoints()
+        """Kept apart from ``notes``, in which thousands of checkpoints would bury the failures."""
+        self._transport_limits: set[str] = set()
         self._start = started.time if started else None
         self._last = started.time if started else 0.0
         self._first_step: tuple[float, int] | None = None
@@ -300,6 +307,7 @@ class RunSummary:
         if self._start is None:
             self._start = event.time
         self._last = max(self._last, event.time)
+        self.checkpoints(event)
         match event:
             case events.Step():
                 self._add_step(event)
@@ -318,7 +326,7 @@ class RunSummary:
                     self._announce_steps(event)
                 replica = self._replica(event.replica)
                 replica.state, replica.attempts, replica.healed = State.STARTING, event.attempt + 1, False
-                replica.hosts = event.hosts
+                replica.hosts, replica.source = event.hosts, None
                 for failure in replica.failures:
                     failure.started = failure.started or event.time
                 if event.spare is not None:
@@ -328,6 +336,11 @@ class RunSummary:
                 self._replica(event.replica).state = State.BEHIND
             case events.ReplicaRejoined():
                 self._add_rejoined(event)
+            case events.SourceUsed():
+                self._add_source(event)
+            case events.TransportLimited() if event.reason not in self._transport_limits:
+                self._transport_limits.add(event.reason)
+                self._note(event, "warning", f"replica {event.replica} cannot use RDMA: {event.reason}")
             case events.CopiesOff() if not any(note.text.startswith(COPIES_OFF) for note in self.notes):
                 self._note(event, "warning", f"{COPIES_OFF} for replica {event.replica}: {event.reason}")
             case events.SpareStarted():
@@ -347,7 +360,7 @@ class RunSummary:
                 hosts = event.hosts[0] if len(event.hosts) == 1 else plural(len(event.hosts), "host")
                 job = f" (job {event.number})" if event.number else ""
                 self._note(event, "info", f"{_spaced(event.job)} runs on {hosts}{job}: {gpus}")
-            case events.CopyRestored():
+            case events.CopyRestored() if self._replica(event.replica).source is None:
                 self._note(event, "info", f"replica {event.replica} loaded its copy of step {event.step}")
             case events.ControllerCutOff():
                 action = f"replicas keep training without the controller for up to {event.timeout_seconds:g} s"
@@ -547,20 +560,28 @@ class RunSummary:
         how = "continues from its copy in memory" if event.source is None else "healed from its peers"
         self._mark_recovered(event, replica, how)
 
+    def _add_source(self, event: events.SourceUsed) -> None:
+        if event.source in ("checkpoint", "initial state") and self.method == "none" and len(self.replicas) == 1:
+            self._note(event, "good", return_text(event, event.step))  # a single replica has no outer step to wait for
+        else:
+            self._replica(event.replica).source = event
+
     def _mark_recovered(
         self, event: events.OuterStep | events.ReplicaRejoined, replica: ReplicaSummary, how: str
     ) -> None:
-        """Mark the replica's open failures as recovered by this event."""
+        """Mark the replica's open failures as recovered by this event. A known source replaces ``how``."""
         recovered = [failure for failure in replica.failures if failure.back is None]
         for failure in recovered:
             failure.back = event.time
+        after = ""
         if recovered:
             subject = "the fault" if recovered[0].injected else "its failure"
             after = f", back {recovered[0].recovery_seconds:.1f} s after {subject}"
+        if replica.source is not None:
+            self._note(event, "good", return_text(replica.source, event.step, after))
+        elif recovered or replica.healed:
             self._note(event, "good", f"replica {event.replica} {how} at step {event.step}{after}")
-        elif replica.healed:
-            self._note(event, "good", f"replica {event.replica} {how} at step {event.step}")
-        replica.healed = False
+        replica.healed, replica.source = False, None
 
     def _add_failure(self, event: events.ReplicaFailed) -> None:
         replica = self._replica(event.replica)

@@ -23,6 +23,7 @@ from rich.text import Text
 
 from monarch_titan.control import events
 from monarch_titan.control.files import lossy
+from monarch_titan.monitor.saved_checkpoints import SavedCheckpoint
 from monarch_titan.monitor.summary import Note, ReplicaSummary, RunSummary, State, loss_at, loss_text, plural
 
 # Only the terminal's own named colours, so that every line is readable on light and on dark.
@@ -83,7 +84,7 @@ class TerminalView:
     """Shows each event it is called with; use as a context manager around the run.
 
     On a terminal, a table is redrawn in place and the sentences of :class:`Note` stay above it; elsewhere, or with
-    ``plain=True``, every note and every outer step is one line without escape codes, flushed at once and never
+    ``plain=True``, every note, outer step and checkpoint is one line without escape codes, flushed at once and never
     wrapped. ``summary`` holds the state of the run, for a report afterwards. Events may come from one thread only.
 
     Other output of the process is not captured and would garble the live view. Redirect it to a file, and give the view
@@ -101,6 +102,8 @@ class TerminalView:
         """Whether the first step has been printed."""
         self._last_line_seconds = 0.0
         self._windows: dict[int, int] = {}
+        self._checkpoint: SavedCheckpoint | None = None
+        """The newest checkpoint before the current event."""
         self._live = Live(
             console=console,
             get_renderable=self._frame,
@@ -125,6 +128,7 @@ class TerminalView:
         # The lock keeps the refresh thread from seeing half an event. It is not held while printing, because
         # printing waits for the refresh thread.
         with self._lock:
+            self._checkpoint = self.summary.checkpoints.newest
             self.summary(event)
             if isinstance(event, events.RunStarted):
                 self._notes_shown = 0
@@ -165,6 +169,8 @@ class TerminalView:
                 return f"replica {event.replica} started{again}"
             case events.SpareReady():
                 return f"spare {event.spare} is ready"
+            case events.CheckpointSaved() if self.summary.checkpoints.newest is not self._checkpoint:
+                return str(self.summary.checkpoints.newest)
             case events.Validation():
                 return f"replica {event.replica} step {event.step}, validation loss {loss_text(event.loss)}"
             case events.Metrics() if event.step % self._print_interval == 0:
@@ -210,7 +216,10 @@ def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
     if summary.started is None:
         return Text("starting ...\n")
     validation = [Text(summary.validation)] if summary.validation else []
-    rows = max(1, height - FRAME_LINES - len(summary.spares) - len(validation))
+    # In the frame, because a line above it for each checkpoint would scroll the failures away.
+    newest = summary.checkpoints.newest
+    saved = [Text(str(newest), no_wrap=True, overflow="ellipsis")] if newest and newest.cost else []
+    rows = max(1, height - FRAME_LINES - len(summary.spares) - len(validation) - len(saved))
     # Stable, so that replicas keep their order within both halves.
     replicas = sorted(summary.replicas.values(), key=lambda replica: replica.replica)
     if len(replicas) > rows:
@@ -222,6 +231,7 @@ def frame(summary: RunSummary, *, now: float, height: int) -> RenderableType:
         _table(replicas[:rows], summary),
         *more,
         *validation,
+        *saved,
         _progress(summary, now),
         # Room for the echo of ^C. After a full line it would wrap, and the frame would leave a stale line behind.
         Text(),
