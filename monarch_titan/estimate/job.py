@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.copies import MEMORY_SHARE, SLOTS
+from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import capacity
 
@@ -27,9 +27,6 @@ if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 GIB = 2**30
-
-MIN_COPIES = 3
-"""The minimum memory of training, as a multiple of the parameters: parameters, gradients and one optimizer state."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -70,7 +67,9 @@ class Estimate:
     advice: dict[str, list[str]]
     """For each memory item, the options that would reduce it and are not in use yet."""
     host_copies: int = 0
-    """The number of states that a host keeps in its memory for each of its ranks."""
+    """The number of hosts that keep a rank's copies in their memory."""
+    snapshots: bool = False
+    """Whether the run heals or saves checkpoints, which takes a snapshot of the state if there are no copies."""
 
     @property
     def copy_bytes(self) -> int:
@@ -78,9 +77,18 @@ class Estimate:
         return max(group.memory.copied for group in self.groups)
 
     @property
+    def host_bytes(self) -> int:
+        """The host memory for the largest rank's copies or, without copies, for its snapshot."""
+        if self.host_copies:
+            return self.host_copies * max(group.memory.slots for group in self.groups)
+        return max(group.memory.snapshot for group in self.groups) if self.snapshots else 0
+
+    @property
     def copies_line(self) -> str:
-        """A one-line description of the host memory that copies need."""
-        size = self.host_copies * self.procs_per_host * self.copy_bytes
+        """A one-line description of the host memory that copies or snapshots need."""
+        size = self.procs_per_host * self.host_bytes
+        if not self.host_copies:
+            return f"host memory to heal or to save in the background: {_gib(size)} per host"
         return f"copies in host memory: {_gib(size)} per host, off with less than {_gib(int(size / MEMORY_SHARE))} free"
 
     @property
@@ -151,19 +159,27 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         groups=groups,
         model=model.whole,
         gpu=gpu,
-        host_copies=0 if recovery.copy_interval == 0 else SLOTS * (1 + recovery.copies),
+        host_copies=0 if recovery.copy_interval == 0 else 1 + recovery.copies,
+        snapshots=config.monarch.num_replicas > 1 or facts.checkpoints,
         notes=[*_idle_notes(config), *notes, *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
 
 
 def check_memory(config: MonarchTrainer.Config) -> None:
-    """Raise ConfigError if a local CPU run lacks the memory even for parameters, gradients and optimizer states."""
+    """Raise ConfigError if a local CPU run lacks the memory even for the state of its replicas, and to heal one.
+
+    Copies in host memory do not count, because a trainer turns them off if they do not fit.
+    """
+    from monarch_titan.estimate.memory import state_memory
+
     monarch, facts = config.monarch, titan.facts(config)
     if monarch.scheduler != "local" or upstream.accelerator() is not None or not facts.is_language_model:
         return
-    size = sum(parameter.numel() * parameter.element_size() for parameter in titan.MetaModel(config).whole.parameters())
-    needed = MIN_COPIES * size * monarch.num_replicas * facts.dp_replicate
+    model = titan.MetaModel(config)
+    replica = state_memory(model.config, list(model.whole.named_parameters()))
+    healing = replica.snapshot if monarch.num_replicas > 1 else 0
+    needed = (monarch.num_replicas * replica.total + healing) * facts.dp_replicate
     memory = psutil.virtual_memory().total + psutil.swap_memory().total
     if needed > memory:
         raise ConfigError(
@@ -272,7 +288,7 @@ def render(estimate: Estimate) -> RenderableType:
     for item in worst.memory.host:
         table.add_row(f"{item} (host)", *(_gib(group.memory.host[item]) for group in groups))
     lines = [*map(Text, estimate.layout.split("; ")), Text(size), Text(), table]
-    if estimate.host_copies:
+    if estimate.host_bytes:
         lines.append(Text(estimate.copies_line))
     lines += [Text(f"note: {note}") for note in estimate.notes]
     if estimate.gpu is not None:

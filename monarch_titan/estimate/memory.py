@@ -13,12 +13,13 @@ The allocator's fragmentation, the communication libraries' own buffers (0.5 to 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import torch
 
 from monarch_titan import titan
+from monarch_titan.control.copies import SLOTS
 from monarch_titan.training.tensors import local
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ class Memory:
     exchange: dict[str, int]
     host: dict[str, int] = field(default_factory=dict)
     """The items that ``training.enable_cpu_offload`` moves to host memory."""
+    derived: int = 0
+    """The bytes of parameters that equal the global parameters after an outer step, so that a state can omit them."""
 
     @property
     def items(self) -> dict[str, int]:
@@ -48,6 +51,16 @@ class Memory:
         return sum((self.state | self.host).get(item, 0) for item in ("parameters", "optimizer states", "outer state"))
 
     @property
+    def snapshot(self) -> int:
+        """Bytes of host memory that healing or a background checkpoint takes for a while, if there are no copies."""
+        return self.copied - self.derived
+
+    @property
+    def slots(self) -> int:
+        """Bytes of host memory for a rank's copies on one host."""
+        return SLOTS * self.snapshot + self.derived
+
+    @property
     def total(self) -> int:
         """Peak bytes on the GPU."""
         return sum(self.state.values()) + max(sum(self.training.values()), sum(self.exchange.values()))
@@ -57,14 +70,8 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     """Count the bytes of one rank."""
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
-    outer, exchange = _between_replicas(config, parameters)
-    sharded = {
-        # The shard's storage, which FSDP pads to the size of the largest rank's.
-        "parameters": sum(local(p).untyped_storage().nbytes() for _, p in parameters),
-        "gradients": sum(_nbytes(p) for _, p in parameters if p.requires_grad),
-        "optimizer states": titan.optimizer_bytes(config, parameters),
-        "outer state": outer,
-    }
+    lasting, (_, exchange) = state_memory(config, parameters), _between_replicas(config, parameters)
+    sharded = lasting.state
     training = {
         **_fsdp_buffers(config, part),
         "activations": titan.activation_bytes(config, part),
@@ -73,11 +80,26 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
     if titan.facts(config).offloads:
         host = sharded | {"exchange between replicas": exchange}
-        return Memory(state=kept, training=training, exchange={}, host=host)
+        return replace(lasting, state=kept, training=training, host=host)
     exchanged = {"exchange between replicas": exchange}
     if config.fault_tolerance.fragment_sync_delay:  # the exchange overlaps with training
-        return Memory(state=sharded | kept, training=training | exchanged, exchange={})
-    return Memory(state=sharded | kept, training=training, exchange=exchanged)
+        return replace(lasting, state=sharded | kept, training=training | exchanged)
+    return replace(lasting, state=sharded | kept, training=training, exchange=exchanged)
+
+
+def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> Memory:
+    """Count only the state that belongs to some parameters, which may be shards or whole."""
+    state = {
+        # The shard's storage, which FSDP pads to the size of the largest rank's.
+        "parameters": sum(local(p).untyped_storage().nbytes() for _, p in parameters),
+        "gradients": sum(_nbytes(p) for _, p in parameters if p.requires_grad),
+        "optimizer states": titan.optimizer_bytes(config, parameters),
+        "outer state": _between_replicas(config, parameters)[0],
+    }
+    section = config.fault_tolerance
+    diloco = section.enable and section.semi_sync_method == "diloco"
+    resets = diloco and section.num_fragments == 1 and not section.fragment_update_alpha
+    return Memory(state=state, training={}, exchange={}, derived=state["parameters"] if resets else 0)
 
 
 def _parameters(part: titan.Part) -> Iterator[tuple[str, torch.Tensor]]:

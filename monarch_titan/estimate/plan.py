@@ -277,6 +277,8 @@ def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
         steps = "step" if job.copy_interval == 1 else f"{job.copy_interval} steps"
         cost = "" if job.assumed.speed else f", for {job.copy_share:.1%} of the time"
         parts += [Text(), Text(f"{estimate.copies_line}; one every {steps}{cost}")]
+    elif estimate.host_bytes:
+        parts += [Text(), Text(estimate.copies_line)]
     if replicas > 1:
         parts += [Text(), *map(Text, _replica_lines(job))]
     if job.waiting and job.sync_steps > 1:

@@ -648,7 +648,8 @@ def test_model_that_the_memory_of_this_machine_cannot_hold_is_refused(resolve, m
     monkeypatch.setattr("psutil.swap_memory", lambda: Mock(total=0))
     check_memory(resolve())
     check_memory(resolve("monarch.num_replicas=4", "monarch.scheduler=slurm", base="llama3.llama3_8b"))
-    with pytest.raises(ConfigError, match=r"4 replicas \(monarch.num_replicas\) need at least 359 GiB, got 24 GiB"):
+    # 8.03 billion parameters, with 24 bytes in each replica and 16 to heal one.
+    with pytest.raises(ConfigError, match=r"4 replicas \(monarch.num_replicas\) need at least 838 GiB, got 24 GiB"):
         check_memory(resolve("monarch.num_replicas=4", base="llama3.llama3_8b"))
 
 

@@ -245,6 +245,21 @@ def test_total_is_state_and_the_larger_of_training_and_exchange():
     assert total(training={"c": 10}, exchange={"e": 50}) == 53
 
 
+@pytest.mark.parametrize(
+    ("options", "copies", "snapshot"),
+    [
+        ({}, 36, 16),
+        ({"fault_tolerance__outer_optimizer__momentum": 0.0}, 28, 12),
+        ({"fault_tolerance__num_fragments": 2}, 40, 20),
+        ({"fault_tolerance__fragment_update_alpha": 0.5}, 40, 20),
+        ({"fault_tolerance__enable": False}, 24, 12),
+    ],
+)
+def test_host_memory_in_bytes_per_parameter(options, copies, snapshot):
+    rank = measure(configure(ranks=1, layers=1, **options)).worst
+    assert (rank.memory.slots / rank.parameters, rank.memory.snapshot / rank.parameters) == (copies, snapshot)
+
+
 def test_optimizer_and_outer_state_are_what_the_real_ones_keep(plain):
     """One rank alone, with the optimizers themselves on the CPU."""
     scale = measure(configure(ranks=1, layers=2))

@@ -226,13 +226,15 @@ def test_plan_counts_copies_in_host_memory(capsys):
         code = main(["plan", "llama3_8b_diloco", *options, "--gpu", "H100-80GB", "--speed", "1000"])
         told = capsys.readouterr()
         assert code == 0, told.err
-        memory = re.search(r"copies in host memory: ([\d.]+) GiB per host", told.out)
-        return memory and float(memory[1]), int(re.search(r"failed replica (\d+) steps", told.out)[1])
+        memory = re.search(r"(copies in host memory|host memory to heal).*?: ([\d.]+) GiB per host", told.out)
+        size = round(float(memory[2]) * 2**30 / 8.03e9, 1)  # bytes per parameter
+        return memory[1], size, int(re.search(r"failed replica (\d+) steps", told.out)[1])
 
-    assert plan("copy_interval=0") == (None, 250)
-    memory, steps = plan("copies=1")
-    # Each of two hosts has two slots for the whole replica: parameters, two moments, global parameters and momentum.
-    assert memory == pytest.approx(2 * 5 * 4 * 8.03e9 / 2**30, rel=0.01) and steps < 30
+    # Each of two hosts has half of the replica's two moments, global parameters and momentum.
+    assert plan("copy_interval=0") == ("host memory to heal", 8, 250)
+    # Each host has these twice for the whole replica, and the parameters once.
+    what, size, steps = plan("copies=1")
+    assert (what, size) == ("copies in host memory", 36) and steps < 30
 
 
 def test_plan_refuses_a_speed_beyond_the_hardware(capsys):
