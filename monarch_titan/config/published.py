@@ -17,6 +17,7 @@ import psutil
 
 from monarch_titan import titan, upstream
 from monarch_titan.control import timeouts
+from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, nested, stack
 from monarch_titan.options.overlay import apply
@@ -31,6 +32,7 @@ Setting = tuple[str, Any, str]
 """An option, its value and the reason."""
 
 LR, REMAT = "optimizer.param_groups.0.optimizer_kwargs.lr", "activation_checkpoint.mode"
+COPIES = "monarch.recovery.copy_interval"
 
 CONTINUED_LR, SCRATCH_LR, MAX_LR = 0.06, 1.2, 3e-3
 """The learning rate times the model's width. From scratch, this gives TorchTitan's rates for Llama 3.1 8B and 70B."""
@@ -51,8 +53,8 @@ def pinned(given: SourcedValue) -> SourcedValue:
         name, value = "model", str(hub.model_folder(base).resolve())
     else:
         folder = given.value["dump_folder"].plain() if "dump_folder" in given.value else _dump_folder(base)
-        with contextlib.suppress(OSError, ValueError, KeyError):  # a new run
-            previous = tomllib.loads(Path(str(folder), "config.toml").read_text(encoding="utf-8"))["torchtitan"]
+        with contextlib.suppress(KeyError):  # a new run
+            previous = _last_start(Path(str(folder)))["torchtitan"]
             if previous["model"] == base.model:
                 base.revision = base.revision or previous["revision"]
         name, value = "revision", hub.model_folder(base).name
@@ -65,6 +67,7 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
     config = build(given)
     cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
     offered = [*_training(config, given, cpu=cpu), *_saving(config, cpu=cpu), *_replicas(config, cpu=cpu)]
+    offered += _copies(config, given) if cpu else ()
     rows = [_row(setting) for setting in offered if not _is_set(given, setting[0])]
     if not _is_set(given, "activation_checkpoint"):
         rows.append(_row(_remat(config.monarch, with_settings(given, rows), build, cpu=cpu)))
@@ -97,6 +100,13 @@ def _is_set(given: SourcedValue, option: str) -> bool:
 
 def _dump_folder(base: Base) -> str:
     return f"outputs/{Path(base.model).name}"
+
+
+def _last_start(run: Path) -> dict[str, Any]:
+    """Return the ``config.toml`` in a run's folder, or an empty table."""
+    with contextlib.suppress(OSError, ValueError):
+        return tomllib.loads((run / "config.toml").read_text(encoding="utf-8"))
+    return {}
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
@@ -150,6 +160,17 @@ def _replicas(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
         yield f"{outer}.momentum", 0.0, "momentum would multiply the learning rate"
 
 
+def _copies(config: MonarchTrainer.Config, given: SourcedValue) -> Iterator[Setting]:
+    """Turn off the copies of a new local CPU run with peers, whose memory they would more than double."""
+    if config.monarch.num_replicas == 1 or config.monarch.recovery.copies:
+        return
+    run = Path(config.dump_folder if _is_set(given, "dump_folder") else _dump_folder(config.torchtitan))
+    if not saved_step(run):
+        yield COPIES, 0, "copies in host memory would more than double the memory; a replica heals from a peer"
+    elif (interval := _last_start(run).get("monarch", {}).get("recovery", {}).get("copy_interval")) is not None:
+        yield COPIES, interval, "as at the run's last start"
+
+
 def _gpus_per_host(monarch: Monarch) -> tuple[int, str]:
     from monarch_titan.launch.local import local_devices
 
@@ -181,11 +202,15 @@ def _remat(
         for mode in ("none", "selective", "full"):
             config = build(with_settings(given, [_row((REMAT, mode, "")), *float32]))
             check(config, files=False)
-            if (needed := measure(config).worst.memory.total) <= USABLE_MEMORY * memory:
+            if (needed := (estimate := measure(config)).worst.memory.total) <= USABLE_MEMORY * memory:
                 break
     except ConfigError:  # the checks of every command report it, with its file and line
         return REMAT, "selective", "the memory cannot be estimated"
-    return REMAT, mode, f"a rank needs {needed / GIB:,.1f} of {memory / GIB:,.1f} GiB"
+    reason = f"a rank needs {needed / GIB:,.1f} of {memory / GIB:,.1f} GiB"
+    if cpu and estimate.host_bytes:
+        purpose = "for copies in host memory" if estimate.host_copies else "to heal or to save"
+        reason += f", and {estimate.host_bytes / GIB:,.1f} more {purpose}"
+    return REMAT, mode, reason
 
 
 def _rank_memory(monarch: Monarch, *, cpu: bool) -> int | None:

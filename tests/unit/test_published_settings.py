@@ -10,8 +10,9 @@ from monarch_titan import titan, upstream
 from monarch_titan.cli import main
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
-from monarch_titan.config.published import LR, REMAT
+from monarch_titan.config.published import COPIES, LR, REMAT
 from monarch_titan.config.writer import to_toml
+from monarch_titan.control.checkpoints import manifest_path
 from monarch_titan.estimate import job, throughput
 from monarch_titan.launch import local
 from monarch_titan.titan.checkpoint_checks import recorded
@@ -62,6 +63,37 @@ def test_options_of_the_user_take_precedence(tiny):
 def test_changing_the_outer_rate_does_not_turn_on_momentum(tiny):
     config = loaded("monarch.num_replicas=2", "fault_tolerance.outer_optimizer.lr=0.9").config
     assert config.fault_tolerance.outer_optimizer.momentum == 0
+
+
+@pytest.mark.parametrize(
+    ("option", "interval"),
+    [
+        ("monarch.spares=0", 0),
+        ("monarch.num_replicas=1", None),
+        (f"{COPIES}=7", 7),
+        (f"{COPIES}=null", None),
+        ("monarch.recovery.copies=1", None),
+        ("monarch.scheduler=slurm", None),
+    ],
+)
+def test_copies_are_off_by_default_only_with_peers_on_a_local_cpu(tiny, option, interval):
+    assert loaded("monarch.num_replicas=2", option).config.monarch.recovery.copy_interval == interval
+
+
+@pytest.mark.parametrize("folder", [[], ["dump_folder=elsewhere"]])
+@pytest.mark.parametrize(("then", "interval"), [("null", None), ("0", 0), ("7", 7)])
+def test_run_that_continues_keeps_its_copies(tiny, folder, then, interval):
+    first = loaded("monarch.num_replicas=2", f"{COPIES}={then}", *folder).config
+    manifest = manifest_path(Path(first.dump_folder, "replica_0/checkpoint/step-20"), 0)
+    manifest.parent.mkdir(parents=True)
+    manifest.touch()
+    Path(first.dump_folder, "config.toml").write_text(to_toml(first), encoding="utf-8")
+    assert loaded("monarch.num_replicas=2", *folder).config.monarch.recovery.copy_interval == interval
+
+
+@pytest.mark.parametrize(("replicas", "purpose"), [(1, "for copies in host memory"), (2, "to heal or to save")])
+def test_need_of_a_cpu_rank_includes_copies_or_healing(tiny, replicas, purpose):
+    assert loaded(f"monarch.num_replicas={replicas}").settings[-1].reason.endswith(f"more {purpose}")
 
 
 def test_mixture_replaces_the_default_text(tiny):
