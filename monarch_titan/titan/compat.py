@@ -7,6 +7,7 @@ import importlib
 import logging
 import os
 import sys
+import time
 import types
 from collections.abc import Generator
 from datetime import timedelta
@@ -94,6 +95,7 @@ def install_cpu_device() -> None:
         dist.set_timeout = set_timeout  # type: ignore[attr-defined]
     if upstream.accelerator() is not None:
         return
+    upstream.use_huge_pages()
     dist.all_to_all = _all_to_all  # type: ignore[assignment]
     if "torchtitan.trainer" in sys.modules:
         return  # too late to train here; a process that only launches replicas does not need it
@@ -101,6 +103,23 @@ def install_cpu_device() -> None:
 
     if tools.device_type != "cpu":
         tools.device_type, tools.device_module = "cpu", _CpuDevice("monarch_titan_cpu")
+
+
+@contextlib.contextmanager
+def without_fsdp() -> Generator[None]:
+    """Build language models without FSDP. TorchTitan has no option for that: it applies FSDP even to one rank."""
+    fsdp: Any = importlib.import_module("torchtitan.distributed.fsdp")
+    fully_shard, fsdp.fully_shard = fsdp.fully_shard, lambda *_, **__: None
+    try:
+        yield
+    finally:
+        fsdp.fully_shard = fully_shard
+
+
+def skip_final_sleep() -> None:
+    """Make ``Trainer.train`` return at once in this process. Its rank 0 sleeps for 2 s in place of a barrier."""
+    trainer: Any = importlib.import_module("torchtitan.trainer")
+    trainer.time = types.SimpleNamespace(**vars(time) | {"sleep": lambda _: None})
 
 
 def owner(config: type) -> Any:

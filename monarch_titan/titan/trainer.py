@@ -11,7 +11,7 @@ import torch
 
 from monarch_titan import titan, upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import cpu
+from monarch_titan.titan import compat, cpu
 from monarch_titan.titan.port import BuildShard
 
 
@@ -34,6 +34,7 @@ class ReplicaServices:
         """
         self.replica_parts, self.tracked_metrics = (open_data, checkpointer), self.config.metrics
         self.config.metrics = replace(self.config.metrics, enable_tensorboard=False, enable_wandb=False)
+        compat.skip_final_sleep()  # the controller waits for all ranks
 
     def reports_loss(self) -> bool:
         """Return whether this is the first rank that knows the loss. In a pipeline, only the last stage knows it."""

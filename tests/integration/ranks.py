@@ -72,7 +72,7 @@ def _train(case: dict[str, Any]) -> dict[str, Any]:
     from monarch_titan.config.loader import load
 
     folder, ranks = Path(case["folder"]), case["ranks"]
-    folder.mkdir(parents=True)
+    folder.mkdir(parents=True, exist_ok=True)
     (folder / "base.toml").write_text(f'[torchtitan]\nmodule = "{case["module"]}"\nconfig = "{case["base"]}"\n')
     overrides = [f"dump_folder={folder}", f"monarch.procs_per_host={ranks}", *case["overrides"]]
     config = load(folder / "base.toml", *overrides)

@@ -29,6 +29,7 @@ from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
 from monarch_titan.titan.published_weights import use_published_weights
 from monarch_titan.titan.safetensors_folder import for_loading
+from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
@@ -69,7 +70,8 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         upstream.install_loaded_positions()
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
-        super().__init__(config)
+        with fsdp_if_needed(self, config):
+            super().__init__(config)
         self.recorded_options |= model_record(config.model_spec.model)
         if isinstance(self.dataloader, LocalTextDataLoader):
             self.recorded_options |= data_record(self.dataloader.texts)

@@ -33,6 +33,7 @@ from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
 from monarch_titan.titan.published_weights import use_published_weights
 from monarch_titan.titan.safetensors_folder import for_loading
+from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
@@ -109,7 +110,8 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         self.train_step = functools.partial(self._counted_step, self.train_step)
         self.microbatch_generator = self.batch_generator
         self._validates_all = False
-        super().__init__(config)
+        with fsdp_if_needed(self, config):
+            super().__init__(config)
         self.recorded_options |= model_record(config.model)
         for_loading(getattr(self.checkpointer, "sd_adapter", None))
         if self._validates_all:

@@ -1,0 +1,79 @@
+"""One CPU rank trains without FSDP, with the same results. ``tests/titan4`` repeats these tests."""
+
+from __future__ import annotations
+
+import shutil
+
+import numpy
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from tests.integration.ranks import Ranks
+from tests.published import save_model
+
+pytestmark = pytest.mark.integration
+
+FSDP = "monarch.callbacks=[monarch_titan.Callback]"
+"""This callback does nothing, but a user's may expect DTensors."""
+
+
+@pytest.fixture(scope="module")
+def ranks(warm_process):
+    ranks = Ranks(module="")
+    yield ranks
+    ranks.close()
+
+
+@pytest.fixture
+def train(ranks, tmp_path):
+    """Return a function that trains one of the published models, and returns its steps and whether it had no FSDP."""
+    (tmp_path / "text.txt").write_text(" ".join(str(number**3) for number in range(2000)))
+
+    def train(folder, model, *options, size=1):
+        if not (source := tmp_path / model).exists():
+            save_model(source, model)
+        job = (f"torchtitan.model={source}", f"dataloader.dataset_path={tmp_path}/text.txt", "debug.seed=0")
+        sizes = ("training.steps=4", "training.seq_len=64", "training.local_batch_size=2", "checkpoint.interval=2")
+        steps = ranks.train(tmp_path / folder, "", size, *job, *sizes, *options)
+        return steps, "trains without FSDP" in (tmp_path / folder / "rank_0.log").read_text()
+
+    return train
+
+
+@pytest.mark.parametrize(
+    ("model", "option"),
+    [
+        ("llama_tied", "torchtitan.train_from_scratch=true"),
+        ("llama_tied", "activation_checkpoint.mode=full"),
+        ("llama_scaled", "loss.num_chunks=1"),
+        ("qwen3", "float8_comm={all_gather:true,reduce_scatter:true}"),
+        ("qwen3_moe", "activation_checkpoint.mode=selective"),
+        ("deepseek_yarn", "torchtitan.train_from_scratch=false"),
+        ("gpt_oss", "torchtitan.train_from_scratch=false"),
+    ],
+)
+def test_losses_and_exported_weights_are_those_with_fsdp(train, tmp_path, model, option):
+    steps, plain = train("plain", model, option)
+    assert plain and len(steps) == 4
+    assert train("fsdp", model, option, FSDP) == (steps, False)
+    weights = [load_file(*tmp_path.glob(f"{run}/**/step-4/*.safetensors")) for run in ("plain", "fsdp")]
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("model", ["llama_tied", "qwen3_moe"])
+def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model):
+    def continued(folder, source, *options, size=1):
+        shutil.copytree(tmp_path / source / "checkpoint/step-2", tmp_path / folder / "checkpoint/step-2")
+        return train(folder, model, *options, size=size)[0]
+
+    steps, _ = train("plain", model)
+    train("fsdp", model, FSDP)
+    assert continued("a", "fsdp") == continued("b", "plain", FSDP) == steps[2:]
+    two = continued("c", "plain", "parallelism.tensor_parallel_degree=2", size=2)  # which read the same data
+    numpy.testing.assert_allclose(two, steps[2:], rtol=5e-3)  # experts round to bfloat16
+
+
+@pytest.mark.parametrize("option", ["training.dtype=bfloat16", "training.global_batch_size=6"])
+def test_fsdp_stays_where_it_has_an_effect(train, option):
+    assert not train("run", "llama_tied", option)[1]
