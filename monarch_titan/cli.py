@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     from monarch_titan.control.events import Event
     from monarch_titan.monitor.summary import RunSummary
+    from monarch_titan.options.given import SourcedValue
     from monarch_titan.training.trainer import MonarchTrainer
 
 CONFIG = "a TOML file, such as configs/local.toml, or the name of a recipe; optional with --model"
@@ -108,7 +109,7 @@ def train(options: argparse.Namespace) -> int:
     """
     if "TORCHELASTIC_RUN_ID" in os.environ:
         return _train_as_rank(options)
-    with _described(options, notes=options.dry_run) as config:
+    with _described(options, notes=options.dry_run, trains=not options.dry_run) as config:
         if options.dry_run:
             from monarch_titan.run import planned
 
@@ -197,14 +198,16 @@ def demo(options: argparse.Namespace) -> int:
     """Train three small replicas, kill one and watch it heal."""
     if not options.gpu:
         upstream.hide_accelerators()
-    from monarch_titan.config.loader import load
+    from monarch_titan.config.loader import find, load
 
-    config = load(Path(__file__).with_name("configs") / "local.toml", *options.overrides)
-    replica = min(1, config.monarch.num_replicas - 1)
-    rank = min(1, config.monarch.ranks_per_replica - 1)
-    step = titan.facts(config).steps // 2
-    config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
-    return _run_and_report(config)
+    path = Path(__file__).with_name("configs") / "local.toml"
+    with _early_server(find(path, options.overrides)):
+        config = load(path, *options.overrides)
+        replica = min(1, config.monarch.num_replicas - 1)
+        rank = min(1, config.monarch.ranks_per_replica - 1)
+        step = titan.facts(config).steps // 2
+        config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
+        return _run_and_report(config)
 
 
 def chaos(options: argparse.Namespace) -> int:
@@ -229,7 +232,7 @@ def chaos(options: argparse.Namespace) -> int:
         if isinstance(event, Step) and timer.ident is None:
             timer.start()
 
-    with _described(options, notes=False) as config:
+    with _described(options, notes=False, trains=True) as config:
         facts = titan.facts(config)
         if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
@@ -281,13 +284,14 @@ def _train_as_rank(options: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def _described(
-    options: argparse.Namespace, *, notes: bool = True, hardware: str = ""
+    options: argparse.Namespace, *, notes: bool = True, hardware: str = "", trains: bool = False
 ) -> Generator[MonarchTrainer.Config]:
     """Load a file or recipe, report options that are not applied, and add file and line to later errors.
 
     Args:
         notes: whether to print the configuration's notes. A run shows them itself, once it has started.
         hardware: an override that names the hardware for which a published model's settings are chosen.
+        trains: whether the block starts a run.
     """
     from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.config.published import setting_line
@@ -296,16 +300,27 @@ def _described(
     given = find(options.config, options.overrides)
     if hardware and names_model(given):
         given = find(options.config, [*options.overrides, hardware])
-    loaded = load_given(given)
-    for row in loaded.rows:
-        if row.status == "not applied" and row.reason != ASKS_NOTHING:
-            print(f"{PROGRAM}: {row.where}: {row.old} is not applied: {row.reason}", file=sys.stderr)
-    for row in loaded.settings if os.environ.get("RANK", "0") == "0" else ():
-        print(f"{PROGRAM}: chose {setting_line(row)}", file=sys.stderr)
-    for note in loaded.notes if notes else ():
-        print(f"{PROGRAM}: {note}", file=sys.stderr)
-    with located(loaded.rows, given.source):
-        yield loaded.config
+    with _early_server(given) if trains else contextlib.nullcontext():
+        loaded = load_given(given)
+        for row in loaded.rows:
+            if row.status == "not applied" and row.reason != ASKS_NOTHING:
+                print(f"{PROGRAM}: {row.where}: {row.old} is not applied: {row.reason}", file=sys.stderr)
+        for row in loaded.settings if os.environ.get("RANK", "0") == "0" else ():
+            print(f"{PROGRAM}: chose {setting_line(row)}", file=sys.stderr)
+        for note in loaded.notes if notes else ():
+            print(f"{PROGRAM}: {note}", file=sys.stderr)
+        with located(loaded.rows, given.source):
+            yield loaded.config
+
+
+def _early_server(given: SourcedValue) -> contextlib.AbstractContextManager[None]:
+    """Start the fork server before this process imports TorchTitan, unless the options show that it is not used."""
+    from monarch_titan.actors.forkserver_early import early_server
+    from monarch_titan.options.given import leaves
+
+    values = {key: item.value for key, item in leaves(given)}
+    used = values.get("monarch.scheduler", "local") == "local" and values.get("monarch.fork_server") is not False
+    return early_server() if used else contextlib.nullcontext()
 
 
 def _run_and_report(config: MonarchTrainer.Config) -> int:

@@ -16,6 +16,7 @@ from typing import Any
 from rich.console import Console
 
 from monarch_titan import titan, upstream, versions
+from monarch_titan.actors.forkserver_early import discard_server
 from monarch_titan.config.checks import check, check_here, check_kubernetes
 from monarch_titan.config.data import RunData, list_data
 from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
@@ -99,6 +100,8 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     if config.monarch.scheduler == "local":
         set_gpu_environment()
         titan.adapt_to_device(config)
+    else:
+        discard_server()  # the command could not know the scheduler that a configuration function sets
     check(config, files=False)
     data = list_data(config)
     titan.check_weights(config)

@@ -16,7 +16,8 @@ import cloudpickle
 import monarch.actor
 
 from monarch_titan import titan, upstream
-from monarch_titan.actors.forkserver import ForkServer, ForkServerError
+from monarch_titan.actors.forkserver import PRELOADED, ForkServer, ForkServerError
+from monarch_titan.actors.forkserver_early import take_server
 from monarch_titan.actors.grace_time import GraceTime
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
@@ -73,8 +74,8 @@ class MonarchCluster:
     ) -> None:
         self._config, self._folder, self._launcher, self._log = config, folder, launcher, log
         self._pickled = cloudpickle.dumps(config)
-        modules, local = ["monarch_titan.actors.preload"] if preload else [], config.monarch.scheduler == "local"
-        self._fork_server = ForkServer(modules, folder / "forkserver.log") if local else None
+        self._modules, local = PRELOADED if preload else (), config.monarch.scheduler == "local"
+        self._fork_server: ForkServer | None = None
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
         self._hosted = None if local else HostedLighthouse(launcher.address)
@@ -86,9 +87,9 @@ class MonarchCluster:
 
     async def __aenter__(self) -> MonarchCluster:
         self._cleanup.enter_context(sigterm.owning(upstream.socket_folder()))
-        if self._fork_server is not None:
-            self._fork_server.start()
         monarch_section = self._config.monarch
+        if monarch_section.scheduler == "local":
+            self._fork_server = take_server(self._modules, self._folder / "forkserver.log")
         watchdog = Watchdog()  # for processes on this host
         variables = await self._cleanup.enter_async_context(watchdog.watching(upstream.socket_folder()))
         self._exits = ProcessExits(self._fork_server, watchdog.killed)

@@ -35,6 +35,8 @@ logger = logging.getLogger(__name__)
 
 SERVER = [sys.executable, "-m", "monarch_titan.actors.forkserver_main"]
 CLIENT = Path(__file__).with_name("forkserver_client.py")
+PRELOADED = ("monarch_titan.actors.preload",)
+"""The modules of a server for trainers."""
 SOCKET = "fork"
 SOCKET_VARIABLE = "MONARCH_TITAN_FORK_SERVER"
 """Environment variable with the server's socket: each host has its own server, but all hosts get the same command."""
@@ -71,6 +73,11 @@ class ForkServer:
         """Start a server that imports nothing. Its procs start slowly, but it still reports their exit codes."""
         self.modules = ()
         self.start()
+
+    def move_log(self, log: Path) -> None:
+        """Change the log of a started server. Its output is copied there by ``ready`` and ``stop``."""
+        assert self._server is not None
+        self.log = self._server.log = log
 
     @property
     def has_served(self) -> bool:
@@ -147,7 +154,7 @@ class _ServerProcess:
     def __init__(self, modules: Sequence[str], log: Path | None) -> None:
         self.folder = tempfile.mkdtemp(prefix="fork-", dir=upstream.socket_folder())
         self.socket = os.path.join(self.folder, SOCKET)
-        self.log = log
+        self.log = self._output = log
         self.lifeline, server_end = socket.socketpair()
         self.lifeline.setblocking(False)
         with server_end, open(log or os.devnull, "ab") as output:
@@ -182,6 +189,8 @@ class _ServerProcess:
                 answer = await asyncio.get_running_loop().sock_recv(self.lifeline, 4096)
         except TimeoutError:
             raise ForkServerError(f"the fork server was not ready after {timeout:g} s") from None
+        finally:
+            self._copy_output()
         if answer != READY:
             cause = answer.decode() or "it died while importing its modules"
             raise ForkServerError(
@@ -196,3 +205,11 @@ class _ServerProcess:
             self.process.kill()
             self.process.wait()
         shutil.rmtree(self.folder, ignore_errors=True)
+        self._copy_output()
+
+    def _copy_output(self) -> None:
+        """Move the output so far to the log, if that has changed since the start."""
+        if self._output and self.log and self._output != self.log:
+            with contextlib.suppress(OSError), open(self._output, "r+b") as output, open(self.log, "ab") as log:
+                log.write(output.read())
+                output.truncate(0)
