@@ -1,8 +1,36 @@
-"""``python -m monarch_titan``: the command without its console script."""
+"""The process of the command, as ``monarch-titan`` or ``python -m monarch_titan``."""
 
+import atexit
+import contextlib
+import gc
+import io
+import os
 import sys
+from typing import NoReturn
 
 from monarch_titan.cli import main
 
+FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+
+
+def run() -> NoReturn:
+    """Run the command, and exit without freeing the libraries' modules, which would take seconds."""
+    code = main()
+    with contextlib.suppress(OSError):  # Python's own exit reports that the output is lost
+        print(end="", flush=True)
+        atexit.register(_exit_at_once, code)  # Python calls it first, once all threads have ended
+    sys.exit(code)
+
+
+def _exit_at_once(code: int) -> NoReturn:
+    """Run the other exit handlers, flush all open files and end the process."""
+    atexit.unregister(_exit_at_once)
+    atexit._run_exitfuncs()
+    for file in [each for each in gc.get_objects() if type(each) in FILES]:
+        with contextlib.suppress(OSError, ValueError):  # it is closed
+            file.flush()
+    os._exit(code)
+
+
 if __name__ == "__main__":
-    sys.exit(main())
+    run()

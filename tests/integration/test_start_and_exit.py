@@ -1,0 +1,82 @@
+"""The command starts its fork server before it imports TorchTitan, sets up the allocator, and exits at once."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from datetime import datetime
+
+import psutil
+import pytest
+
+from monarch_titan.control.events import ReplicaStarted
+from tests.integration.harness import TrainingRun
+
+pytestmark = pytest.mark.integration
+
+SHORT = ("monarch.num_replicas=1", "training.steps=2")
+
+
+def first_server(run: TrainingRun) -> psutil.Process:
+    """Return the fork server, which must have started before the controller has loaded torch."""
+    controller = psutil.Process(run.process.pid)
+
+    def servers() -> list[psutil.Process]:
+        return [child for child in controller.children() if "forkserver_main" in " ".join(child.cmdline())]
+
+    run.wait_until(lambda: bool(servers()))
+    assert not [each for each in controller.memory_maps() if "libtorch_python" in each.path]
+    return servers()[0]
+
+
+def test_trainers_are_forks_of_the_first_server_and_do_not_sleep_at_the_end(tmp_path):
+    with TrainingRun(tmp_path, *SHORT, warm=False) as run:
+        server = first_server(run)
+        run.wait_for(ReplicaStarted)
+        assert server.is_running() and server.children()
+        assert run.finish() == 0, run.terminal()
+        assert (run.folder / "forkserver.log").exists() and run.left_over(0) == []
+    # The first line announces TorchTitan's sleep.
+    log = (run.folder / "replica_0/rank_0.log").read_text()
+    times = re.findall(r"(\d{4}-\S+ [\d:,]+) - .*(?:Sleeping 2 seconds|Training completed)", log)
+    before, after = map(datetime.fromisoformat, times)
+    assert (after - before).total_seconds() < 1.9
+
+
+def test_bad_input_leaves_no_server(tmp_path):
+    with TrainingRun(tmp_path, "training.steps=-1", warm=False) as run:
+        first_server(run)
+        assert run.finish() == 2
+        assert len(run.terminal().splitlines()) == 1 and run.left_over(0) == []
+
+
+def test_exit_waits_for_threads_runs_handlers_and_flushes_but_frees_nothing(tmp_path):
+    code = """
+import atexit, runpy, threading
+class Library:
+    def __del__(self):
+        print("freed")
+library, file = Library(), open("file", "w")
+file.write("flushed")
+atexit.register(print, "handler")
+threading.Timer(1, print, ["thread"]).start()
+runpy.run_module("monarch_titan", run_name="__main__")
+"""
+    command = [sys.executable, "-c", code, "train", "missing.toml"]
+    ended = subprocess.run(command, cwd=tmp_path, check=False, capture_output=True, text=True, timeout=60)
+    assert (ended.returncode, ended.stdout, (tmp_path / "file").read_text()) == (2, "thread\nhandler\n", "flushed")
+
+
+@pytest.mark.parametrize(("variables", "aligned"), [({}, "True"), ({"THP_MEM_ALLOC_ENABLE": "0"}, "False")])
+def test_cpu_trainers_use_huge_pages_unless_the_user_declines(monkeypatch, variables, aligned):
+    """Torch then aligns large tensors to a page, even if the kernel has no huge pages."""
+    monkeypatch.delenv("THP_MEM_ALLOC_ENABLE", raising=False)
+    code = (
+        "import os, torch; from monarch_titan import titan, upstream; upstream.hide_accelerators();"
+        "titan.install_cpu_device(); os.environ.clear(); tensors = [torch.empty(2**20) for _ in range(9)];"
+        "print(all(tensor.data_ptr() % 4096 == 0 for tensor in tensors))"
+    )
+    output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | variables, text=True, timeout=120)
+    assert output.split()[-1] == aligned
