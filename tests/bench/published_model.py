@@ -31,6 +31,9 @@ from tests.published import reference_logits, titan_logits, titan_model
 
 SEQ_LEN, HELD_OUT_BATCHES = 64, 48
 
+USERS_ENVIRONMENT = dict(os.environ)
+"""The variables before this process sets up TorchTitan, which adds some."""
+
 
 def write_texts(folder: Path) -> None:
     """Write one document per paragraph. A paragraph that several topics share is used once."""
@@ -85,20 +88,33 @@ def run_trainer(folder: Path) -> None:
     transformers.Trainer(pretrained(source), arguments, lambda items: dict(items[0]), data).train()
 
 
-def measured(arguments: list[str], threads: int) -> tuple[str, str, str]:
-    """Run Python, and return the wall time, the CPU time and the peak proportional memory of all its processes."""
+def memory_of(processes: list[psutil.Process]) -> int:
+    """Return the proportional memory of processes. Their open memory files count once and whole, mapped or not."""
+    mapped, files = 0, {}
+    for folder in (Path(f"/proc/{process.pid}") for process in processes):
+        with contextlib.suppress(OSError, KeyError):  # the process has ended
+            sizes = dict(line.split()[:2] for line in (folder / "smaps_rollup").read_text().splitlines())
+            mapped += 1024 * (int(sizes["Pss:"]) - int(sizes["Pss_Shmem:"]))
+            for descriptor in (folder / "fd").iterdir():
+                with contextlib.suppress(OSError):  # it was closed
+                    if os.readlink(descriptor).startswith(("/memfd:", "/dev/shm/")):
+                        file = descriptor.stat()
+                        files[file.st_dev, file.st_ino] = 512 * file.st_blocks
+    return mapped + sum(files.values())
+
+
+def measured(arguments: list[str], **variables: str) -> tuple[str, str, str]:
+    """Run Python, and return the wall time, the CPU time and the peak memory of all its processes."""
     begin, seconds, peak = time.monotonic(), {}, 0
-    # Without huge pages, a step of so few tokens spends almost half of its time on page faults.
-    environment = os.environ | {"OMP_NUM_THREADS": str(threads), "THP_MEM_ALLOC_ENABLE": "1"}
+    environment = USERS_ENVIRONMENT | variables
     with psutil.Popen([sys.executable, *arguments], env=environment, stdin=subprocess.DEVNULL, stdout=2) as top:
         while top.poll() is None:
-            memory = 0
-            for process in (top, *top.children(recursive=True)):
+            processes = [top, *top.children(recursive=True)]
+            for process in processes:
                 with contextlib.suppress(psutil.Error):
                     seconds[process.pid] = sum(process.cpu_times()[:2])
-                    memory += process.memory_full_info().pss
-            peak = max(peak, memory)
-            time.sleep(2)
+            peak = max(peak, memory_of(processes))
+            time.sleep(1)
     assert top.returncode == 0, arguments
     return f"{time.monotonic() - begin:.0f} s", f"{sum(seconds.values()):.0f} s", f"{peak / 2**30:.1f} GiB"
 
@@ -130,7 +146,7 @@ def compare(options: argparse.Namespace, folder: Path) -> None:
     if "before" in options.sides:
         tables.row("published model", held_out_loss(source, held_out), "", "", "", difference(source))
     if "replicas" in options.sides:
-        cost = measured(["-m", "monarch_titan", "train", *overrides], threads=1)
+        cost = measured(["-m", "monarch_titan", "train", *overrides])
         model, checkpoint = (run / "replica_0" / name / f"step-{steps}" for name in ("model", "checkpoint"))
         name = f"2 replicas, {len(events(run, ReplicaFailed))} failures"
         tables.row(name, held_out_loss(model, held_out), *cost, difference(model, checkpoint))
@@ -139,7 +155,7 @@ def compare(options: argparse.Namespace, folder: Path) -> None:
         settings = {"learning_rate": adam["lr"], "adam_beta2": adam["betas"][1], "weight_decay": adam["weight_decay"]}
         settings |= {"warmup_steps": config.lr_scheduler.warmup_steps, "max_grad_norm": config.training.max_norm}
         torch.save((source, batches(config, folder / "train.jsonl", steps, 2), settings), folder / "job.pt")
-        cost = measured(["-m", __spec__.name, "--job", str(folder)], options.threads)
+        cost = measured(["-m", __spec__.name, "--job", str(folder)], OMP_NUM_THREADS=str(options.threads))
         loss = held_out_loss(folder / "trainer" / f"checkpoint-{steps}", held_out)
         tables.row(f"Trainer of transformers, threads: {options.threads}", loss, *cost, "")
 
