@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import dataclass
 
 import numpy
 import pytest
 import torch
 from safetensors.torch import load_file
 
+from monarch_titan import MonarchTrainer, titan
 from tests.integration.ranks import Ranks
 from tests.published import save_model
 
@@ -61,8 +63,8 @@ def test_losses_and_exported_weights_are_those_with_fsdp(train, tmp_path, model,
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("model", ["llama_tied", "qwen3_moe"])
-def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model):
+@pytest.mark.parametrize(("model", "kinds"), [("llama_tied", "tensor"), ("qwen3_moe", "tensor expert")])
+def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model, kinds):
     def continued(folder, source, *options, size=1):
         shutil.copytree(tmp_path / source / "checkpoint/step-2", tmp_path / folder / "checkpoint/step-2")
         return train(folder, model, *options, size=size)[0]
@@ -70,10 +72,27 @@ def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model):
     steps, _ = train("plain", model)
     train("fsdp", model, FSDP)
     assert continued("a", "fsdp") == continued("b", "plain", FSDP) == steps[2:]
-    two = continued("c", "plain", "parallelism.tensor_parallel_degree=2", size=2)  # which read the same data
+    degrees = [f"parallelism.{kind}_parallel_degree=2" for kind in kinds.split()]  # both ranks read the same data
+    two = continued("c", "plain", *degrees, size=2)
     numpy.testing.assert_allclose(two, steps[2:], rtol=5e-3)  # experts round to bfloat16
 
 
 @pytest.mark.parametrize("option", ["training.dtype=bfloat16", "training.global_batch_size=6"])
 def test_fsdp_stays_where_it_has_an_effect(train, option):
     assert not train("run", "llama_tied", option)[1]
+
+
+class OwnTrainer(MonarchTrainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(MonarchTrainer.Config):
+        pass
+
+
+def own_trainer():
+    return OwnTrainer.Config.based_on(titan.debug_config("llama3"))
+
+
+def test_fsdp_stays_for_a_users_trainer(ranks, tmp_path):
+    module = OwnTrainer.__module__
+    ranks.train(tmp_path, "own_trainer", 1, f"torchtitan.module={module}", "training.steps=1")
+    assert f"because of code from {module}" in (tmp_path / "rank_0.log").read_text()
