@@ -24,7 +24,8 @@ from monarch_titan.config.notes import notes
 from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control import requests
-from monarch_titan.control.checkpoints import ResumePoint, step_folder
+from monarch_titan.control.checkpoint_files import step_folder
+from monarch_titan.control.checkpoints import ResumePoint
 from monarch_titan.control.contracts import Cluster
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.event_backlog import merge_backlogs

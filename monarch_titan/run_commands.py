@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import titan, upstream
 from monarch_titan.arguments import PROGRAM, add, completed, saved_steps, write_new
 from monarch_titan.control import requests
-from monarch_titan.control.checkpoints import PARTIAL
+from monarch_titan.control.checkpoint_files import PARTIAL
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -169,7 +169,8 @@ def export(options: argparse.Namespace) -> int:
     from monarch_titan.config.earlier_starts import tokenization_of
     from monarch_titan.config.resume import checkpoint_folders
     from monarch_titan.config.writer import load_for_export
-    from monarch_titan.control.checkpoints import MODELS, checkpoint_steps, newest_part, read_options
+    from monarch_titan.control.checkpoint_files import MODELS, read_options
+    from monarch_titan.control.checkpoints import checkpoint_steps, newest_part
 
     run, console = _run_folder(options), Console(stderr=True)
     if options.output is not None:

@@ -298,6 +298,34 @@ def traces_are_optional(manager: type[M]) -> type[M]:
     return manager
 
 
+def pin_memory(device: torch.device, address: int, size: int) -> str:
+    """Register host memory with a device's driver, for direct copies. Returns the reason if that is not possible.
+
+    Torch can only allocate new pinned memory. Its ``cudart`` also stands for HIP's runtime.
+    """
+    import torch
+
+    if not hasattr(module := torch.get_device_module(device), "cudart"):
+        return f"torch has no call for that on {device.type}"
+    portable = 1
+    code = int(module.cudart().cudaHostRegister(address, size, portable))
+    return f"the driver's error {code}" if code else ""
+
+
+def unpin_memory(device: torch.device, address: int) -> None:
+    """Undo ``pin_memory``."""
+    import torch
+
+    torch.get_device_module(device).cudart().cudaHostUnregister(address)
+
+
+def stored_at(file: str, offset: int, length: int) -> Any:
+    """Return the record with which the ``.metadata`` of a distributed checkpoint points into one of its files."""
+    from torch.distributed.checkpoint.filesystem import _StorageInfo
+
+    return _StorageInfo(file, offset, length)
+
+
 def root_cause(error: BaseException) -> BaseException:
     """Return the first failed rank's error from a CheckpointException, or any other error unchanged.
 

@@ -31,7 +31,7 @@ from monarch_titan.control.contracts import Allocation, HostsLost, Launch, Light
 from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
 from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
-from monarch_titan.training.copy_store import CopyStore
+from monarch_titan.training.state.store import Store
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -102,7 +102,7 @@ class MonarchCluster:
         )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
-        self._copies = CopyStore(upstream.socket_folder(), shared=True)  # for replicas on this host
+        self._copies = Store(upstream.socket_folder(), shared=True)  # for replicas on this host
         return self
 
     async def __aexit__(self, *_: object) -> None:

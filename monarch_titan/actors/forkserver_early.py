@@ -24,7 +24,8 @@ _waiting: list[tuple[ForkServer, dict[str, str]]] = []
 @contextlib.contextmanager
 def early_server() -> Generator[None]:
     """Start a server for ``take_server``, with the environment of a local run. It does not outlive the block."""
-    server, before = ForkServer(PRELOADED, Path(upstream.socket_folder(), "forkserver.log")), dict(os.environ)
+    log = Path(upstream.socket_folder(), "forkserver.log")
+    server, before = ForkServer(PRELOADED, log), dict(os.environ)
     try:
         upstream.set_monarch_environment(forks=True, here=True)
         with sigterm.owning(upstream.socket_folder()):
@@ -38,6 +39,7 @@ def early_server() -> Generator[None]:
     finally:
         _waiting.clear()
         server.stop()
+        log.unlink(missing_ok=True)  # or this process's next run would get the rest of it
 
 
 def discard_server() -> None:

@@ -42,7 +42,7 @@ from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.interfaces import NoInterface
 from monarch_titan.launch.leases import Lease, starting_stamp
 from monarch_titan.launch.session import AgentSession, Session, monarch_timeouts
-from monarch_titan.training.copy_store import CopyStore
+from monarch_titan.training.state.store import Store
 
 
 async def serve(folder: Path, job: str | None) -> int:
@@ -65,7 +65,7 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
     """Serve one controller after another, and return the exit code."""
     agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
     starting = starting_stamp(folder)
-    copies = CopyStore(upstream.socket_folder(), shared=False)
+    copies = Store(upstream.socket_folder(), shared=False)
     try:
         while not stop.is_set():
             if (connected := await _connect(folder)) is not None:

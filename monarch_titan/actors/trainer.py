@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 import multiprocessing
 import os
@@ -92,6 +93,8 @@ class TrainerActor(Actor):
         self.context: Any = None  # a ReplicaContext, once the replica is known
         self.positions = KnownPositions({} if launch is None else of_rank(launch.positions, self.rank))
         self.context_lock = threading.Lock()
+        self.variables: contextvars.Context | None = None
+        """The context variables of the endpoint that trains."""
         self.log: Log | None = None
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
         self.will_save = True
@@ -109,6 +112,7 @@ class TrainerActor(Actor):
     @concurrent_endpoint
     async def train(self) -> Cause | None:
         """Train until released. Return the cause of a failure, or None on success."""
+        self.variables = contextvars.copy_context()
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
         try:
@@ -264,6 +268,7 @@ class TrainerActor(Actor):
                 hostname=os.environ[ADDRESS],
                 dump_folder=str(folder),
                 report=self._report,
+                actor=self.variables,
                 positions=self.positions,
                 progress=self.assignment.progress,
             )

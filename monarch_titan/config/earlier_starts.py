@@ -6,13 +6,12 @@ import contextlib
 import dataclasses
 import hashlib
 import json
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.control.checkpoints import saved_options
+from monarch_titan.control.checkpoints import last_config, saved_options
 from monarch_titan.control.files import write_atomically
 from monarch_titan.control.retention import KEEP, exempt_all
 from monarch_titan.errors import ConfigError
@@ -24,13 +23,6 @@ if TYPE_CHECKING:
 
 FIRST_MODEL = "first_model.json"
 """The file in a run's folder that identifies its ``torchtitan.model``."""
-
-
-def _last_config(run: Path) -> dict[str, Any]:
-    """Return the ``config.toml`` of the last start, or an empty table."""
-    with contextlib.suppress(OSError, ValueError):
-        return tomllib.loads((run / "config.toml").read_text(encoding="utf-8"))
-    return {}
 
 
 def tokenization_of(options: Mapping[str, Any]) -> Any:
@@ -49,10 +41,13 @@ def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
             notes.append(
                 'torchtitan.tokenization stays "torchtitan", as when the run began; new runs use "transformers"'
             )
-    outer, last = config.fault_tolerance.outer_optimizer, _last_config(run) if previous is not None else {}
+    outer, last = config.fault_tolerance.outer_optimizer, last_config(run) if previous is not None else {}
     before = last.get("fault_tolerance", {}).get("outer_optimizer", {})
     if outer.ramp_is_default and before.get("momentum") == outer.momentum:
         outer.ramp_momentum = before.get("ramp_momentum", False)
+    if config.monarch.save_inner_optimizer == "auto":
+        inner = last.get("monarch", {}).get("save_inner_optimizer", "each")
+        config.monarch.save_inner_optimizer = "once" if previous is None else inner
     return notes
 
 
@@ -61,7 +56,7 @@ def keep_checkpoints(config: MonarchTrainer.Config, folders: list[Path]) -> list
 
     Call it before the run's ``config.toml`` is replaced.
     """
-    last, limit = _last_config(Path(config.dump_folder)), titan.CheckpointFormat(config).options.keep_latest_k
+    last, limit = last_config(Path(config.dump_folder)), titan.CheckpointFormat(config).options.keep_latest_k
     before = (last.get("checkpoint") or last.get("checkpointer") or {}).get("keep_latest_k", limit)
     if not limit or 0 < before <= limit:
         return []
@@ -124,4 +119,4 @@ def _first_model(run: Path, step: int) -> dict[str, Any]:
         return json.loads((run / FIRST_MODEL).read_text(encoding="utf-8"))
     base = (saved_options(run, step) or {}).get("torchtitan", {})  # of version 0.1.0
     model = base.get("model", "")
-    return _identity(model, base.get("revision", ""), model, _last_config(run).get("hf_assets_path", model))
+    return _identity(model, base.get("revision", ""), model, last_config(run).get("hf_assets_path", model))

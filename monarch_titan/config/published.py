@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +16,7 @@ import psutil
 
 from monarch_titan import titan, upstream
 from monarch_titan.control import timeouts
-from monarch_titan.control.checkpoints import saved_step
+from monarch_titan.control.checkpoints import last_config, saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, nested, stack
 from monarch_titan.options.overlay import apply
@@ -54,7 +53,7 @@ def pinned(given: SourcedValue) -> SourcedValue:
     else:
         folder = given.value["dump_folder"].plain() if "dump_folder" in given.value else _dump_folder(base)
         with contextlib.suppress(KeyError):  # a new run
-            previous = _last_start(Path(str(folder)))["torchtitan"]
+            previous = last_config(Path(str(folder)))["torchtitan"]
             if previous["model"] == base.model:
                 base.revision = base.revision or previous["revision"]
         name, value = "revision", hub.model_folder(base).name
@@ -100,13 +99,6 @@ def _is_set(given: SourcedValue, option: str) -> bool:
 
 def _dump_folder(base: Base) -> str:
     return f"outputs/{Path(base.model).name}"
-
-
-def _last_start(run: Path) -> dict[str, Any]:
-    """Return the ``config.toml`` in a run's folder, or an empty table."""
-    with contextlib.suppress(OSError, ValueError):
-        return tomllib.loads((run / "config.toml").read_text(encoding="utf-8"))
-    return {}
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
@@ -167,7 +159,7 @@ def _copies(config: MonarchTrainer.Config, given: SourcedValue) -> Iterator[Sett
     run = Path(config.dump_folder if _is_set(given, "dump_folder") else _dump_folder(config.torchtitan))
     if not saved_step(run):
         yield COPIES, 0, "copies in host memory would more than double the memory; a replica heals from a peer"
-    elif (interval := _last_start(run).get("monarch", {}).get("recovery", {}).get("copy_interval")) is not None:
+    elif (interval := last_config(run).get("monarch", {}).get("recovery", {}).get("copy_interval")) is not None:
         yield COPIES, interval, "as at the run's last start"
 
 

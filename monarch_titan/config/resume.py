@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
+from monarch_titan.control.checkpoint_files import step_folder
 from monarch_titan.control.checkpoints import (
     ResumePoint,
     checkpoint_steps,
@@ -16,7 +17,6 @@ from monarch_titan.control.checkpoints import (
     newest_unread,
     newest_worth_keeping,
     set_aside,
-    step_folder,
 )
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.restart import Checkpoint

@@ -1,87 +1,35 @@
-"""Selects the checkpoint that a run continues from: the newest one whose files are all intact.
-
-Each replica has its own folder, with one subfolder per step. Each rank writes a manifest (a *seal*) there once its
-files are on disk::
-
-    replica_1/checkpoint/step-40/.metadata  __0_0.distcp  __1_0.distcp     TorchTitan's
-                                 data-0.pickle  data-1.pickle              data positions of each rank
-                                 options.json                              selected training options
-                                 seal-0.json  seal-1.json                  manifests, written atomically
-
-    replica_1/model/step-60/                                               final weights only, if requested
-
-A step that lacks a rank's manifest was being written when the run was killed, and is never loaded. A manifest holds the
-size and SHA-256 of each file, and a hash of the global parameters. That hash is equal for the same rank of all
-replicas, so it distinguishes parts written by different runs.
-"""
+"""Selects the checkpoint that a run continues from: the newest one whose files are all intact."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import hashlib
+import functools
 import itertools
-import json
-import os
-import pickle
 import re
+import tomllib
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.control.checkpoint_files import (
+    STEP,
+    CheckpointCorrupt,
+    RankManifest,
+    manifest_path,
+    positions_path,
+    read_manifest,
+    read_options,
+    read_positions,
+    step_folder,
+    verified,
+    verify,
+)
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.files import write_atomically
 
-MODELS = "model"
-"""A replica's folder for weights-only checkpoints, from which training cannot continue."""
-
-PARTIAL = "partial"
-"""Subfolder of ``MODELS`` that holds a model while it is being written."""
-
-STEP = re.compile(r"step-(\d+)")
 ASIDE = re.compile(r"_aside_\d+$")
 """Suffix of the folders that ``set_aside`` creates."""
-
-
-class CheckpointCorrupt(Exception):
-    """A checkpoint that cannot be loaded; the message says why."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class RankManifest:
-    """Describes one rank's part of a checkpoint."""
-
-    rank: int
-    ranks: int
-    """Number of ranks in the replica. Each writes a manifest."""
-    replicas: int
-    """``monarch.max_replicas``, the number of data shards."""
-    outer_step: int
-    state: str
-    """Hash of the rank's global parameters."""
-    batches: int
-    """Batches that the rank had drawn from its shard."""
-    files: dict[str, tuple[int, str]]
-    """Name -> size in bytes and SHA-256."""
-    members: int = 0
-    """Number of replicas expected to save a part; 0 if unknown."""
-    within_window: bool = False
-    """Whether training ended before the outer step, so that the parameters are this replica's own."""
-
-    @classmethod
-    def of(cls, folder: Path, names: Sequence[str], **values: int | str) -> RankManifest:
-        """Read the files back and hash them."""
-        files = {name: ((folder / name).stat().st_size, _sha256(folder / name)) for name in names}
-        return cls(files=files, **values)  # type: ignore[arg-type]
-
-    def write(self, folder: Path) -> None:
-        """Write the manifest atomically."""
-        fields = dataclasses.asdict(self)
-        if not self.within_window:
-            del fields["within_window"]  # 0.1.0 rejects a manifest with this key
-        write_atomically(manifest_path(folder, self.rank), json.dumps(fields))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -102,51 +50,6 @@ class ResumePoint:
     """Reasons for skipping newer checkpoints, one line each."""
     notes: list[str] = field(default_factory=list)
     """Effects of options changed since the checkpoint was written, one line each."""
-
-
-def manifest_path(folder: Path, rank: int) -> Path:
-    """Return the path of a rank's manifest in a step's folder."""
-    return folder / f"seal-{rank}.json"
-
-
-def positions_path(folder: Path, rank: int) -> Path:
-    """Return the path of a rank's data positions in a step's folder."""
-    return folder / f"data-{rank}.pickle"
-
-
-def write_positions(folder: Path, rank: int, positions: dict[int, dict[int, Any]]) -> str:
-    """Write a rank's data positions. Returns the file name, for the manifest."""
-    path = positions_path(folder, rank)
-    with path.open("wb") as file:
-        pickle.dump(positions, file)
-        file.flush()
-        os.fsync(file.fileno())
-    return path.name
-
-
-def read_positions(folder: Path, rank: int) -> dict[int, dict[int, Any]]:
-    """Return shard -> batches drawn -> dataloader state, for all shards that a rank read."""
-    return pickle.loads(positions_path(folder, rank).read_bytes())
-
-
-def write_options(folder: Path, options: dict[str, Any]) -> str:
-    """Write the training options. Returns the file name, for the manifest."""
-    path = folder / "options.json"
-    write_atomically(path, json.dumps(options))
-    return path.name
-
-
-def read_options(folder: Path) -> dict[str, Any]:
-    """Return the options that a step was trained with, by full name; empty if they were not saved."""
-    try:
-        return json.loads((folder / "options.json").read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
-
-
-def step_folder(folder: Path, step: int) -> Path:
-    """Return the folder in which TorchTitan saves a step."""
-    return folder / f"step-{step}"
 
 
 def newest(
@@ -172,9 +75,10 @@ def newest(
         steps = [saved for saved in steps if saved == step]
     ignored: list[str] = []
     partial: ResumePoint | None = None
+    manifests_of = manifests_of or functools.partial(verified, hashes={})
     for candidate in steps:
         ignored_before = len(ignored)
-        point = _intact_parts(folders, candidate, ignored, manifests_of or _verified)
+        point = _intact_parts(folders, candidate, ignored, manifests_of)
         if point is None:
             continue
         expected = min(point.saved_members or len(folders), len(folders))
@@ -190,7 +94,7 @@ def newest(
 
 def newest_unread(folders: Sequence[Path], since: float) -> ResumePoint:
     """Return the result of ``newest``, judging each file by its size alone."""
-    return newest(folders, since=since, manifests_of=lambda part: _verified(part, read=False))
+    return newest(folders, since=since, manifests_of=lambda part: verified(part, read=False))
 
 
 def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
@@ -204,7 +108,7 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
     def manifests_of(part: Path) -> list[RankManifest]:
         if part in corrupt:
             raise corrupt[part]
-        manifests = _verified(part, read=False)
+        manifests = verified(part, read=False)
         if manifests[0].within_window:
             raise CheckpointCorrupt("it was saved within a window; continue the run to average the replicas")
         return manifests
@@ -212,7 +116,7 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
     while (point := newest(folders, step, manifests_of=manifests_of)).step:
         part = step_folder(folders[point.replicas[0]], point.step)
         try:
-            _verified(part)
+            verified(part)
         except CheckpointCorrupt as error:
             corrupt[part] = error
         else:
@@ -254,27 +158,6 @@ def _intact_parts(
         saved_members=manifest.members,
         ignored=list(ignored),
     )
-
-
-def _verified(folder: Path, *, read: bool = True) -> list[RankManifest]:
-    """Return all ranks' manifests after checking file sizes and, with ``read``, hashes. Raises CheckpointCorrupt."""
-    first = read_manifest(folder, 0)
-    manifests = [first, *(read_manifest(folder, rank) for rank in range(1, first.ranks))]
-    files = [(manifest, name) for manifest in manifests for name in manifest.files]
-    with ThreadPoolExecutor() as pool:  # hashing releases the GIL
-        list(pool.map(lambda file: _verify(folder, *file, read=read), files))
-    return manifests
-
-
-def _verify(folder: Path, manifest: RankManifest, name: str, *, read: bool = True) -> None:
-    """Raise CheckpointCorrupt unless a file matches its manifest."""
-    path, (size, sha256) = folder / name, manifest.files.get(name, (-1, ""))
-    try:
-        same = path.stat().st_size == size and (not read or _sha256(path) == sha256)
-    except OSError as error:
-        raise CheckpointCorrupt(f"{name} cannot be read ({error.strerror})") from error
-    if not same:
-        raise CheckpointCorrupt(f"{name} has changed since it was written")
 
 
 def newest_worth_keeping(folders: Sequence[Path]) -> Path | None:
@@ -330,6 +213,13 @@ def saved_options(run: Path, step: int | None = None) -> dict[str, Any] | None:
     return next(filter(None, map(read_options, parts)), {}) if parts else None
 
 
+def last_config(run: Path) -> dict[str, Any]:
+    """Return the ``config.toml`` of a run's last start, or an empty table."""
+    with contextlib.suppress(OSError, ValueError):
+        return tomllib.loads((run / "config.toml").read_text(encoding="utf-8"))
+    return {}
+
+
 def is_within_window(run: Path, step: int) -> bool:
     """Return whether a run has saved this step before its outer step."""
     with contextlib.suppress(CheckpointCorrupt):
@@ -360,23 +250,12 @@ def _positions(folder: Path, step: int) -> dict[int, dict[int, dict[int, Any]]]:
         part, positions = step_folder(folder, saved), {}
         try:
             for rank in range(read_manifest(part, 0).ranks):
-                _verify(part, read_manifest(part, rank), positions_path(part, rank).name)
+                verify(part, read_manifest(part, rank), positions_path(part, rank).name)
                 positions[rank] = read_positions(part, rank)
         except CheckpointCorrupt:
             continue
         return positions
     return {}
-
-
-def read_manifest(folder: Path, rank: int) -> RankManifest:
-    """Read a rank's manifest from a step's folder. Raises CheckpointCorrupt."""
-    path = manifest_path(folder, rank)
-    try:
-        return RankManifest(**json.loads(path.read_text(encoding="utf-8")))
-    except FileNotFoundError:
-        raise CheckpointCorrupt(f"rank {rank} had not finished writing a full state") from None
-    except (OSError, ValueError, TypeError) as error:
-        raise CheckpointCorrupt(f"{path.name} cannot be read") from error
 
 
 def _steps(folder: Path, since: float = 0.0) -> set[int]:
@@ -392,8 +271,3 @@ def _sealed_at(folder: Path) -> float:
         return manifest_path(folder, 0).stat().st_mtime
     except FileNotFoundError:
         return 0.0
-
-
-def _sha256(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -6,9 +6,10 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
-from monarch_titan.control.copies import CopyLocation, StateFault
+from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.recovery import Action
+from monarch_titan.control.sources import Sources
 from monarch_titan.control.tasks import cancel
 
 
@@ -97,18 +98,9 @@ class Launch:
     positions: Positions
     """Positions in the shards that the replica may read. The state that it heals with selects among them."""
     lighthouse_attempt: int
-    heals: bool
-    """Whether the replica must copy a peer's state before it trains."""
-    load_step: int | None = None
-    """Step of the checkpoint to load, if any. A healing replica loads none: it may have been deleted by now."""
-    copy: CopyLocation | None = None
-    """Copies of an earlier attempt in host memory, from which the replica continues if they are still usable."""
-    needs_copy: bool = False
-    """Whether the replica has no other state: it neither heals nor loads a checkpoint."""
-    min_copy_step: int = 0
-    """Step of the oldest copy that it may use. A checkpoint is newer than earlier ones."""
-    peers: dict[int, dict[int, str]] = field(default_factory=dict)
-    """Replica -> rank -> address of its state server, for the peers to heal from in order of preference."""
+    sources: Sources = field(default_factory=Sources)
+    secret: str = field(default="", repr=False)
+    """Signs the requests for states between the run's hosts."""
     gone: frozenset[PeerGone] = frozenset()
     """The last attempt of each replica that has ended. The lighthouse may still put it into this replica's quorum."""
 

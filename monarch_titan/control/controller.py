@@ -28,6 +28,7 @@ from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.end_of_run import EndBarrier
 from monarch_titan.control.events import (
     TOO_FEW_REPLICAS,
+    CheckpointSaved,
     CopiesOff,
     CopyKept,
     Event,
@@ -48,6 +49,7 @@ from monarch_titan.control.events import (
     StateAdopted,
     Step,
     TrainerFinished,
+    WriteFailed,
 )
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action, RecoveryPolicy
@@ -189,7 +191,12 @@ class Controller:
             case ReplicaStarted(attempt=attempt) if attempt != self._records[message.replica].attempt.number:
                 return
             case CopiesOff():
-                self._records[message.replica].copies.location = None
+                copies = self._records[message.replica].copies
+                copies.location, copies.lack = None, "copies are off"
+            case CheckpointSaved() | WriteFailed(replica=int()):
+                assert message.replica is not None
+                self._records[message.replica].attempt.saving.discard(message.step)
+                self._changes.notify()  # it may leave now
             case SpareReady():
                 self._spares.note_ready(message.spare)
         self._log(message)
@@ -273,7 +280,7 @@ class Controller:
             if not record.wanted or action is Action.START:
                 await self._launcher.release_hosts(record)
             if not record.wanted or record.lost:
-                record.copies.location = None
+                record.copies.forget("it had left the run")
                 self._free_copies(record.replica_id)
             await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
             if self._released:
@@ -357,7 +364,8 @@ class Controller:
 
     def _record_departure(self, record: ReplicaRecord) -> Action:
         """Record that a replica left, because the run scaled down or it moves to other hosts."""
-        attempt, record.copies.location = record.attempt, None
+        attempt = record.attempt
+        record.copies.forget("it has left its hosts")
         self._end_attempt(record)
         self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
         return Action.START
@@ -377,7 +385,7 @@ class Controller:
         harmless = fault is StateFault.DIVERGED and self._restart.single
         record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=record.hosts is None)
         if action is not Action.RESPAWN:
-            record.copies.location = None  # its hosts are released, and may be faulty
+            record.copies.forget("its hosts are replaced")  # they may be faulty
         self._restart.note_failure(fault, host_lost=record.hosts is None, ending=self._barrier.early)
         if stateless := self._restart.needed and (self._failing is not None or not self._restart.possible):
             action = Action.GIVE_UP

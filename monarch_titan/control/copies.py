@@ -8,10 +8,10 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 SLOTS = 2
-"""Copies per rank and host. One stays complete while the other is written."""
+"""Snapshots per rank and host. One stays complete while the other is written."""
 
 MEMORY_SHARE = 0.5
-"""Maximum share of a host's free memory for copies. Healing and checkpoints need the rest."""
+"""Maximum share of a host's free memory for snapshots."""
 
 TIME_SHARE = 0.007
 """Share of the training time that the automatic interval spends on copies. It leaves a margin below 1%."""
@@ -44,11 +44,10 @@ def automatic_interval(copy_seconds: float, step_seconds: float) -> int:
 
 
 class StoreAddress(NamedTuple):
-    """The address of a host's store of copies, and the secret that it requires."""
+    """The address of a host's store."""
 
     host: str
     port: int
-    secret: str
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -72,6 +71,8 @@ class CopyRecord:
     """The copies from which a replica may restart."""
 
     location: CopyLocation | None = None
+    lack: str = "it has none"
+    """The reason why there is no location."""
     step: int = 0
     """Step of the newest copy."""
     outer_step: int = 0
@@ -94,6 +95,14 @@ class CopyRecord:
     def note_failure(self, step: int, *, unusable: bool, host_lost: bool) -> None:
         """Record a failure, and forget the copies if they are incomplete or cannot be trusted any more."""
         self.failures, self.failed_at = self.failures + 1, step
-        incomplete = host_lost and self.location is not None and not self.location.copies
-        if incomplete or unusable or self.failures > RESTORES:
-            self.location = None
+        if unusable:
+            self.forget("the failure may lie in its state")
+        elif host_lost and self.location is not None and not self.location.copies:
+            self.forget("its host was lost")
+        elif self.failures > RESTORES:
+            self.forget(f"{RESTORES} restarts from it have not got further")
+
+    def forget(self, reason: str) -> None:
+        """Use the copies no more. The reason is shown if the replica needs a worse source."""
+        if self.location is not None:
+            self.location, self.lack = None, reason

@@ -657,12 +657,19 @@ class OuterStepCommitted(Report):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CopyKept(Report):
-    """Rank 0 has a copy of this step in host memory, and all ranks have this copy or the one before."""
+    """Rank 0 has a copy of this step in host memory, and all ranks have this copy or an earlier one."""
 
     step: int
     location: CopyLocation | None
     outer_step: int = 0
     lineage: str = ""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SaveStarted(Report):
+    """The replica has begun to write a checkpoint. ``CheckpointSaved`` or ``WriteFailed`` follows."""
+
+    step: int
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

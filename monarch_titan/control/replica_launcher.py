@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Sequence
 
 from monarch_titan.control.contracts import (
@@ -21,7 +22,8 @@ from monarch_titan.control.contracts import (
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action
-from monarch_titan.control.replica_record import Origin, ReplicaRecord
+from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Sources
 from monarch_titan.control.spares import Launched, Spares
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.control.timeouts import QUEUE_SECONDS
@@ -45,6 +47,7 @@ class ReplicaLauncher:
     ) -> None:
         self._cluster, self._hosts, self._spares, self._lighthouse = cluster, hosts, spares, lighthouse
         self._records, self._ledger, self._changes = records, ledger, changes
+        self._secret = secrets.token_hex(32)
         self.over = False
         """Whether the run has finished and needs no more hosts."""
 
@@ -129,19 +132,15 @@ class ReplicaLauncher:
         """Describe a launch, once it is known where its state comes from: see ``control.restart``."""
         await self._changes.until(lambda: any(each.has_state for each in self._records))
         attempt = record.attempt
-        attempt.launched, origin = True, attempt.origin or Origin()
+        attempt.launched = True
         return Launch(
             replica=record.replica_id,
             attempt=attempt.number,
             action=action,
             positions=self._ledger.for_launch(record.replica_id, self._running()),
             lighthouse_attempt=self._lighthouse.attempt,
-            heals=attempt.origin is None,
-            load_step=None if origin.from_copy else origin.step or None,
-            copy=record.copies.location,
-            needs_copy=origin.from_copy,
-            min_copy_step=origin.step,
-            peers=self._peers_of(record),
+            sources=self._sources_of(record),
+            secret=self._secret,
             gone=self._gone(),
         )
 
@@ -149,12 +148,23 @@ class ReplicaLauncher:
         restarted = (record for record in self._records if record.attempt.number)
         return frozenset(PeerGone(record.replica_id, record.attempt.number - 1) for record in restarted)
 
-    def _peers_of(self, record: ReplicaRecord) -> dict[int, dict[int, str]]:
-        """Return the addresses of the next replicas by number, so that simultaneous restarts use different peers."""
+    def _sources_of(self, record: ReplicaRecord) -> Sources:
+        origin, location = record.attempt.origin, record.copies.location
+        own = [] if location is None else [OwnCopy(location=location, min_step=origin.step if origin else 0)]
+        missing = {} if own or not record.attempt.number else {OwnCopy.name: record.copies.lack}
+        if origin is not None:
+            return Sources((*own, *(() if origin.from_copy else (Saved(origin.step),))), missing)
+        # The next replicas by number come first, so that simultaneous restarts use different peers.
         others = [*self._records[record.replica_id + 1 :], *self._records[: record.replica_id]]
-        serving = [peer for peer in others if peer.healthy and len(peer.attempt.addresses) == peer.ranks]
-        serving.sort(key=lambda peer: not peer.attempt.has_state)
-        return {peer.replica_id: dict(peer.attempt.addresses) for peer in serving[:MAX_PEERS]}
+        peers = sorted((peer for peer in others if peer.healthy), key=lambda peer: not peer.attempt.has_state)
+        copies = [
+            PeerCopy(replica=peer.replica_id, location=peer.copies.location, restart_step=_restart_step(peer))
+            for peer in peers
+            if peer.copies.location is not None
+        ]
+        serving = [peer for peer in peers if len(peer.attempt.addresses) == peer.ranks][:MAX_PEERS]
+        running = Peers(addresses={peer.replica_id: dict(peer.attempt.addresses) for peer in serving})
+        return Sources((*own, *copies[:MAX_PEERS], running, NextQuorum()), missing)
 
     def missed_orders(self, launch: Launch) -> list[Order]:
         """Return the orders that a replica missed while its processes were starting."""
@@ -169,6 +179,12 @@ class ReplicaLauncher:
     def _running(self) -> set[int]:
         """Return the replicas whose exit and data positions will be broadcast to their peers."""
         return {each.replica_id for each in self._records if each.replica is not None and each.attempt.has_state}
+
+
+def _restart_step(peer: ReplicaRecord) -> int | None:
+    """Return the step of a peer's newest copy, if the whole run is about to continue from that copy."""
+    restarts = peer.attempt.origin is not None and peer.attempt.origin.from_copy and not peer.attempt.addresses
+    return peer.copies.step if restarts else None
 
 
 async def _abort_launch(starting: asyncio.Future[Replica]) -> None:

@@ -12,6 +12,7 @@ from monarch_titan.control.events import (
     QuorumFormed,
     QuorumRequested,
     Report,
+    SaveStarted,
     StateAdopted,
     StateServed,
     TrainerFinished,
@@ -58,6 +59,8 @@ class Attempt:
     """Ranks that left a quorum with a state that peers can heal from."""
     addresses: dict[int, str] = field(default_factory=dict)
     """Rank -> address of its state server."""
+    saving: set[int] = field(default_factory=set)
+    """Steps of the checkpoints that it is writing in the background."""
     finished: dict[int, TrainerFinished] = field(default_factory=dict)
     """Ranks that have trained all steps and are held."""
 
@@ -104,7 +107,7 @@ class ReplicaRecord:
     committed: set[int] = field(default_factory=set)
     """Ranks that have taken an outer step since this was last cleared."""
     stepped_since_commit: bool = False
-    """Whether it has continued since its last outer step, which implies that any checkpoint due there was saved."""
+    """Whether it has continued since its last outer step, which implies that a checkpoint due there has begun."""
 
     @property
     def has_state(self) -> bool:
@@ -173,6 +176,8 @@ class ReplicaRecord:
                 self.outer_step = report.outer_step
             case CopyKept():
                 self.copies.note_copy(report.location, report.step, report.outer_step, report.lineage)
+            case SaveStarted():
+                attempt.saving.add(report.step)
             case TrainerFinished():
                 attempt.has_state = True
                 attempt.finished[report.rank] = report

@@ -167,7 +167,7 @@ class Restart:
             if not (self.single or origin.from_copy):  # or all failures of a long replay would count as consecutive
                 record.furthest = min(record.furthest, step)
             if record not in chosen or not origin.from_copy:
-                record.copies.location = None  # it may belong to outer steps that are now repeated
+                record.copies.forget("it is not part of the newest state")  # its outer steps may now be repeated
         for record in chosen:
             record.attempt.begin_with(origin)
         replicas = [record.replica_id for record in chosen]

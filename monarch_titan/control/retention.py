@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from monarch_titan.control.checkpoints import STEP, CheckpointCorrupt, manifest_path, read_manifest
+from monarch_titan.control.checkpoint_files import STEP, CheckpointCorrupt, manifest_path, read_manifest
 
 KEEP = "KEEP"
 """A file that exempts its step's folder."""

@@ -177,10 +177,22 @@ PEER_STATUS_SECONDS = 3.0
 """Timeout for a peer to tell a returning replica its step. A peer that misses it is not asked again."""
 
 COPY_CONNECT_SECONDS = 2.0
-"""Timeout for connecting to another host's copies in memory. A restarted rank then asks the next host."""
+"""Timeout for connecting to another host's store. A restarted rank then asks the next host."""
 
 COPY_SILENCE_SECONDS = 30.0
-"""Silence after which the transfer of a copy in host memory fails."""
+"""Silence after which the transfer of a replica's own copy fails. Healing has ``process_group_timeout_ms``."""
+
+RDMA_PROBE_SECONDS = 30.0
+"""Time for a rank's first RDMA buffer, which needs an answer of the controller. After it, the rank uses TCP."""
+
+RDMA_PIECE_SECONDS = 10.0
+"""Time for reading 64 MiB of a snapshot over RDMA. After it, the transfer starts again over TCP."""
+
+SHARE_SILENCE_SECONDS = 20.0
+"""Silence of a saving peer, after which a replica writes that peer's share of a checkpoint itself."""
+
+FAILING_SAVE_SECONDS = 5.0
+"""Time that a rank with an error waits for a checkpoint that it is writing in the background."""
 
 COPY_HOLD_SECONDS = 120.0
 """Time that a job keeps its other hosts after the loss of one, so that new hosts can fetch the copies in their memory.

@@ -258,6 +258,15 @@ class Monarch(metaclass=OldNames):
     """Network for states and exchanges between the hosts of a cluster: an interface such as ``ib0``, or a subnet such
     as ``10.1.0.0/16``. Default: the fastest network that connects all hosts."""
 
+    state_transport: Literal["auto", "tcp", "rdma"] = "auto"
+    """Way of a peer's state to a healing replica. ``auto``: shared memory on one host, RDMA if both hosts have a NIC
+    that Monarch supports, and else TCP. Without such a NIC, ``rdma`` uses Monarch's slow fallback."""
+
+    save_inner_optimizer: Literal["each", "once", "auto"] = "each"
+    """Save the inner optimizer's state for ``each`` replica, or only ``once``, as healing shares it. With 4 replicas,
+    that takes 16 bytes per parameter instead of 40, but a continued run differs slightly from an uninterrupted one.
+    ``auto``, as in the GPU recipes: ``once`` for a new run, while a run that exists keeps its way."""
+
     controller_timeout_seconds: int = 600
     """Time for which replicas on a cluster keep training while they cannot reach the controller. After that, they save
     a checkpoint and stop."""

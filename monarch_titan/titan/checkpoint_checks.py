@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan import titan, versions
-from monarch_titan.control.checkpoints import read_options, write_options
+from monarch_titan.control.checkpoint_files import read_options, write_options
 from monarch_titan.control.files import write_atomically
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.control.checkpoints import MODELS, saved_step
+from monarch_titan.control.checkpoint_files import MODELS
+from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan.port import Facts

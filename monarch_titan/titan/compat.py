@@ -11,14 +11,12 @@ import time
 import types
 from collections.abc import Generator
 from datetime import timedelta
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
 
 if TYPE_CHECKING:
     import torch
-    from torchtitan.components.checkpointer import CheckpointManager
 
 
 class _CpuDevice(types.ModuleType):
@@ -127,12 +125,14 @@ def owner(config: type) -> Any:
     return config._owner  # type: ignore[attr-defined]
 
 
-def save_full_state(checkpoints: CheckpointManager, folder: Path) -> None:
-    """Write the whole training state synchronously, regardless of the options."""
-    from torchtitan.components.checkpointer.dcp import AsyncMode
+def full_state(checkpoints: Any) -> dict[str, Any]:
+    """Return the state of a full checkpoint: the model's tensors at the top level, and the other stateful objects."""
+    return checkpoints._flattened_model_states_sd()
 
-    state = checkpoints._flattened_model_states_sd()
-    checkpoints.dcp_save(state, str(folder), AsyncMode.DISABLED, enable_garbage_collection=True)
+
+def save_model(checkpoints: Any, step: int) -> None:
+    """Write the model alone to the checkpointer's folder, as TorchTitan does at the last step."""
+    checkpoints._save_last_step(step)
 
 
 def start_structured_log(config: Any) -> None:

@@ -29,7 +29,8 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan import titan, upstream, versions
-from monarch_titan.control.checkpoints import PARTIAL, read_options, saved_step
+from monarch_titan.control.checkpoint_files import PARTIAL, read_options
+from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.hub import INDEX

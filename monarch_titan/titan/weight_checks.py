@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.control.checkpoints import read_options, saved_step
+from monarch_titan.control.checkpoint_files import read_options
+from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan.checkpoint_checks import recorded
 from monarch_titan.titan.checkpoint_reader import Reader, written_by

@@ -1,1 +1,1 @@
-"""The trainer of one rank: quorum, outer steps, healing, data positions, checkpoints and callbacks."""
+"""The trainer of one rank: its roles, data positions and callbacks, with ``sync``, ``state`` and ``checkpoints``."""

@@ -6,18 +6,21 @@ None of it exists under plain torchrun.
 from __future__ import annotations
 
 import asyncio
+import contextvars
+import hmac
 import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow
-from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.sources import Sources
 from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.training.progress import Progress
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_name
@@ -39,18 +42,11 @@ class ReplicaContext:
     dump_folder: str
     """The replica's output folder."""
     report: Callable[[Event | Report], None]
-    load_step: int | None = None
-    """Step of the checkpoint to continue from, if any."""
-    heals: bool = False
-    """Whether the replica loads a peer's state before it trains."""
-    peers: dict[int, str] = field(default_factory=dict)
-    """Replica -> address of this rank's counterpart, for a few peers that were running at the launch."""
-    copy: CopyLocation | None = None
-    """Copies of an earlier attempt in host memory, from which the replica continues if they are still usable."""
-    needs_copy: bool = False
-    """Whether the replica has no other state: it neither heals nor loads a checkpoint."""
-    min_copy_step: int = 0
-    """Step of the oldest copy that it may use."""
+    sources: Sources = field(default_factory=Sources)
+    secret: str = field(default="", repr=False)
+    """Signs the requests for states between the run's hosts."""
+    actor: contextvars.Context | None = None
+    """The context variables of the rank's Monarch actor, which RDMA needs."""
     positions: KnownPositions = field(default_factory=KnownPositions)
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
     load_shard: Callable[[int], Any] | None = None
@@ -82,12 +78,8 @@ class ReplicaContext:
             replica=launch.replica,
             attempt=launch.attempt,
             rank=rank,
-            load_step=launch.load_step,
-            heals=launch.heals,
-            copy=launch.copy,
-            needs_copy=launch.needs_copy,
-            min_copy_step=launch.min_copy_step,
-            peers={peer: addresses[rank] for peer, addresses in launch.peers.items()},
+            sources=launch.sources,
+            secret=launch.secret,
             **fields,
         )
 
@@ -107,6 +99,15 @@ class ReplicaContext:
                 await asyncio.wrap_future(joined)
             case Leave():
                 self.commands.put(None)
+
+    def folder_of(self, replica: int, folder: Path) -> Path:
+        """Return the counterpart of one of this replica's folders in a peer's output."""
+        own = Path(self.dump_folder)
+        return own.with_name(f"replica_{replica}") / folder.relative_to(own)
+
+    def signed(self, occasion: str) -> str:
+        """Return a name for an occasion that is the same in all replicas, and another after each start of the run."""
+        return hmac.digest(self.secret.encode(), occasion.encode(), "sha256").hex()[:16]
 
     def ids(self) -> dict[str, int]:
         """Return the fields that identify the sender of a Report."""

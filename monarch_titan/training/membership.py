@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch.distributed import ReduceOp
 
-from monarch_titan import titan
+from monarch_titan import titan, upstream
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState, ShardOpened
 from monarch_titan.errors import ConfigError
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
@@ -18,6 +18,7 @@ from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
 from monarch_titan.training.finite_data import TOO_LITTLE_DATA, FiniteData
 from monarch_titan.training.state import healing
+from monarch_titan.training.state.host_memory import return_free_memory
 from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.sync.diloco import OuterSync, SyncResult
 from monarch_titan.training.sync.global_request import GlobalRequest
@@ -86,7 +87,14 @@ class Membership:
                 float8,
             )
             self.rejoin = Rejoin(self, self.sync)
-            self.sync.on_step, manager.server.source.at_end = self.rejoin.follow, self._at_end
+            self.sync.on_step, manager.server.board.at_end = self.rejoin.follow, self._at_end
+            self.sync.make_room = self._free_gradients
+
+    def _free_gradients(self) -> None:
+        """On a CPU, free the gradients unless a user's code may read them. A GPU's CUDA graphs need their addresses."""
+        if upstream.accelerator() is None and not self.trainer.has_user_code:
+            self.trainer.optimizers.zero_grad(set_to_none=True)
+            return_free_memory()
 
     def _take_over(self, shard: int) -> Batches:
         if self.context.rank == 0:
@@ -128,14 +136,14 @@ class Membership:
             healing.advance_schedule(trainer)
 
     def catch_up(self) -> None:
-        """Heal from a peer if this replica has no state: within the peers' window, or else in their next quorum.
+        """Heal in the next quorum if this replica still has no state, or take the outer step that its state is due for.
 
         Gradients averaged every step need no such step: the quorum before the first one heals.
         """
         if self.rejoin is None or not isinstance(self.sync, OuterSync):
             return
         with self.until_peers_finished():
-            if self.manager.must_heal and not self.rejoin.heal():
+            if self.manager.must_heal:
                 self.sync.join()
             elif self.rejoin.following or self.sync.has_local_steps:
                 self.sync.join_if_due()

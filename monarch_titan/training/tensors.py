@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Callable, Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -97,7 +97,7 @@ def digest(tensors: Iterable[torch.Tensor]) -> str:
         shard = local(tensor).contiguous().view(-1)
         if not shard.is_cpu:
             shard = checksums(shard).cpu()
-        sha.update(shard.view(torch.uint8).numpy().tobytes())
+        sha.update(shard.view(torch.uint8).numpy().data)
     return sha.hexdigest()[:16]
 
 
@@ -126,6 +126,28 @@ def checksums(tensor: torch.Tensor) -> torch.Tensor:
         weighted = part * weights
         sums += torch.stack([weighted.sum(), (weighted * weights).sum()])
     return sums
+
+
+def has_finite_norm(tensors: Iterable[torch.Tensor]) -> bool:
+    """Return whether the norm of the local shards is finite, which implies that all of their elements are."""
+    shards = [shard for shard in map(local, tensors) if shard.numel()]
+    return not shards or bool(torch.nn.utils.get_total_norm(shards).isfinite())
+
+
+def from_all_ranks(value: T) -> list[T]:
+    """Return the values of all ranks of the replica. All ranks must call this together."""
+    values = [value] * dist.get_world_size()
+    if len(values) > 1:
+        dist.all_gather_object(values, value)
+    return values
+
+
+def from_rank_0(call: Callable[[], T]) -> T:
+    """Run ``call`` on rank 0 and return its result on all ranks of the replica."""
+    result: list[Any] = [call() if dist.get_rank() == 0 else None]
+    if dist.get_world_size() > 1:
+        dist.broadcast_object_list(result, src=0)
+    return result[0]
 
 
 def on_all_ranks(holds: bool, device: torch.device) -> bool:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import os
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, Self
 
-import torch.distributed as dist
-
-from monarch_titan import titan, upstream
+from monarch_titan import titan
 from monarch_titan.control.copies import CopyLost, StateFault
-from monarch_titan.control.events import DataEnded, RowsLeftOut, TrainerFinished, WriteFailed
+from monarch_titan.control.events import WriteFailed
+from monarch_titan.control.timeouts import FAILING_SAVE_SECONDS
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.titan.port import BuildShard, Hooks
@@ -23,14 +21,9 @@ from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, QuorumShardedConfig, open_shard
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.step_vote import StepVote
-from monarch_titan.training.sync.gradients import StepSuperseded
+from monarch_titan.training.roles import Member, Single, Standalone
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.tensors import on_all_ranks
-
-SHOWN_ROWS = 3
-"""Number of skipped rows per report for which the reason is included."""
 
 
 class MonarchTrainer(titan.Trainer):
@@ -72,15 +65,17 @@ class MonarchTrainer(titan.Trainer):
         self.membership: Membership | None = None
         self.interrupted = False
         """Whether an order or a lack of replicas has ended training before its last step."""
-        self._copies: Copies | None = None
+        self._role = Standalone(self)
         self._facts = facts = titan.facts(config)
         self._stepped, wandb = False, facts.wandb
-        hooks = Hooks(on_meet=self._connect_early, on_loaded=self._join_peers, on_gradients=self._average_gradients)
+        hooks = Hooks(on_meet=self._connect_early, on_loaded=self._take_role, on_gradients=self._after_backward)
         super().__init__(config, hooks)
         if self.context is not None and config.monarch.tracker.replicas:
             self._start_replica_trackers(self.context, wandb=wandb)
-        if isinstance(self.checkpointer, ReplicaCheckpoints):
-            self.checkpointer.trainer = self
+        self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
+        """The checkpointer, unless it is TorchTitan's or a user's."""
+        if self.replica_checkpoints is not None:
+            self.replica_checkpoints.trainer = self
         if facts.validates and config.monarch.shard_validation and self.manager is not None:
             self.validator.dl_config = QuorumShardedConfig(self.validator.dl_config, self.manager)
         if facts.validates and facts.validation_steps == -1:
@@ -99,7 +94,7 @@ class MonarchTrainer(titan.Trainer):
         """
         if self.place is not None:
             self.build_as_replica(self._open_data, ReplicaCheckpoints)
-            if self.place.given and not self.place.wait().heals:
+            if self.place.given and not self.place.wait().sources.heals:
                 self._connect()
 
     def _connect(self) -> ReplicaContext:
@@ -136,33 +131,28 @@ class MonarchTrainer(titan.Trainer):
     def train(self) -> None:
         """Train all steps, then wait for the peers, so that a lagging replica can still heal from this one."""
         self.should_continue_training = self._continues  # type: ignore[method-assign]
-        super().train()
+        try:
+            super().train()
+        except Exception:
+            self._wait_for_checkpoint(FAILING_SAVE_SECONDS)
+            raise
+        self._wait_for_checkpoint()
         self.callbacks.call("on_end")
-        if self.context is None:
-            return
-        self._report_finished(self.context)
-        with self.context.progress.waiting():
-            while (joined := self.context.commands.get()) is not None:
-                try:
-                    if self.manager is not None and self.manager.help_peer_heal():
-                        self._report_finished(self.context)
-                finally:
-                    joined.set_result(None)
+        self._role.finish()
 
-    def _join_peers(self) -> None:
-        """Join the peers, and continue from a copy in host memory or heal if this replica is behind."""
-        if self.context is not None and self.config.monarch.recovery.copy_interval != 0:
-            self._copies = Copies(self, self.context)
-        checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
-        if self.manager is not None and self.context is not None:
-            drawn = checkpoints.resume_data() if checkpoints is not None else 0
-            self.membership = Membership(self, self.manager, self.context, drawn)
-        if checkpoints is not None:
-            checkpoints.join()
-        if self._copies is not None:
-            self._copies.restore()
-        if self.membership is not None:
-            self.membership.catch_up()
+    def _wait_for_checkpoint(self, seconds: float | None = None) -> None:
+        if self.replica_checkpoints is not None:
+            self.replica_checkpoints.maybe_wait_for_saving(seconds)
+
+    def _take_role(self) -> None:
+        """Choose the role, and get a state from its sources."""
+        if (context := self.context) is not None and self.manager is not None:
+            drawn = 0 if self.replica_checkpoints is None else self.replica_checkpoints.resume_data()
+            self.membership = Membership(self, self.manager, context, drawn)
+            self._role = Member(self, self.membership)
+        elif context is not None:
+            self._role = Single(self, context, SnapshotWriter(context, self.config.monarch))
+        self._role.join()
         self.callbacks.begin()
 
     def should_continue_training(self) -> bool:
@@ -170,29 +160,20 @@ class MonarchTrainer(titan.Trainer):
         return super().should_continue_training() and not self.callbacks.ended
 
     def _continues(self) -> bool:
-        """Call the subclass's ``should_continue_training``. An early end applies to all at the next outer step."""
+        """Call the subclass's ``should_continue_training``, and let the role decide."""
         method = type(self).should_continue_training
-        continues = method(self)
-        if self.membership is not None and self.membership.rejoin is not None and self.step < self._facts.steps:
-            self.membership.rejoin.between_steps()
-        if self.membership is None and method is not MonarchTrainer.should_continue_training:
-            continues = on_all_ranks(continues, self.device)  # ranks may disagree, for example about the time
-        if continues and self._stepped and self._copies is not None:
-            self._copies.between_steps()
-        if continues or self.step >= self._facts.steps:
-            return continues
-        if self.membership is not None:
-            self.callbacks.request(ends=True)
-            return True
-        self._facts.steps = self.step
-        if self.checkpointer is not None:
-            self.checkpointer.save(self.step, last_step=True)
-        return False
+        wanted, overridden = method(self), method is not MonarchTrainer.should_continue_training
+        continues = self._role.continues(
+            wanted, steps_remain=self.step < self._facts.steps, ranks_may_differ=overridden
+        )
+        if continues and self._stepped:
+            self._role.between_steps()
+        return continues
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
-        if isinstance(self.checkpointer, ReplicaCheckpoints):
-            data_iterable = self.checkpointer.preserving_random_state(data_iterable)
+        if self.replica_checkpoints is not None:
+            data_iterable = self.replica_checkpoints.preserving_random_state(data_iterable)
         if not self._facts.data.infinite and (self.manager is None or self.config.monarch.shards == 1):
             data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
@@ -200,73 +181,31 @@ class MonarchTrainer(titan.Trainer):
 
     def train_step(self, data_iterator: Any) -> None:
         """Take one inner step, and the outer step if it completes a window."""
-        with self.context.progress.step() if self.context is not None else contextlib.nullcontext():
-            try:
-                if self.membership is None:
-                    super().train_step(data_iterator)
-                    self._save_alone_if_requested()
-                else:
-                    self._member_step(self.membership)
-            except self.DataExhausted:
-                if self.step == 1:
-                    raise
-                self._end_before_this_step()
-            self._report_skipped_rows()
+        self._role.step(super().train_step, data_iterator)
         self.callbacks.step()
         if not self._stepped:
             self._stepped = True
             # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
             self.use_training_timeouts()
 
-    @functools.cached_property
-    def _save_vote(self) -> StepVote:
-        return StepVote(upstream.replica_store(), dist.get_rank())
+    def _after_backward(self) -> None:
+        # A subclass's step may change the parameters before this point.
+        self._role.after_backward(update_is_next=type(self).train_step is MonarchTrainer.train_step)
+
+    @property
+    def has_user_code(self) -> bool:
+        """Whether a subclass, a callback or a validator of the user's may read or change the state after a step."""
+        validator = self._facts.validates and not type(self.validator).__module__.startswith("torchtitan.")
+        return type(self) is not MonarchTrainer or bool(self.config.monarch.callbacks) or validator
 
     def must_save_now(self) -> bool:
         """Return whether a checkpoint is requested after this step. All ranks call this and get the same answer."""
-        return self.context is not None and self._facts.checkpoints and self._save_vote.decide(self.context.save_now)
-
-    def _save_alone_if_requested(self) -> None:
-        """Without fault tolerance, mark this step for a requested checkpoint, or as the last one."""
-        if self.context is None or not self.must_save_now():
-            return
-        self.context.save_now = False
-        if not on_all_ranks(not self.context.end_requested, self.device):
-            self.end_here(interrupted=True)
-        elif isinstance(self.checkpointer, ReplicaCheckpoints):
-            self.checkpointer.requested_step = self.step
+        return self._role.must_save_now()
 
     def end_here(self, *, interrupted: bool) -> None:
         """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
         self.interrupted |= interrupted and self.step < self._facts.steps
         self._facts.steps = self.step
-
-    def _member_step(self, membership: Membership) -> None:
-        with membership.until_peers_finished():
-            trained = False
-            while not trained:
-                membership.begin_step()
-                with contextlib.suppress(StepSuperseded):
-                    if membership.finite_data is None:
-                        super().train_step(membership.batches)
-                    else:
-                        membership.finite_data.step(super().train_step)
-                    trained = True
-            self._wait_for_copy()
-            membership.end_step()
-
-    def _wait_for_copy(self) -> None:
-        """Wait until the state may change, in a step that may have had no optimizer step."""
-        if self._copies is not None:
-            self._copies.wait()
-
-    def _average_gradients(self) -> None:
-        """Average the gradients with the peers, if the method does so at every step, and finish a running copy."""
-        if self.membership is not None:
-            self.membership.end_backward()
-        # A subclass's step may change the parameters before this point.
-        if self._copies is not None and type(self).train_step is MonarchTrainer.train_step:
-            self._copies.before_update()
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the run's events and trackers.
@@ -275,36 +214,6 @@ class MonarchTrainer(titan.Trainer):
         The trackers show the mean over replicas.
         """
         self.metrics_processor.logger.log(values, self.step)
-
-    def _end_before_this_step(self) -> None:
-        """Make the previous step the last one, because the data ran out during this step."""
-        self._wait_for_copy()
-        self.step -= 1
-        self._facts.steps = self.step
-        if self.membership is not None:
-            self.membership.sync.sync_remaining_fragments()
-
-    def _report_skipped_rows(self, at_end: bool = False) -> None:
-        """Report unusable rows of the data to the controller."""
-        if (context := self.context) is None:
-            return
-        for texts in context.texts:
-            if not (at_end or texts.left_out.should_report()):
-                continue
-            rows, more = texts.left_out.take()
-            if rows:
-                why = [texts.why(row) for row in rows[:SHOWN_ROWS]]
-                context.report(RowsLeftOut(replica=context.replica, rows=rows, more=more, why=why))
-
-    def _report_finished(self, context: ReplicaContext) -> None:
-        self._report_skipped_rows(at_end=True)
-        outer_step, state = 0, ""
-        if self.membership is not None:
-            outer_step, state = self.membership.manager.current_step(), self.membership.sync.digest()
-            if context.rank == 0 and all(self.membership.seen.ended):
-                context.report(DataEnded(replica=context.replica, step=self.step))
-        end = {"step": self.step, "outer_step": outer_step, "state": state, "interrupted": self.interrupted}
-        context.report(TrainerFinished(**context.ids(), **end))
 
     def state_fault(self, error: BaseException) -> StateFault | None:
         """Return the fault of the state that an error of ``train`` shows, if any."""

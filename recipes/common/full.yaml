@@ -3,7 +3,9 @@
 checkpoint:
   enable: true  # the same command continues from the newest one
   interval: 500
-  keep_latest_k: 2  # per replica; a checkpoint takes at least 20 bytes per parameter
+  keep_latest_k: 2
+monarch:
+  save_inner_optimizer: auto  # once for all replicas, so a checkpoint takes 16 bytes per parameter
 fault_tolerance:
   process_group_timeout_ms: 600000  # a healing rank reads up to 20 bytes per parameter of its shard from a peer
 comm:

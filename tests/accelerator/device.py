@@ -109,6 +109,22 @@ def empty_cache() -> None:
     return
 
 
+pinned: dict[int, int] = {}
+"""Address -> size of the host memory that is registered for direct copies."""
+
+
+def cudart() -> SimpleNamespace:
+    """The calls of the runtime that pin host memory. As on a GPU, no page can be registered twice."""
+
+    def register(address: int, size: int, flags: int) -> int:
+        if any(start < address + size and address < start + length for start, length in pinned.items()):
+            return 712
+        pinned[address] = size
+        return 0
+
+    return SimpleNamespace(cudaHostRegister=register, cudaHostUnregister=lambda address: pinned.pop(address) and 0)
+
+
 # TorchFT -------------------------------------------------------------------------------------------------------------
 
 

@@ -20,6 +20,7 @@ BENCHES = [
     "network",
     "healing",
     "copies",
+    "state",
     "control_plane",
     "growth",
     "compare",

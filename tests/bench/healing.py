@@ -13,6 +13,7 @@ import socket
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import AbstractContextManager
 from datetime import timedelta
@@ -24,7 +25,11 @@ from torch.distributed import TCPStore
 from torchft.checkpointing import HTTPTransport
 from torchft.checkpointing.pg_transport import PGTransport
 
-from monarch_titan.training.state_transport import StateServer
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.state.server import StateServer
+from monarch_titan.training.state.store import Store
+from monarch_titan.training.state.writer import SnapshotWriter
 from tests.bench.common import Tables, spread
 from tests.integration.network import INTERFACE, address, far_apart, network
 
@@ -46,14 +51,23 @@ def state(value: float) -> dict[str, torch.Tensor]:
     return matrices | {f"vector {index}": torch.full((64,), value) for index in range(TENSORS)}
 
 
-def work(rank: int, turns: int) -> None:
+def state_server(rank: int, folder: str) -> StateServer:
+    """Return the server of a rank with a store of its own. As in a run with copies, its slots outlive a transfer."""
+    os.environ["XDG_RUNTIME_DIR"] = folder
+    Store(folder, shared=False)
+    place = {"lighthouse": "", "lighthouse_attempt": 0, "hostname": address(rank), "dump_folder": ""}
+    context = ReplicaContext(replica=rank, attempt=0, rank=0, report=print, secret="bench", **place)
+    return StateServer(SnapshotWriter(context, Monarch()), address(rank), TIMEOUT)
+
+
+def work(rank: int, turns: int, folder: str) -> None:
     """The giver is rank 0, the taker rank 1, which prints its seconds."""
     store = TCPStore(address(0), PORT, 2, rank == 0, TIMEOUT)
     group = torchft.ProcessGroupGloo(TIMEOUT)
     group.configure(f"{address(0)}:{PORT}/bench", "bench", rank, 2)
     own = state(float(1 - rank))
     transports: dict[str, Any] = {
-        OURS: StateServer(address(rank), TIMEOUT),
+        OURS: state_server(rank, folder),
         "TorchFT's HTTPTransport": HTTPTransport(TIMEOUT, num_chunks=0),
         "the same in 4 chunks": HTTPTransport(TIMEOUT, num_chunks=4),
         "TorchFT's PGTransport, in place": PGTransport(group, TIMEOUT, torch.device("cpu"), lambda: own),
@@ -66,8 +80,10 @@ def work(rank: int, turns: int) -> None:
                 store.set(key, transport.metadata().replace(socket.gethostname(), address(0)))
             where = store.get(key).decode()
             copies = isinstance(transport, StateServer)  # only the transfer is compared
+            if copies:
+                transport.quorum_id = turn
             if rank == 0 and copies:
-                transport.send_checkpoint([1], turn, own, TIMEOUT)
+                transport.send_checkpoint([1], turn, {"user": own, "torchft": {}}, TIMEOUT)
             group.barrier().wait()
             begin = time.perf_counter()
             if rank == 0 and not copies:
@@ -75,8 +91,10 @@ def work(rank: int, turns: int) -> None:
             elif rank != 0:
                 taken = transport.recv_checkpoint(0, where, turn, TIMEOUT)
                 found[name].append(time.perf_counter() - begin)
-                assert all(float(tensor[-1]) == 1.0 for tensor in taken.values()), name
+                assert all(float(tensor[-1]) == 1.0 for tensor in map(taken.get("user", taken).get, own)), name
                 del taken
+                if copies:
+                    transport.receiving().close()
                 for tensor in own.values():
                     tensor.zero_()
             group.barrier().wait()
@@ -105,7 +123,8 @@ def measure(line: AbstractContextManager[list[str]], turns: int) -> dict[str, li
 
 def main() -> None:
     if len(sys.argv) == 3:
-        return work(int(sys.argv[1]), int(sys.argv[2]))
+        with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # socket paths must be short
+            return work(int(sys.argv[1]), int(sys.argv[2]), folder)
     if os.geteuid() != 0:
         sys.exit("tests.bench.healing: namespaces and token buckets are root's to make.")
     size = 4 * TENSORS * (NUMEL + 64)

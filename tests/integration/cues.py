@@ -56,6 +56,8 @@ class Cues(mt.Callback):
         for entry in list(self._entries):
             if entry[:3] == [context.replica, context.attempt, moment] and self.trainer.step >= entry[3]:
                 self._entries.remove(entry)
+                if "die" in entry and self.trainer.checkpointer is not None:  # or timing would decide what is saved
+                    self.trainer.checkpointer.maybe_wait_for_saving()
                 for action in entry[4:]:
                     self._do(*action.split())
 

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.distributed.checkpoint import FileSystemWriter
 
 from monarch_titan import upstream
 from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
 from monarch_titan.float8.fsdp import Message
 from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.training.checkpoints import save
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
 from tests.integration.network import INTERFACE
@@ -109,7 +109,7 @@ class FaultyDataLoader(LocalTextDataLoader):
             case "heal":
                 Fragment.load_state_dict = self._failing(Fragment.load_state_dict, 0, how)  # type: ignore[method-assign]
             case "save":
-                FileSystemWriter.write_data = self._failing(FileSystemWriter.write_data, count, how)
+                save._Writer.write_data = self._failing(save._Writer.write_data, count, how)
 
     def _failing(
         self, call: Callable[..., Any], count: int, how: str, counts: Callable[..., bool] = lambda *_: True

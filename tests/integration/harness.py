@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -177,9 +178,16 @@ class TrainingRun:
         return samples(self.output.parent, shard)
 
     def last_models(self) -> list[str]:
-        """Hash of the model that each replica has saved at its end."""
-        models = [sorted(folder.glob("*/__*")) for folder in sorted(self.folder.glob("replica_*/model"))]
-        return [hashlib.sha256(b"".join(part.read_bytes() for part in parts)).hexdigest() for parts in models]
+        """For each replica that has a final model: its hash, with that of the weights in the replica's last checkpoint.
+
+        The final models alone would always be equal, because they are links to the same files.
+        """
+        hashes = []
+        for model in sorted(self.folder.glob("replica_*/model/step-*")):
+            final, saved = load_checkpoint(model), load_checkpoint(model.parents[1] / "checkpoint" / model.name)
+            weights = (each[name].float().numpy().tobytes() for name in sorted(final) for each in (final, saved))
+            hashes.append(hashlib.sha256(b"".join(weights)).hexdigest())
+        return hashes
 
     # What must hold --------------------------------------------------------------------------------------------------
 
@@ -224,6 +232,22 @@ class TrainingRun:
         assert len({steps[-1] for steps in self.committed().values()}) == 1
         self.assert_healed_like_peers(delay)
         assert self.left_over() == []
+
+
+def load_checkpoint(folder: Path) -> dict:
+    """All tensors of a step's folder by their flat names, read with nothing but torch."""
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    stored = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
+    tensors = {
+        name: torch.empty(each.size, dtype=each.properties.dtype)
+        for name, each in stored.items()
+        if hasattr(each, "size")
+    }
+    with warnings.catch_warnings(action="ignore", category=UserWarning):  # about loading in a single process
+        dcp.load(tensors, checkpoint_id=folder, no_dist=True)
+    return tensors
 
 
 def _works_in(entry: Path, folder: Path) -> bool:

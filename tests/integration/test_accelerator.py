@@ -61,6 +61,48 @@ else:
 """
 
 
+SNAPSHOTS = """
+import gc, os, tempfile, torch
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.state import memory
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.store import Label, Store
+from monarch_titan.training.state.writer import SnapshotWriter
+from tests.unit.stores import context_of
+
+with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
+    store, writer = Store(os.environ["XDG_RUNTIME_DIR"], shared=False), SnapshotWriter(context_of(), Monarch())
+    memory.SEGMENT_BYTES, write, delays = 2**14, memory.Memory.write, []
+    state = {"weights": [torch.full((2**11,), float(n), device="sim") for n in range(4)]}
+
+    def slow_write(file, offset, tensor):
+        # The last of the four copies keeps the side stream busy for 2 s.
+        write(file, offset, tensor)
+        torch.sim.busy(2.0 * (tensor.data_ptr() == state["weights"][-1].data_ptr()))
+
+    memory.Memory.write = slow_write
+    writer.before_update()
+    for step, forward in enumerate([3.0, 0.0, 0.0]):
+        written = writer.start(Snapshot(state), Label(step, 0, "", "writer", step % 2))
+        torch.sim.busy(forward)
+        writer.before_update()
+        assert not written.done(), "the host stays ahead, and only the stream waits"
+        delays.append(writer.take_delay())
+        written = written.result(60)
+    assert delays[0] < 0.01 and 1.0 < delays[1] < 3.0, delays
+    assert [written.memory.tensor(block).view(torch.float32)[-1] for block in written.blocks] == [0, 1, 2, 3]
+    assert len(torch.sim.pinned) == 4, "two slots of two segments, each pinned once"
+    for block in written.blocks:
+        start = written.memory.tensor(block).data_ptr()
+        assert any(at <= start and start + block[1] <= at + size for at, size in torch.sim.pinned.items())
+    del written
+    writer.slots.lasting = False
+    writer.slots.release()
+    gc.collect()
+    assert torch.sim.pinned == {}
+"""
+
+
 @pytest.fixture(scope="module")
 def device() -> Generator[dict[str, str]]:
     """What has torch find it, in the environment of a process."""
@@ -142,6 +184,12 @@ def test_all_that_replicas_do_beside_training_works_there(tmp_path: Path, device
     sent = run.events(Step)[-1].float8
     assert all(sent[path]["bytes"] < sent[path]["plain_bytes"] for path in ("all_gather", "reduce_scatter"))
     assert len(models := run.last_models()) == 2 and len(set(models)) == 1
+
+
+def test_snapshot_goes_straight_into_pinned_slots_and_costs_nothing_behind_a_forward_pass(
+    device: dict[str, str],
+) -> None:
+    subprocess.run([sys.executable, "-c", SNAPSHOTS], env={**os.environ, **device}, check=True, timeout=180)
 
 
 def test_state_on_devices_is_restored_from_host_memory(tmp_path: Path, device: dict[str, str]) -> None:

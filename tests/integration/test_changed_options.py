@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import Metrics, ReplicaState, Resumed
+from tests.integration.cues import cues
 from tests.integration.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
@@ -69,9 +70,9 @@ def test_data_that_a_start_has_left_behind_is_not_read_again_after_a_failure(tmp
     alone = (*SHORT, "monarch.num_replicas=1", "checkpoint.interval=5", "dataloader.batch_seconds=0.1")
     with TrainingRun(tmp_path, *alone) as run:
         assert run.finish() == 0, run.terminal()
-    failure = "monarch.faults.schedule=['SIGKILL replica 0 rank 0 at step 22']"
+    failure = cues((0, 0, "step", 22, "die"))
     anew = "checkpoint.exclude_from_loading=[dataloader]"
-    with TrainingRun(tmp_path, *alone, "training.steps=30", anew, failure) as run:
+    with TrainingRun(tmp_path, *alone, "training.steps=30", anew, *failure) as run:
         assert run.finish() == 0, run.terminal()
     first, second, third = run.samples(0)
     assert second[:10] == first[:10], "from its beginning, as was asked for"

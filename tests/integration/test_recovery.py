@@ -13,6 +13,7 @@ from monarch_titan.control.events import (
     ReplicaFailed,
     ReplicasDiffer,
     ReplicaStarted,
+    Restarted,
     Resumed,
     RunFinished,
     Step,
@@ -75,16 +76,17 @@ def test_nan_in_all_replicas_ends_the_run_after_one_failure_of_each(tmp_path):
     assert sorted(failed(run)) == [0, 1] and "not finite" in run.events(RunFinished)[0].reason
 
 
-@pytest.mark.parametrize(("interval", "copies"), [(35, []), (4, [0, 1])])
-def test_all_replicas_fail_and_continue_from_the_newest_state(tmp_path, interval, copies):
-    """With an interval of 35, the copies are of step 1 and the checkpoint of step 20 is newer."""
+@pytest.mark.parametrize(("interval", "source", "step"), [(0, "checkpoint", 20), (35, "copies", 20), (3, "copies", 22)])
+def test_all_replicas_fail_and_continue_from_the_newest_state(tmp_path, interval, source, step):
+    """With an interval of 35, the newest copy is the one from which the checkpoint was written."""
     plan = cues(*((replica, 0, "step", 24, f"say {replica}", f"hear {1 - replica}", "die") for replica in range(2)))
     with TrainingRun(
         tmp_path, *TWO, *plan, f"monarch.recovery.copy_interval={interval}", "checkpoint.interval=10"
     ) as run:
         assert run.finish() == 0, run.terminal()
     assert run.committed() == {0: [1, 2, 3], 1: [1, 2, 3]} and sorted(failed(run)) == [0, 1]
-    assert sorted(event.replica for event in run.events(CopyRestored)) == copies
+    assert [(event.source, event.step) for event in run.events(Restarted)] == [(source, step)]
+    assert sorted(event.replica for event in run.events(CopyRestored)) == [0, 1] * (source == "copies")
     assert all(event.weight == 1 for event in commits(run)), "no replica idles"
     assert run.verdict().sound
 

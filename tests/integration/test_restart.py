@@ -11,6 +11,7 @@ import pytest
 from monarch_titan.control.checkpoints import newest
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted, ReplicaState, Resumed, Step
 from monarch_titan.training.data_position import patience
+from tests.integration.cues import cues
 from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
@@ -139,13 +140,12 @@ def test_run_killed_while_saving_resumes_from_what_was_whole(tmp_path: Path) -> 
 
 
 def test_only_replica_goes_on_from_its_newest_checkpoint(tmp_path: Path) -> None:
-    with TrainingRun(tmp_path, *CHECKPOINTED, "monarch.num_replicas=1", NO_COPIES) as run:
-        run.wait_for(OuterStep, lambda event: event.step == 15)
-        kill(run.started(0).pids[0])
+    dies = cues((0, 0, "step", 16, "die"))
+    with TrainingRun(tmp_path, *CHECKPOINTED, "monarch.num_replicas=1", NO_COPIES, *dies) as run:
         assert run.finish() == 0, run.terminal()
         steps = [event.step for event in run.events(OuterStep)]
         back = next(index for index in range(1, len(steps)) if steps[index] <= steps[index - 1])
-        assert steps[back] in (15, 25), "from step 10, or 20 where the kill came late"
+        assert steps[back] == 15, "from step 10"
         assert steps[-1] == 25
         assert run.left_over() == []
 

@@ -57,7 +57,7 @@ class SimulatedReplica:
         self.states: list[State] = []
         """All that it has had, the present one last."""
         self.step = 0
-        self._part = cluster.parts[launch.replica] if launch.load_step else None
+        self._part = cluster.parts[launch.replica] if launch.sources.load_step else None
         self._begin()
         self.held = self.stopped = self.released = False
         self.died_at: float | None = None
@@ -81,7 +81,7 @@ class SimulatedReplica:
             Shards(self._load(own, rank, begin), self._seen, self._loads(rank), self._positions[rank])
             for rank in self.ranks
         ]
-        if self.launch.heals:
+        if self.launch.sources.heals:
             return
         self.take(part.state if part is not None else State.first(replicas))
         if part is not None:

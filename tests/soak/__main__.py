@@ -23,7 +23,7 @@ import monarch_titan.actors.preload  # noqa: F401 (the CPU device, before anythi
 # isort: split
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import ForkServer
-from monarch_titan.control.events import CopyRestored, Quorum, ReplicaRejoined, Restarted
+from monarch_titan.control.events import Restarted, SourceUsed
 from tests.soak import mutations, process
 from tests.soak.play import Player
 from tests.soak.promises import broken
@@ -69,12 +69,8 @@ class Soak:
         self.faults += story.struck
         for event in story.events:
             match event:
-                case CopyRestored():
-                    self.counts["copies restored"] += 1
-                case ReplicaRejoined(source=int()):
-                    self.counts["healings within a window"] += 1
-                case Quorum(healing=True):
-                    self.counts["healings in a quorum"] += 1
+                case SourceUsed():
+                    self.counts[f"returns from {event.source!r}"] += 1
                 case Restarted():
                     self.counts[f"restarts of all from {event.source}"] += 1
 

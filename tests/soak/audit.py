@@ -40,10 +40,13 @@ class Audit(mt.Callback):
     def _folder(self):
         return Path(self.trainer.context.dump_folder).parent
 
+    @property
+    def quorum(self):
+        return f"{self.trainer.context.lighthouse} {self.trainer.manager.client.group_id}"
+
     def note(self, kind, **values):
         context = self.trainer.context
-        quorum = f"{context.lighthouse} {self.trainer.manager.client.group_id}"
-        line = {"kind": kind, "time": time.time(), "quorum": quorum, **context.ids(), **values}
+        line = {"kind": kind, "time": time.time(), "quorum": self.quorum, **context.ids(), **values}
         with (self._folder / "audit.jsonl").open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")
 

@@ -19,7 +19,7 @@ from monarch_titan.control.contracts import Failure
 from monarch_titan.control.events import Event, ReplicaStarted, Report
 from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import reserved_port
-from monarch_titan.training.copy_store import CopyStore
+from monarch_titan.training.state.store import Store
 from tests.soak import process, rank
 
 KILLED = "killed by the schedule"
@@ -180,7 +180,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        self._store, path = CopyStore(str(self._folder), shared=True), self._folder / "ranks"
+        self._store, path = Store(str(self._folder), shared=True), self._folder / "ranks"
         server = await asyncio.start_unix_server(self._serve, path)
         try:
             yield self

@@ -7,7 +7,7 @@ import os
 from monarch_titan.control.restart import Restart
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.state.rejoin import Rejoin
-from monarch_titan.training.state_transport import StateServer
+from monarch_titan.training.state.server import StateServer
 from monarch_titan.training.trainer import MonarchTrainer
 
 VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
@@ -18,9 +18,9 @@ def _same_step():
     skip, align = Rejoin.skip_to, Membership._skip_to_furthest_peer
 
     def skip_silently(self, step):
-        status = self._source.status()
+        status = self._board.status()
         skip(self, step)
-        self._source.update(step=status and status.step)
+        self._board.update(step=status and status.step)
 
     Rejoin.skip_to = skip_silently
     Membership._skip_to_furthest_peer = lambda self: self.seen.agreed.saves and align(self)

@@ -23,20 +23,22 @@ import torch
 import torchtitan.trainer
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.checkpoints import RankManifest
+from monarch_titan.control.checkpoint_files import RankManifest
 from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import SpareReady
 from monarch_titan.errors import one_line
-from monarch_titan.training import copy_state
 from monarch_titan.training.callbacks import Callbacks
+from monarch_titan.training.checkpoints import files
+from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment, ReplicaContext
-from monarch_titan.training.copy_slots import Snapshot
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.progress import Progress
-from monarch_titan.training.state import peer_status, rejoin
-from monarch_titan.training.state_bytes import StateBytes
+from monarch_titan.training.state import peer_status, rejoin, sources
+from monarch_titan.training.state.contents import Contents
+from monarch_titan.training.state.memory import Memory
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.soak import mutations
@@ -76,6 +78,7 @@ class Rank:
         self._config.dump_folder += f"/spare_{self._spare}"
         self._place, self._positions = Assignment(Progress(self._config.monarch.recovery)), KnownPositions()
         self._context = self._trainer = None
+        self._saving = {}
 
     def _connect(self, channel):
         connection = Client(os.environ[CLUSTER])
@@ -163,19 +166,21 @@ class Rank:
         def at(moment):
             return lambda *_: self._at(moment)
 
-        before(copy_state, "load", at(Moment.RESTORE))
+        before(Contents, "load", at(Moment.RESTORE))
         before(Callbacks, "heal", at(Moment.LOAD))
-        before(StateBytes, "__init__", at(Moment.SERVE))
+        before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
         before(Callbacks, "begin", at(Moment.BACK))
         before(Callbacks, "step", lambda _: self._step())
-        before(Snapshot, "write", at(Moment.COPY))
+        before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))
         before(CommittedBatches, "write", lambda *_: self._audit.offer())
         before(Membership, "report_position", lambda *_: self._commit())
-        before(RankManifest, "write", at(Moment.SAVE))
+        for owner, name in ((files.Shares, "write"), (files.Shares, "get"), (RankManifest, "write")):
+            before(owner, name, at(Moment.SAVE))
+        before(BackgroundSaves, "_prepare", lambda _, step, folder, *__: self._begin_save(step, folder))
         write = RankManifest.write
-        RankManifest.write = lambda manifest, folder: (write(manifest, folder), self._saved(manifest))
+        RankManifest.write = lambda manifest, folder: (write(manifest, folder), self._saved(manifest, folder))
 
     def _step(self):
         time.sleep(STEP_SECONDS)
@@ -191,9 +196,12 @@ class Rank:
             self._audit.commit()
             self._at(Moment.COMMIT)
 
-    def _saved(self, manifest):
+    def _begin_save(self, step, folder):
+        self._saving[folder.name] = {"step": step, "quorum": self._audit.quorum}  # training continues meanwhile
+
+    def _saved(self, manifest, folder):
         self._audit.note(
-            "save", outer_step=manifest.outer_step, parts=manifest.members * manifest.ranks, step=self._trainer.step
+            "save", outer_step=manifest.outer_step, parts=manifest.members * manifest.ranks, **self._saving[folder.name]
         )
 
 
@@ -202,7 +210,7 @@ def main():
     mutations.apply()
     # Windows take a second here, not minutes.
     peer_status.MIN_REMAINING_SECONDS = rejoin.MIN_REMAINING_SECONDS = peer_status.LEAD_SECONDS = 2 * STEP_SECONDS
-    rejoin.NOTICE_SECONDS = (0.0, *rejoin.NOTICE_SECONDS[:3])
+    sources.NOTICE_SECONDS = (0.0, *sources.NOTICE_SECONDS[:3])
     # TorchTitan's rank 0 sleeps for two seconds at the end.
     torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda _: None)
     asyncio.run(Rank().serve())

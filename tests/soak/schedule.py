@@ -23,7 +23,7 @@ class Moment(StrEnum):
     """It has a state again, and has not trained since."""
     STEP = auto()
     COPY = auto()
-    """It has written the tensors of a copy, which is not complete yet."""
+    """It has emptied a slot, and is about to write or receive a snapshot there."""
     QUORUM = auto()
     """It is about to request a quorum."""
     EXCHANGE = auto()
@@ -31,7 +31,7 @@ class Moment(StrEnum):
     COMMIT = auto()
     """It has committed an outer step, and has not reported it yet."""
     SAVE = auto()
-    """It has written its part of a checkpoint, except for the manifest."""
+    """It is about to write its share of a checkpoint, to link a peer's, or to write its manifest."""
 
 
 RETURNING = Moment.START, Moment.RESTORE, Moment.LOAD, Moment.SERVE, Moment.BACK
@@ -99,7 +99,10 @@ class Schedule:
         options = _options(dice)
         finite = dice.random() < 0.2
         documents = dice.randint(30, 60) if finite else 1500
-        return cls(options=options | {"dataloader.infinite": not finite}, documents=documents, faults=(*_faults(dice),))
+        faults = (*_faults(dice),)
+        options["monarch.state_transport"] = dice.choice(["auto", "tcp"])
+        options["monarch.save_inner_optimizer"] = dice.choice(["each", "each", "once"])
+        return cls(options=options | {"dataloader.infinite": not finite}, documents=documents, faults=faults)
 
 
 def _options(dice: random.Random) -> dict[str, object]:
@@ -140,7 +143,7 @@ def _faults(dice: random.Random) -> Iterator[Fault]:
         moment = dice.choice([Moment.STEP] * 4 + [each for each in Moment if each not in RETURNING])
         if kind in (Kind.DIVERGE, Kind.CORRUPT):
             moment = Moment.STEP
-        skip = dice.randint(0, {Moment.STEP: 12, Moment.COPY: 3}.get(moment, 1))
+        skip = dice.randint(0, {Moment.STEP: 12, Moment.COPY: 3, Moment.SAVE: 7}.get(moment, 1))
         yield _fault(dice, kind, moment, skip)
         while dice.random() < 0.65:
             kind = dice.choice([Kind.KILL] * 8 + [Kind.KILL_TWO, Kind.KILL_ALL, Kind.LOSE_HOST])

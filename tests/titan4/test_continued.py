@@ -12,7 +12,8 @@ from torchtitan.components.optim import EMA
 from monarch_titan import titan
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
-from monarch_titan.control.checkpoints import ResumePoint, read_options
+from monarch_titan.control.checkpoint_files import read_options
+from monarch_titan.control.checkpoints import ResumePoint
 from monarch_titan.control.events import Resumed, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_checks import recorded

@@ -10,7 +10,8 @@ from monarch_titan import ConfigError
 from monarch_titan.config.loader import load
 from monarch_titan.config.resume import resume_point
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.checkpoints import ResumePoint, read_options
+from monarch_titan.control.checkpoint_files import read_options
+from monarch_titan.control.checkpoints import ResumePoint
 from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then, recorded
 from tests.unit.test_checkpoints import save
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import errno
+import gc
+import hashlib
 import inspect
 import os
 import pickle
 import random
 import shutil
-from pathlib import Path
+import threading
 from types import SimpleNamespace
 
 import numpy
@@ -17,23 +20,22 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.components.checkpointer import CheckpointManager
 
-from monarch_titan.control.checkpoints import (
-    RankManifest,
-    ResumePoint,
-    is_model,
-    ledger,
-    manifest_path,
-    newest,
-    newest_worth_keeping,
-    positions_path,
-    set_aside,
-    step_folder,
-)
-from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control import tasks
+from monarch_titan.control.checkpoint_files import RankManifest, manifest_path, positions_path, step_folder
+from monarch_titan.control.checkpoints import ResumePoint, is_model, ledger, newest, newest_worth_keeping, set_aside
+from monarch_titan.control.events import CheckpointSaved, WriteFailed
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
+from monarch_titan.training.checkpoints.background import failure_reason
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
-from monarch_titan.training.progress import Progress
+from monarch_titan.training.progress import Phase
+from monarch_titan.training.state.copies import Copies
+from monarch_titan.training.state.memory import Mapping
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.writer import SnapshotWriter
+from tests.unit.stores import context_of, until
 
 
 @pytest.fixture
@@ -267,79 +269,172 @@ def test_random_numbers_go_on_where_they_were():
     assert draw() == drawn
 
 
-@pytest.fixture
-def full_disk(tmp_path, monkeypatch):
-    """A replica's checkpoints whose writer finds the disk full, after it has written a part; and what is reported."""
-    reported = []
-
-    def save(self, curr_step, last_step=False):
-        part = step_folder(tmp_path, curr_step)
-        part.mkdir()
-        (part / "__0_0.distcp").write_bytes(b"half")
-        error = OSError(errno.ENOSPC, "No space left on device")
-        raise CheckpointException("write", {1: (error, None)})
-
-    monkeypatch.setattr(CheckpointManager, "_save", save)
-    monkeypatch.setattr(CheckpointManager, "_should_save", lambda *_: True)
-    monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
-    monkeypatch.setattr(torch.distributed, "all_reduce", lambda *_: None)
-    monkeypatch.setattr(training_checkpoints, "RETRY_SECONDS", 0.0)
-    checkpoints = object.__new__(ReplicaCheckpoints)
-    checkpoints.enable, checkpoints.folder, checkpoints.save_future = True, str(tmp_path), None
-    checkpoints.last_save_model_only = False
-    checkpoints.trainer = SimpleNamespace(
-        membership=None,
-        context=SimpleNamespace(replica=1, report=reported.append, progress=Progress(RecoveryPolicy())),
-        device="cpu",
-        config=SimpleNamespace(monarch=SimpleNamespace(shards=2)),
-        recorded_options={},
-    )
-    yield checkpoints, reported
-    checkpoints.enable = False  # its end would close what was never made
-
-
-def test_training_goes_on_without_a_checkpoint_that_cannot_be_written(tmp_path, full_disk):
-    checkpoints, reported = full_disk
-    assert not checkpoints.save(20)
-    assert [(event.replica, event.step, event.error) for event in reported] == [(1, 20, "No space left on device")]
-    assert list(tmp_path.iterdir()) == [], "what was written of it takes the place of the next"
-
-
-def test_full_disk_is_called_so_whatever_the_writer_says(full_disk, monkeypatch):
-    checkpoints, _ = full_disk
-    odd = CheckpointException("write", {0: (RuntimeError("unexpected pos 704 vs 598"), None)})
-    assert checkpoints._failure_reason(odd) == "unexpected pos 704 vs 598"
+def test_full_disk_is_called_so_whatever_the_writer_says(tmp_path, monkeypatch):
+    odd = CheckpointException("write", {0: (RuntimeError("unexpected pos 704 vs 598\nand more"), None)})
+    assert failure_reason(odd, tmp_path / "step-20") == "unexpected pos 704 vs 598"
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
-    assert checkpoints._failure_reason(odd) == "No space left on device"
+    assert failure_reason(odd, tmp_path / "step-20") == "No space left on device"
 
 
-def test_last_checkpoint_of_a_run_is_tried_until_there_is_room(full_disk, monkeypatch):
-    checkpoints, reported = full_disk
-    write, folder = CheckpointManager._save, step_folder(Path(checkpoints.folder), 20)
-    monkeypatch.setattr(
-        CheckpointManager, "_save", lambda *step: folder.mkdir() if len(reported) == 2 else write(*step)
-    )
-    assert checkpoints.save(20, last_step=True)
-    assert [(event.step, event.again) for event in reported[:2]] == [(20, True)] * 2
+def test_file_with_links_is_verified_once_and_its_damage_counts_for_all(folders, monkeypatch):
+    first, second = (save(folder, 10) / "__0_0.distcp" for folder in folders)
+    second.unlink()
+    second.hardlink_to(first)
+    read, digest = [], hashlib.file_digest
+    monkeypatch.setattr(hashlib, "file_digest", lambda file, name: read.append(file.name) or digest(file, name))
+    assert newest(folders).replicas == [0, 1] and sum(name.endswith("__0_0.distcp") for name in read) == 1
+    first.write_bytes(bytes(first.stat().st_size))
+    assert newest(folders).step == 0
 
 
-def test_last_checkpoint_of_a_run_has_to_be_written(full_disk, monkeypatch):
+# Saves of a real checkpointer
+
+
+class Saving:
+    """A single replica's checkpointer over a linear model. Its disk is full for the next ``failures`` files."""
+
+    def __init__(self, folder, monkeypatch):
+        self.reported, self.failures, self.model = [], 0, torch.nn.Linear(4, 4)
+        write = files._HashingFile.sync
+
+        def sync(file):
+            self.failures -= 1
+            if self.failures >= 0:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            write(file)
+
+        monkeypatch.setattr(files._HashingFile, "sync", sync)
+        monkeypatch.setattr(training_checkpoints, "RETRY_SECONDS", 0.0)
+        self.notes = Notes()
+        config = ReplicaCheckpoints.Config(enable=True, interval=10, last_save_model_only=False, keep_latest_k=2)
+        parts = {"model_parts": [self.model], "optimizers": {}, "lr_schedulers": {}, "dataloader": {}}
+        self.checkpoints = config.build(**parts, states={"user": self.notes}, sd_adapter=None, base_folder=str(folder))
+        context = context_of(1, report=self.reported.append, dump_folder=str(folder))
+        trainer = self.checkpoints.trainer = SimpleNamespace(
+            membership=None,
+            manager=None,
+            recorded_options={},
+            step=0,
+            context=context,
+            has_user_code=False,
+            device=torch.device("cpu"),
+            config=SimpleNamespace(monarch=Monarch()),
+        )
+        contents = SimpleNamespace(is_finite=lambda: True, equal_tensors=dict, full_bytes=lambda *_, **__: 1)
+        contents.capture = lambda: Snapshot({"weight": self.model.weight.detach()})
+        self.writer = SnapshotWriter(context, trainer.config.monarch)
+        self.checkpoints.join(Copies(trainer, context, self.writer, contents), contents)
+
+    def events(self, kind):
+        return [each for each in self.reported if isinstance(each, kind)]
+
+
+class Notes:
+    """A user's state, which changes in place."""
+
+    def __init__(self):
+        self.values = {"counts": torch.zeros(6)[:3], "names": {"a"}, "nested": {"number": 1}}
+
+    def state_dict(self):
+        return self.values
+
+    def load_state_dict(self, state):
+        self.values = state
+
+
+@pytest.fixture
+def saving(tmp_path, monkeypatch, new_store):
+    new_store()
+    own = not torch.distributed.is_initialized()
+    if own:
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    made = Saving(tmp_path, monkeypatch)
+    yield made
+    made.checkpoints.close()
+    if own:
+        torch.distributed.destroy_process_group()
+
+
+def test_checkpoint_has_the_state_of_its_step_however_training_changes_it(saving, tmp_path, monkeypatch):
+    goes_on, remove = threading.Event(), files.Shares.remove_old
+    monkeypatch.setattr(files.Shares, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
+    expected = copy.deepcopy({"user": saving.notes.values, **saving.model.state_dict()})
+    assert saving.checkpoints.save(10)
+    with torch.no_grad():
+        for tensor in (*saving.model.parameters(), saving.notes.values["counts"]):
+            tensor.add_(1)
+    saving.notes.values["names"].add("b")
+    saving.notes.values["nested"]["number"] = 2
+    assert newest([tmp_path / "checkpoint"]).step == 0 and saving.events(CheckpointSaved) == []
+    goes_on.set()
+    saving.checkpoints.maybe_wait_for_saving()
+    assert newest([tmp_path / "checkpoint"]).step == 10 and len(saving.events(CheckpointSaved)) == 1
+    loaded = {"user": saving.notes, **saving.model.state_dict()}
+    torch.distributed.checkpoint.load(loaded, checkpoint_id=tmp_path / "checkpoint/step-10")
+    assert saving.notes.values.pop("names") == expected["user"].pop("names")
+    torch.testing.assert_close(loaded | {"user": saving.notes.values}, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("last", [False, True])
+def test_tensor_subclasses_of_one_shape_keep_their_own_values(saving, tmp_path, last):
+    from torchao.optim.subclass_8bit import OptimState8bit
+
+    def moments(*values):
+        return {str(n): OptimState8bit.zeros((256,)).copy_(torch.full((256,), each)) for n, each in enumerate(values)}
+
+    saving.notes.values = moments(1.0, 2.0)
+    saving.checkpoints.save(10, last_step=last)
+    saving.checkpoints.maybe_wait_for_saving()
+    saving.notes.values = moments(0.0, 0.0)
+    torch.distributed.checkpoint.load({"user": saving.notes}, checkpoint_id=tmp_path / "checkpoint/step-10")
+    assert [float(each.dequantize()[0]) for each in saving.notes.values.values()] == [1.0, 2.0]
+
+
+def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_collector(saving):
+    saving.writer.slots.lasting = False
+    gc.collect()
+    gc.disable()  # as TorchTitan does
+    try:
+        saving.checkpoints.save(10)
+        saving.checkpoints.maybe_wait_for_saving()
+        until(lambda: not any(type(each) is Mapping for each in gc.get_objects()), 20)
+    finally:
+        gc.enable()
+
+
+def test_training_goes_on_without_a_checkpoint_that_cannot_be_written(saving, tmp_path):
+    for step in (10, 20, 30, 40, 50):
+        saving.failures = int(step == 30)
+        saving.checkpoints.save(step)
+        saving.checkpoints.maybe_wait_for_saving()
+        kept = sorted(int(path.name[5:]) for path in (tmp_path / "checkpoint").glob("step-??"))
+        assert kept == {10: [10], 20: [10, 20], 30: [10, 20], 40: [20, 40], 50: [40, 50]}[step]
+    failed = [(event.replica, event.step, event.error) for event in saving.events(WriteFailed)]
+    assert failed == [(1, 30, "No space left on device")] and saving.writer.slots.in_use() == set()
+
+
+def test_last_checkpoint_of_a_run_is_tried_until_there_is_room(saving, tmp_path):
+    saving.failures = 2
+    assert saving.checkpoints.save(20, last_step=True) and newest([tmp_path / "checkpoint"]).step == 20
+    assert [(event.step, event.again) for event in saving.events(WriteFailed)] == [(20, True)] * 2
+
+
+def test_last_checkpoint_of_a_run_has_to_be_written(saving, monkeypatch):
     monkeypatch.setattr(training_checkpoints, "FINAL_SAVE_SECONDS", 0.0)
-    checkpoints, _ = full_disk
+    saving.failures = 1
     with pytest.raises(OSError, match="the last checkpoint could not be written: No space left on device"):
-        checkpoints.save(20, last_step=True)
+        saving.checkpoints.save(20, last_step=True)
 
 
-def test_checkpoint_that_fails_while_training_goes_on_is_reported_when_the_next_is_due(
-    tmp_path, full_disk, monkeypatch
-):
-    def wait(self):
-        raise CheckpointException("write", {0: (RuntimeError("the file was cut short\nand more"), None)})
-
-    checkpoints, reported = full_disk
-    monkeypatch.setattr(CheckpointManager, "_wait_for_saving", wait)
-    checkpoints.save_future, checkpoints._saving_step = object(), 10
-    checkpoints.maybe_wait_for_saving()
-    assert [(event.step, event.error) for event in reported] == [(10, "the file was cut short")]
-    assert checkpoints.save_future is None
+def test_disk_that_takes_no_bytes_counts_as_a_hang(saving, monkeypatch):
+    goes_on, remove = threading.Event(), files.Shares.remove_old
+    monkeypatch.setattr(files.Shares, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
+    saving.checkpoints.save(10)
+    waiting, progress = (
+        tasks.start(saving.checkpoints.maybe_wait_for_saving),
+        saving.checkpoints.trainer.context.progress,
+    )
+    until(lambda: progress.heartbeat().seconds > 3 * background.POLL_SECONDS)
+    assert progress.heartbeat().phase is Phase.PAUSE
+    goes_on.set()
+    waiting.result(60)

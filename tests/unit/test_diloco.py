@@ -628,8 +628,10 @@ def test_state_round_trip_is_exact(outer_steps):
         outer_step(pair, [0.8, 0.6])
     giver, fresh = pair[0].sync.fragments[0], replicas(1, sizes=(3, 2))[0].sync.fragments[0]
     state = giver.state_dict()
+    version = fresh.version
     fresh.load_state_dict(state)
-    torch.testing.assert_close(fresh.state_dict(), state, rtol=0, atol=0)
+    assert fresh.version != version, "or a snapshot would keep the tensors from before"
+    torch.testing.assert_close(fresh.state_dict(), state | {"version": fresh.version}, rtol=0, atol=0)
     assert (fresh.momentum()[0] is None) == (outer_steps == 0)
     assert not fresh.contributes
 

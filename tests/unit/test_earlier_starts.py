@@ -13,7 +13,8 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.checkpoints import RankManifest, ResumePoint, write_options
+from monarch_titan.control.checkpoint_files import RankManifest, write_options
+from monarch_titan.control.checkpoints import ResumePoint
 from monarch_titan.control.retention import retire
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
@@ -37,6 +38,23 @@ def start(run, *options):
     config = load("llama3_debug", f"dump_folder={run}", "checkpoint.enable=true", *options)
     keep_defaults(config)
     return config
+
+
+@pytest.mark.parametrize(
+    ("stored", "given", "used"),
+    [
+        (None, "auto", "once"),
+        ("", "auto", "each"),
+        ("once", "auto", "once"),
+        ("each", "auto", "each"),
+        ("", "once", "once"),
+    ],
+)
+def test_recipes_save_the_inner_optimizer_once_only_in_a_new_run(tmp_path, stored, given, used):
+    if stored is not None:
+        save(tmp_path, 20)
+        (tmp_path / "config.toml").write_text(f'[monarch]\nsave_inner_optimizer = "{stored}"' if stored else "")
+    assert start(tmp_path, f"monarch.save_inner_optimizer={given}").monarch.save_inner_optimizer == used
 
 
 def test_momentum_that_is_set_in_python_is_constant_like_one_in_a_file():

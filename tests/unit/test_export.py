@@ -20,7 +20,8 @@ from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_
 
 from monarch_titan import upstream
 from monarch_titan.cli import main
-from monarch_titan.control.checkpoints import newest_part, step_folder
+from monarch_titan.control.checkpoint_files import step_folder
+from monarch_titan.control.checkpoints import newest_part
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import export
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer

@@ -12,6 +12,7 @@ from monarch_titan.control.events import ReplicaFailed, Scaled, Step
 from monarch_titan.monitor.observers import callback_observer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.training.callbacks import Callback, CallbackFailed
+from monarch_titan.training.roles import Standalone
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -73,9 +74,9 @@ class OwnEnd(MonarchTrainer):
 
 def test_ranks_without_peers_end_together_when_one_has_had_enough(monkeypatch):
     """Each may go by a clock of its own, and would wait for the others for ever."""
-    monkeypatch.setattr("monarch_titan.training.trainer.on_all_ranks", lambda continues, device: False)
+    monkeypatch.setattr("monarch_titan.training.roles.on_all_ranks", lambda continues, device: False)
     trainer = object.__new__(OwnEnd)
-    trainer.membership = trainer.context = None
+    trainer._role, trainer.interrupted = Standalone(trainer), False
     trainer.step, trainer.device, trainer.checkpointer = 3, "cpu", Mock()
     trainer.config = SimpleNamespace(training=SimpleNamespace(steps=9))
     trainer._facts = titan.facts(trainer.config)

@@ -14,7 +14,7 @@ from monarch_titan.titan.trainer import ReplicaServices
 from monarch_titan.training.state import healing
 from monarch_titan.training.tensors import digest
 
-KEYS = ["model", "optimizer", "lr_scheduler", "trainer"]
+KEYS = ["parameters", "model_buffers", "transient_buffers", "optimizer", "lr_scheduler", "trainer"]
 
 
 class Model(torch.nn.Module):
@@ -172,7 +172,7 @@ def test_saving_changes_nothing():
 def test_buffers_load_without_the_parameters():
     peer, healed = FakeTrainer(steps=2), FakeTrainer(seed=7)
     weight = healed.model_parts[1].layer.weight.clone()
-    healed.load(peer.save() | {"model": healing.buffers(peer)})
+    healed.load(peer.save() | {healing.PARAMETERS: {}})
     assert torch.equal(healed.model_parts[1].mean, peer.model_parts[1].mean)
     assert torch.equal(healed.model_parts[1].layer.weight, weight)
 

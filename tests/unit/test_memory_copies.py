@@ -1,11 +1,6 @@
-"""Copies in host memory: the store, the slots, and a rank's decisions."""
+"""Copies in host memory: when a rank writes them, and which one it restores."""
 
-import contextlib
-import os
-import signal
-import subprocess
-import sys
-import tempfile
+import gc
 import threading
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -15,165 +10,77 @@ import torch
 
 from monarch_titan.control import events
 from monarch_titan.control.copies import CopyLost, automatic_interval
+from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.sections import Monarch
-from monarch_titan.training import copy_state
-from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.copy_slots import RankSlots, Snapshot
-from monarch_titan.training.copy_store import CopyStore, Label, request, socket_path
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
-from monarch_titan.training.state import copies
-from monarch_titan.training.state.host_memory import cgroup_headroom
+from monarch_titan.training.state import copies, sources
+from monarch_titan.training.state.memory import Memory
+from monarch_titan.training.state.slots import Written
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.diloco import OuterSync
-from monarch_titan.upstream import LOOPBACK
-
-
-@pytest.fixture
-def new_store():
-    with contextlib.ExitStack() as stack:
-
-        def new(shared=False, free=2**30):
-            folder = stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))  # socket paths must be short
-            return stack.enter_context(contextlib.closing(CopyStore(folder, shared=shared, available=lambda: free)))
-
-        yield new
-
-
-def label(step):
-    return Label(step, 0, "", "writer", step % 2)
-
-
-def write(slots, step, elements=5):
-    slots.write(label(step), Snapshot(torch.full((elements,), step)))
-
-
-def stored(slots, *stores):
-    """Return step -> the values in its copy."""
-    found = slots.find("writer", stores).items()
-    return {each.step: slots.read(each, store).unique().tolist() for each, store in found}
-
-
-def test_state_is_read_back_exactly(new_store):
-    slots = RankSlots(new_store().path, 0, 0)
-    state = [torch.randn(3, 5).T, torch.randn(7).bfloat16(), torch.tensor(2.0), torch.empty(0, 4), torch.ones(3) > 0, 4]
-    slots.write(label(1), Snapshot(state))
-    ((found, store),) = slots.find("writer", []).items()
-    torch.testing.assert_close(slots.read(found, store), state, rtol=0, atol=0)
-    assert slots.find("an earlier run", []) == {}
-
-
-def test_slots_grow_and_keep_the_last_two_copies(new_store):
-    slots = RankSlots(new_store().path, 0, 0)
-    for step in range(1, 5):
-        write(slots, step, 100_000 * step)
-    assert stored(slots) == {3: [3], 4: [4]}
-
-
-KILLED_WRITER = """
-import os, sys
-from monarch_titan.training.copy_store import request
-with request(sys.argv[1], "write", replica=0, rank=0, label=[3, 0, "", "writer", 1], size=100) as (connection, _):
-    os.write(connection.receive_descriptor(), b"x" * 80)
-    os.kill(os.getpid(), 9)
-"""
-
-
-def test_kill_during_a_copy_leaves_the_previous_one(new_store):
-    slots = RankSlots(path := new_store().path, 0, 0)
-    write(slots, 1)
-    write(slots, 2)
-    writer = subprocess.run([sys.executable, "-c", KILLED_WRITER, path], check=False, timeout=120)
-    assert writer.returncode == -signal.SIGKILL and stored(slots) == {2: [2]}
-    with pytest.raises(OSError, match="overwritten"):
-        slots.read(label(1), path)
-    write(slots, 3)
-    assert stored(slots) == {2: [2], 3: [3]}
-
-
-def test_new_host_fetches_the_copy_of_a_lost_host(new_store):
-    stores = [new_store() for _ in range(3)]
-    lost, partner, new = (RankSlots(store.path, 0, 0) for store in stores)
-    first, second = (slots.keep_only([0], LOOPBACK) for slots in (lost, partner))
-    write(lost, 1, 300_000)
-    lost.send(label(1), second)
-    stores[0].close()
-    assert stored(new, first, second) == {1: [1]}
-    assert stored(new, second._replace(secret="of another run")) == {}
-
-
-def test_copy_with_a_wrong_checksum_is_not_kept(new_store):
-    slots = RankSlots(new_store().path, 0, 0)
-    with request(slots.keep_only([0], LOOPBACK), "write", replica=0, rank=0, label=label(1), size=8) as (connection, _):
-        connection.stream.sendall(bytes(16))
-        with pytest.raises(ConnectionError):
-            connection.receive()
-    assert stored(slots) == {}
-
-
-@pytest.mark.parametrize("shared", [False, True])
-def test_copies_of_ranks_that_have_moved_are_freed(new_store, shared):
-    path = new_store(shared).path
-    ranks = [RankSlots(path, *owner) for owner in ((0, 0), (0, 1), (1, 0))]
-    for slots in ranks:
-        write(slots, 1)
-    ranks[0].keep_only([0], LOOPBACK)
-    assert [bool(stored(slots)) for slots in ranks] == [True, False, shared]
-
-
-def test_limits_of_enclosing_cgroups_count_without_the_page_cache(tmp_path):
-    (tmp_path / "cgroup").write_text("3:cpu:/other\n0::/job/step\n")
-    for name, limit in (("job", "1000"), ("job/step", "max")):
-        (tmp_path / name).mkdir()
-        for file, text in {"max": limit, "current": "700", "stat": "anon 500\ninactive_file 200\n"}.items():
-            (tmp_path / name / f"memory.{file}").write_text(text)
-    assert list(cgroup_headroom(tmp_path / "cgroup", tmp_path)) == [500]
+from tests.unit.stores import context_of, memory_bytes
 
 
 class Rank:
-    """A trainer whose state is one weight, which equals its step."""
+    """A trainer whose state is one weight, which equals its step. It is also its own ``Contents``."""
 
-    def __init__(self, interval=1, membership=None, **launch):
-        self.config = SimpleNamespace(monarch=Monarch())
+    def __init__(self, interval=1, membership=None, order=None):
+        self.config = SimpleNamespace(monarch=Monarch(num_replicas=2))
         self.config.monarch.recovery.copy_interval = interval
-        self.model_parts, self.device, self.step = [torch.nn.Linear(1, 1)], torch.device("meta"), 0
+        self.device, self.step, self.weight = torch.device("meta"), 0, torch.zeros(1)
+        self.has_user_code = False
         self.manager, self.membership, self.reports = None, membership, []
-        self.weight = self.model_parts[0].weight.detach().zero_()
-        place = {"lighthouse": "", "lighthouse_attempt": 0, "hostname": LOOPBACK, "dump_folder": ""}
-        context = ReplicaContext(replica=0, attempt=0, rank=0, report=self.reports.append, **place, **launch)
-        self.copies = copies.Copies(self, context)
-        self.copies.restore()
+        context = context_of(report=self.reports.append, sources=Sources(order) if order else Sources())
+        self.writer = SnapshotWriter(context, self.config.monarch)
+        self.copies = copies.Copies(self, context, self.writer, self)
+        sources.StateSources(self, context, self.writer.slots, self).load()
+
+    def is_finite(self):
+        return bool(self.weight.isfinite())
+
+    def capture(self):
+        return Snapshot({"weight": self.weight})
+
+    def full_bytes(self, snapshot, at_outer_steps):
+        return 2**21
+
+    def load(self, parts):
+        self.step = int(self.weight.copy_(parts["weight"]))
 
     def train(self, steps):
         for _ in range(steps):
-            self.copies.before_update()
+            self.writer.before_update()
             self.weight += 1
             self.step += 1
             self.copies.between_steps()
-        self.copies.wait()
+        self.writer.finish()
         return self
 
-    def restarted(self, **launch):
-        return Rank(copy=self.reports[0].location, **launch)
+    def restarted(self, min_step=0, peer=None):
+        own = OwnCopy(location=self.reports[0].location, min_step=min_step)
+        if peer is None:
+            return Rank(order=(own,))
+        membership = Mock(rejoin=Mock(settled_peer=lambda: peer))
+        return Rank(membership=membership, order=(own, NextQuorum()))
+
+    def copied(self):
+        return [report.step for report in self.reports if isinstance(report, events.CopyKept)]
 
 
 @pytest.fixture
 def host(new_store, monkeypatch):
     """Give ranks a host, and return a function that replaces it."""
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
-    monkeypatch.setattr(copy_state, "capture", lambda rank, _: rank.weight)
-    monkeypatch.setattr(copy_state, "load", lambda rank, state: setattr(rank, "step", int(rank.weight.copy_(state))))
-
-    def replace(**options):
-        monkeypatch.setenv("XDG_RUNTIME_DIR", os.path.dirname(new_store(**options).path))
-
-    replace()
-    return replace
+    new_store()
+    return new_store
 
 
 def test_optimizer_step_waits_for_a_slow_copy(host, monkeypatch):
-    fast = Snapshot.write
-    monkeypatch.setattr(Snapshot, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
+    fast = Memory.write
+    monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
     assert Rank(interval=4).train(8).restarted().step == 5
 
 
@@ -186,40 +93,100 @@ def test_parameters_that_are_not_finite_are_not_copied(host):
 def test_ranks_restore_the_newest_step_that_all_have(host, monkeypatch):
     rank = Rank().train(6)
     behind = lambda own: {each for each in own if each.step < 6} if isinstance(own, set) else own  # noqa: E731
-    monkeypatch.setattr(copies, "_from_all_ranks", lambda own: [own, behind(own)])
+    monkeypatch.setattr(sources, "from_all_ranks", lambda own: [own, behind(own)])
     assert rank.restarted().step == 5
 
 
 @pytest.mark.parametrize(("outer_step", "lineage", "step"), [(0, "", 3), (1, "", 0), (0, "other", 0)])
 def test_copy_is_restored_only_at_the_outer_step_of_the_peers(host, outer_step, lineage, step):
-    rejoin = SimpleNamespace(peers=lambda: SimpleNamespace(outer_step=outer_step, lineage=lineage), enter=lambda: None)
-    assert Rank().train(3).restarted(heals=True, membership=SimpleNamespace(rejoin=rejoin)).step == step
+    back = Rank().train(3).restarted(peer=SimpleNamespace(outer_step=outer_step, lineage=lineage))
+    assert back.step == step
+    if not step:
+        back.membership.manager.on_first_state()
+    (used,) = (each for each in back.reports if isinstance(each, events.SourceUsed))
+    expected = ("own copy", {}) if step else ("outer step", {"own copy": "the peers have taken an outer step since"})
+    assert (used.source, used.passed_over) == expected
 
 
 def test_replica_never_starts_from_scratch_instead_of_its_copy(host):
     rank = Rank().train(3)
-    RankSlots(socket_path(os.environ["XDG_RUNTIME_DIR"]), 0, 0).keep_only([], LOOPBACK)
+    rank.writer.slots.keep_only([])
     with pytest.raises(CopyLost):
-        rank.restarted(needs_copy=True)
+        rank.restarted()
 
 
-def test_too_little_memory_turns_copies_off_with_one_line(host):
-    host(free=2**21)  # enough for the first slot only
+def test_copies_that_do_not_fit_are_turned_off_with_one_line_before_the_first_is_written(host, monkeypatch):
+    host(free=2**21 + 2**20)  # enough for one of the two slots
+    monkeypatch.setattr(Memory, "write", lambda *_: pytest.fail("written"))
     rank, summary = Rank().train(10), RunSummary()
-    (off,) = (each for each in rank.reports if isinstance(each, events.CopiesOff))
+    (off,) = rank.reports
     summary(off)
     summary(off)
     (note,) = summary.notes
-    assert note.text.startswith("copies in host memory are off for replica 0: they need at least")
-    assert rank.restarted().step == 0
+    assert note.text.startswith("copies in host memory are off for replica 0: they need")
+
+
+def test_copies_that_keep_failing_are_turned_off_and_freed(host, monkeypatch):
+    store, rank = host(), Rank().train(3)
+    monkeypatch.setattr(Memory, "write", Mock(side_effect=OSError("no luck")))
+    assert rank.train(2).restarted().step == 3, "the complete copy is not overwritten"
+    assert rank.train(2).reports[-1].reason == "OSError: no luck" and memory_bytes(store) == 0
 
 
 def test_automatic_interval_follows_the_cost_of_copies(host, monkeypatch):
     rank, taken = Rank(interval=None), []
-    monkeypatch.setattr(copy_state, "capture", lambda rank, _: taken.append(rank.step))
+    rank.capture = lambda: taken.append(rank.step) or Snapshot({"weight": rank.weight})
+    rank.writer.take_delay = lambda: 0.0
     monkeypatch.setattr(copies, "time", SimpleNamespace(monotonic=lambda: rank.step + 0.1 * len(taken)))
     rank.train(100)
     assert taken[-1] - taken[-2] == automatic_interval(0.1, 1) == 15
+
+
+def test_copies_go_on_while_a_checkpoint_is_written_from_one_of_them(host):
+    store, rank = host(), Rank().train(3)
+    size, written = memory_bytes(store), rank.copies.for_checkpoint()[1].result(60)
+    assert rank.train(5).copied()[-1] == 8 and rank.restarted().step == 8
+    assert written.memory.tensor(written.blocks[0]).view(torch.float32) == 3 and memory_bytes(store) == size
+    rank.copies.release(written)
+    assert sorted(each.step for each in rank.train(2).writer.slots.find(0, written.label.writer, ())) == [9, 10]
+
+
+def test_users_code_after_a_checkpoint_changes_only_the_copy_that_follows(host, monkeypatch):
+    fast, rank = Memory.write, Rank().train(3)
+    monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
+    for step in (4, 5):  # in either order of the slots
+        rank.step, rank.has_user_code = step, True
+        rank.weight.fill_(step)
+        written = rank.copies.for_checkpoint()[1]
+        rank.weight.fill_(70)  # as in on_validation
+        rank.copies.between_steps()
+        rank.writer.finish()
+        assert written.result().memory.tensor(written.result().blocks[0]).view(torch.float32) == step
+        assert rank.restarted().step == 70
+        rank.copies.release(written.result())
+        rank.train(1)
+
+
+def test_copies_leave_no_garbage(host):
+    gc.collect()
+    gc.disable()  # as TorchTitan does
+    try:
+        rank = Rank().train(20)
+        assert sum(type(each) is Written for each in gc.get_objects()) <= 2 and rank.step == 20
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("room", [True, False])
+def test_checkpoint_without_copies_has_a_snapshot_of_its_own_if_there_is_room(host, room):
+    store, rank = host(free=2**20 if room else 4), Rank(interval=0).train(3)
+    staged = rank.copies.for_checkpoint()
+    assert bool(staged) == room and rank.copied() == []
+    if room:
+        written = staged[1].result(60)
+        assert memory_bytes(store) > 0
+        rank.copies.release(written)
+    assert memory_bytes(store) == 0
 
 
 class Counter:
@@ -270,20 +237,30 @@ def test_tokens_up_to_the_restored_copy_count_as_committed():
     assert tokens.total == 30
 
 
-@pytest.mark.parametrize(("given", "chosen", "due"), [(None, 7, True), (None, 11, False), (7, 7, False)])
-def test_automatic_interval_within_a_window_restarts_after_an_outer_step(host, given, chosen, due):
+@pytest.mark.parametrize(
+    ("given", "chosen", "steps", "after_outer_step", "within_window"),
+    [
+        (None, 7, 0, True, False),
+        (None, 7, 7, True, True),
+        (None, 11, 10, False, False),
+        (None, 11, 11, True, False),
+        (7, 7, 0, False, False),
+        (11, 11, 11, True, True),
+    ],
+)
+def test_automatic_interval_follows_the_windows(host, given, chosen, steps, after_outer_step, within_window):
     sync = Mock(spec=OuterSync, exchanging=False, interval=10)
-    rank = Rank(interval=given, membership=SimpleNamespace(sync=sync, committed=True))
-    rank.copies._interval = chosen
-    assert rank.copies._is_due() == due
+    rank = Rank(interval=given, membership=SimpleNamespace(sync=sync, committed=True, rejoin=None))
+    rank.copies._interval, rank.copies._steps = chosen, steps
+    assert rank.copies._is_due() == after_outer_step
     rank.membership.committed = False
-    assert not rank.copies._is_due()
+    assert rank.copies._is_due() == within_window
 
 
 def test_controller_learns_of_a_copy_in_the_step_that_writes_it(host):
-    assert [report.step for report in Rank(interval=4).train(6).reports] == [1, 5]
+    assert Rank(interval=4).train(6).copied() == [1, 5]
 
 
 def test_copy_from_before_the_checkpoint_is_not_restored(host):
     with pytest.raises(CopyLost):
-        Rank().train(3).restarted(needs_copy=True, min_copy_step=4)
+        Rank().train(3).restarted(min_step=4)

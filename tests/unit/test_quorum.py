@@ -11,6 +11,7 @@ import pytest
 import torchft
 
 from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
+from monarch_titan.control.sources import NextQuorum, Sources
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.sync import quorum
@@ -110,7 +111,7 @@ def manager(script):
             hostname="host",
             dump_folder="replica_1",
             report=reports.append,
-            heals=attempt > 0 if heals is None else heals,
+            sources=Sources((NextQuorum(),)) if (attempt > 0 if heals is None else heals) else Sources(),
         )
         monarch = Monarch(**{"num_replicas": 4, **replicas}, max_quorum_wait_seconds=max_quorum_wait_seconds)
         monarch.recovery.commit_retries = commit_retries

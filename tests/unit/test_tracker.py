@@ -21,6 +21,7 @@ from monarch_titan.control.events import (
     Validation,
     to_json,
 )
+from monarch_titan.control.sources import Sources
 from monarch_titan.monitor.trackers import Tracker
 from tests.unit.test_terminal import START, run_with_a_fault
 
@@ -284,7 +285,7 @@ def test_replica_logs_by_itself_on_request_only(replicas, monkeypatch):
     )
     config = load("llama3_debug", "metrics.enable_tensorboard=true", f"monarch.tracker.replicas={replicas}")
     config.fault_tolerance.enable = False
-    MonarchTrainer(config, place=Mock(wait=lambda: Mock(dump_folder="replica_1", heals=False)))
+    MonarchTrainer(config, place=Mock(wait=lambda: Mock(dump_folder="replica_1", sources=Sources())))
     assert started == [(True, "replica_1")] * replicas
 
 

@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 
 from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.control.checkpoints import write_options
+from monarch_titan.control.checkpoint_files import write_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.export import Export, is_exportable
 from monarch_titan.titan.trained_model import model_record

@@ -17,7 +17,6 @@ from monarch_titan.titan.compat import (
     install_cpu_device,
     main,
     owner,
-    save_full_state,
     start_structured_log,
 )
 
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from torchtitan.distributed import ParallelDims
     from torchtitan.trainer import Trainer
 
-__all__ = ["install_cpu_device", "main", "owner", "save_full_state"]
+__all__ = ["install_cpu_device", "main", "owner"]
 
 
 def spmd_backend_needs_dtensor() -> bool:

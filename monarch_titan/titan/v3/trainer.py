@@ -7,7 +7,6 @@ loop.
 from __future__ import annotations
 
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -45,13 +44,12 @@ __all__ = ["Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prep
 class Checkpointer(CheckpointManager):
     """TorchTitan's checkpointer, with the operations that differ between its versions."""
 
+    purges_at_last_step = False
+    """Whether ``keep_latest_k`` also applies to the last checkpoint."""
+
     @property
     def loads_data_position(self) -> bool:
         return DATALOADER not in self.exclude_from_loading
-
-    def save_full_state(self, folder: Path) -> None:
-        """Write the whole training state synchronously, regardless of the options."""
-        compat.save_full_state(self, folder)
 
     def keeps(self, step: int) -> bool:
         """Return whether a step is exempt from ``keep_latest_k``. Only TorchTitan 0.4 has an option for that."""

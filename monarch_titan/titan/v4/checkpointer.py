@@ -12,10 +12,9 @@ import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer import DATALOADER, MODEL, CheckpointManager
 from torchtitan.components.data import GrainDataLoader
 
-from monarch_titan.control.checkpoints import read_options
+from monarch_titan.control.checkpoint_files import read_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_reader import written_by
-from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.migration import LOST_POSITION, MigratingReader
 
 logger = logging.getLogger(__name__)
@@ -30,15 +29,12 @@ class Checkpointer(CheckpointManager):
 
     enable = True
     """TorchTitan 0.4 builds a checkpointer only if checkpoints are enabled."""
+    purges_at_last_step = True
     _steps_of_0_3: frozenset[int] = frozenset()
 
     @property
     def loads_data_position(self) -> bool:
         return DATALOADER not in self.exclude_from_loading
-
-    def save_full_state(self, folder: Path) -> None:
-        """Write the whole training state synchronously, regardless of the options."""
-        compat.save_full_state(self, folder)
 
     def load(self, step: int = -1) -> bool:
         return self._load(step)

@@ -17,11 +17,10 @@ from monarch_titan.titan.compat import (
     install_cpu_device,
     main,
     owner,
-    save_full_state,
     start_structured_log,
 )
 
-__all__ = ["install_cpu_device", "main", "owner", "save_full_state"]
+__all__ = ["install_cpu_device", "main", "owner"]
 
 
 def start_logging(config: Any = None) -> None:

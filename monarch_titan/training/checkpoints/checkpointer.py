@@ -1,6 +1,6 @@
 """Checkpoints of a replica, from which a killed run continues bit for bit.
 
-TorchTitan's checkpointer writes them, with all of its options. This module adds the global parameters, the outer
+They hold TorchTitan's state, and its checkpointer loads them. This module adds the global parameters, the outer
 optimizer, the outer step count and the random number generators. It also decides when to save: at the first committed
 outer step at or after a multiple of ``checkpoint.interval``. All replicas save at that step, so their folders together
 hold the whole run.
@@ -11,14 +11,13 @@ would save instead (``checkpoint.last_save_model_only``) goes to a separate fold
 A checkpoint that cannot be written, for example on a full disk, is reported and skipped so that training continues.
 Only the final checkpoint is retried, for up to an hour.
 
-``control.checkpoints`` decides which checkpoints are complete and which step the run continues from.
+``checkpoints.background`` writes them. ``control.checkpoints`` decides which are complete and which step the run
+continues from.
 """
 
 from __future__ import annotations
 
-import errno
 import functools
-import os
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -31,34 +30,34 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
-from monarch_titan import titan, upstream
-from monarch_titan.control.checkpoints import (
+from monarch_titan import titan
+from monarch_titan.control.checkpoint_files import (
     MODELS,
-    RankManifest,
     manifest_path,
     read_manifest,
     read_options,
     read_positions,
     step_folder,
-    write_options,
-    write_positions,
 )
 from monarch_titan.control.events import ExportRefused, WriteFailed
 from monarch_titan.control.retention import retire
 from monarch_titan.control.timeouts import FINAL_SAVE_SECONDS
+from monarch_titan.titan.compat import full_state, save_model
 from monarch_titan.titan.export import Export
+from monarch_titan.training.checkpoints.background import BackgroundSaves, failure_reason
 from monarch_titan.training.checkpoints.extra_state import REPLICA, ExtraState, random_state, set_random_state
+from monarch_titan.training.checkpoints.final_model import save_once
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.progress import Phase
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
+    from monarch_titan.training.state.contents import Contents
+    from monarch_titan.training.state.copies import Copies
     from monarch_titan.training.trainer import MonarchTrainer
 
 RETRY_SECONDS = 20.0
 """Pause between two attempts to write the final checkpoint."""
-
-MIN_FREE_BYTES = 2**16
-"""A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
 
 
 class ReplicaCheckpoints(titan.Checkpointer):
@@ -75,27 +74,25 @@ class ReplicaCheckpoints(titan.Checkpointer):
     _random: bytes | None = None
     """Random state from the checkpoint, kept until the first data iterator is created."""
     _has_iterated = False
-    _saving_step = 0
-    """Step of the most recently started save."""
-    _next_step = 0
-    """Step of the save that is starting."""
+    _saves: BackgroundSaves | None = None
 
-    def join(self) -> None:
+    def join(self, copies: Copies, contents: Contents) -> None:
         """Load the replica's extra state after TorchTitan has loaded its own, and include it in later checkpoints."""
         if not self.enable:
             return
-        extra = ExtraState(self.trainer)
-        if self._context.load_step:
-            self._load_from(step_folder(Path(self.folder), self._context.load_step), extra)
+        extra, step = ExtraState(self.trainer), self._context.sources.load_step
+        if step:
+            self._load_from(step_folder(Path(self.folder), step), extra)
         self.states[REPLICA] = extra
-        if (step := self._context.load_step) and step == titan.facts(self.trainer.config).steps and not self.load_only:
+        self._saves = BackgroundSaves(self.trainer, self._context, copies, contents, self._retire)
+        if step and step == titan.facts(self.trainer.config).steps and not self.load_only:
             self._save_model(step)  # the run that trained this step may not have saved the model
 
     def resume_data(self) -> int:
         """Return the number of batches of our shard before the dataloader position that TorchTitan has restored."""
-        if not self.enable or not self._context.load_step or not self.loads_data_position:
+        if not self.enable or not (step := self._context.sources.load_step) or not self.loads_data_position:
             return 0
-        return read_manifest(step_folder(Path(self.folder), self._context.load_step), dist.get_rank()).batches
+        return read_manifest(step_folder(Path(self.folder), step), dist.get_rank()).batches
 
     def _load_from(self, folder: Path, extra: ExtraState) -> None:
         membership, manifest = self.trainer.membership, read_manifest(folder, 0)
@@ -117,11 +114,6 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def _context(self) -> ReplicaContext:
         assert self.trainer.context is not None
         return self.trainer.context
-
-    @property
-    def _heals(self) -> bool:
-        """Whether a peer's state will replace our own."""
-        return self.trainer.manager is not None and self.trainer.manager.must_heal
 
     @property
     def _has_local_steps(self) -> bool:
@@ -152,9 +144,9 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return -1
 
     def _load(self, step: int = -1) -> bool:
-        if self._heals or self._context.needs_copy:
+        if self._context.sources.saved is None:
             return False
-        chosen = self._context.load_step
+        chosen = self._context.sources.load_step
         if not chosen:
             return super()._load()
         folder = step_folder(Path(self.folder), chosen)
@@ -177,49 +169,51 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return self.enable and not self.load_only and membership.committed and (passed or membership.seen.agreed.saves)
 
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
+        """Start a save in the background. Only the last one is complete when this returns."""
         if not self._should_save(curr_step, last_step):
             return False
-        folder = step_folder(Path(self.folder), curr_step)
-        manifest_path(folder, dist.get_rank()).unlink(missing_ok=True)
-        write_manifest = self._manifest_writer(folder, curr_step, within_window=last_step and self._has_local_steps)
-        save, self._next_step = functools.partial(super()._save, curr_step, last_step), curr_step
-        if not self._write(curr_step, save, folder, last=last_step):
-            return False
-        self._saving_step = curr_step
-        if self.save_future is None:
-            write_manifest()
-        else:
-            self.save_future.add_done_callback(lambda saved: saved.exception() or write_manifest())
-        if last_step:
-            self._save_model(curr_step)
+        if self._saves is None:  # TorchTitan's seed checkpoint, from before the loop
+            return super()._save(curr_step, last_step)
+        folder, saves, state = (
+            step_folder(Path(self.folder), curr_step),
+            self._saves,
+            functools.partial(full_state, self),
+        )
+        if not last_step:
+            saves.start(curr_step, folder, state)
+            return True
+        write = functools.partial(saves.write_now, curr_step, folder, state)
+        self._write_last(curr_step, write, folder)
+        self._save_model(curr_step)
         return True
 
-    def _purge_stale_checkpoints(self, **_: object) -> None:
+    def maybe_wait_for_saving(self, seconds: float | None = None) -> None:
+        """Wait until the checkpoint that is being written is complete or given up, or for at most ``seconds``."""
+        if self._saves is not None:
+            self._saves.wait(seconds)
+
+    def _retire(self, saved: int, last: bool) -> None:
         """Delete only our own complete checkpoints. TorchTitan also takes a user's copies, and counts damaged ones."""
-        if self.keep_latest_k > 0 and dist.get_rank() == 0:
-            for folder in retire(Path(self.folder), self._next_step, self.keep_latest_k, self.keeps):
+        if self.keep_latest_k > 0 and (self.purges_at_last_step or not last):
+            for folder in retire(Path(self.folder), saved, self.keep_latest_k, self.keeps):
                 self.purge_queue.put(str(folder))
 
-    def _write(self, step: int, write: Callable[[], object], folder: Path, *, last: bool) -> bool:
-        """Call ``write`` and return whether it succeeded. With ``last``, retry, and raise OSError at the deadline."""
+    def _write_last(self, step: int, write: Callable[[], object], folder: Path) -> None:
+        """Call ``write`` until it succeeds. Raises OSError at the deadline."""
         deadline = time.monotonic() + FINAL_SAVE_SECONDS
         while True:
             try:
                 write()
-                return True
+                return
             except CheckpointException as failure:
-                if last and not on_all_ranks(time.monotonic() < deadline, self.trainer.device):
-                    raise OSError(
-                        f"the last checkpoint could not be written: {self._failure_reason(failure)}"
-                    ) from failure
-                self._abandon(step, failure, folder, again=last)
-                if not last:
-                    return False
+                reason = failure_reason(failure, folder)
+                if not on_all_ranks(time.monotonic() < deadline, self.trainer.device):
+                    raise OSError(f"the last checkpoint could not be written: {reason}") from failure
+            if dist.get_rank() == 0:
+                self._context.report(WriteFailed(replica=self._context.replica, step=step, error=reason, again=True))
+                shutil.rmtree(folder, ignore_errors=True)  # free the space for the next try
             with self._context.progress.waiting():
                 time.sleep(RETRY_SECONDS)
-
-    def _save_last_step(self, curr_step: int) -> None:
-        self.save_full_state(step_folder(Path(self.folder), curr_step))
 
     def _save_model(self, step: int) -> None:
         """Save the parameters alone to a separate folder, if configured.
@@ -228,80 +222,35 @@ class ReplicaCheckpoints(titan.Checkpointer):
         """
         if not self.last_save_model_only or self._has_local_steps:
             return
-        models = Path(self._context.dump_folder) / MODELS
-        if self.last_save_in_hf and self._export(step, step_folder(models, step)):
+        context, membership = self._context, self.trainer.membership
+        folder = step_folder(Path(context.dump_folder) / MODELS, step)
+        write = functools.partial(self._write_model, step, folder)
+        with context.progress.waiting():  # no time limit: the model may be large
+            if membership is None or self.trainer.config.monarch.shards == 1:
+                write()
+            else:
+                save_once(folder, context, context.signed(f"model {membership.sync.checksum()}"), write)
+
+    def _write_model(self, step: int, folder: Path) -> None:
+        if self.last_save_in_hf and self._export(step, folder):
             return
-        states, self.folder, in_hf, self.last_save_in_hf = self.folder, str(models), self.last_save_in_hf, False
+        states, self.folder, in_hf, self.last_save_in_hf = self.folder, str(folder.parent), self.last_save_in_hf, False
         try:
-            save = functools.partial(super()._save_last_step, step)
-            self._write(step, save, step_folder(models, step), last=True)
+            with self._context.progress.waiting(Phase.PAUSE):
+                self._write_last(step, functools.partial(save_model, self, step), folder)
         finally:
             self.folder, self.last_save_in_hf = states, in_hf
 
     def _export(self, step: int, folder: Path) -> bool:
         """Export the model for ``transformers``. Returns False, after a report, if it would be another model."""
         trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
-        with self._context.progress.waiting():  # no time limit: the model may be large
-            export = Export.of(trainer.config, checkpoint, folder, tokenizer=trainer.tokenizer, record={})
-            if not (obstacle := export.obstacle()):
-                return self._write(step, export.on_all_ranks, export.partial, last=True)
+        export = Export.of(trainer.config, checkpoint, folder, tokenizer=trainer.tokenizer, record={})
+        if not (obstacle := export.obstacle()):
+            self._write_last(step, export.on_all_ranks, export.partial)
+            return True
         if dist.get_rank() == 0:
             self._context.report(ExportRefused(replica=self._context.replica, step=step, reason=obstacle))
         return False
-
-    def _wait_for_saving(self) -> None:
-        try:
-            super()._wait_for_saving()
-        except CheckpointException as failure:
-            self.save_future = None
-            self._abandon(self._saving_step, failure, step_folder(Path(self.folder), self._saving_step))
-
-    def _abandon(self, step: int, failure: CheckpointException, folder: Path, *, again: bool = False) -> None:
-        """Report a failed write and remove its files. All ranks call this together."""
-        if dist.get_rank() == 0:
-            self._report_failed(step, self._failure_reason(failure), again=again)
-            shutil.rmtree(folder, ignore_errors=True)  # free the space for the next checkpoint
-
-    def _report_failed(self, step: int, reason: str, *, again: bool = False) -> None:
-        self._context.report(WriteFailed(replica=self._context.replica, step=step, error=reason, again=again))
-
-    def _failure_reason(self, failure: CheckpointException) -> str:
-        """Return the first failed rank's error in one line. Torch's message for a full disk is misleading."""
-        if os.path.isdir(self.folder) and shutil.disk_usage(self.folder).free < MIN_FREE_BYTES:
-            return os.strerror(errno.ENOSPC)
-        error = upstream.root_cause(failure)
-        if isinstance(error, OSError) and error.strerror:
-            return error.strerror
-        return (str(error).strip().splitlines() or [type(error).__name__])[0]
-
-    def _manifest_writer(self, folder: Path, step: int, *, within_window: bool) -> Callable[[], None]:
-        """Capture the current state, and return a function that writes this rank's manifest after the save."""
-        membership, replicas = self.trainer.membership, self.trainer.config.monarch.shards
-        rank, ranks = dist.get_rank(), dist.get_world_size()
-        outer_step = membership.manager.current_step() if membership is not None else 0
-        state = membership.sync.digest() if membership is not None else ""
-        batches = membership.batches.own.drawn if membership is not None else 0
-        positions = membership.batches.marks() if membership is not None else {}
-        members = membership.manager.num_participants() if membership is not None else 1
-
-        def write_manifest() -> None:
-            names = sorted(path.name for path in folder.glob(f"__{rank}_*")) + [".metadata"] * (rank == 0)
-            names.append(write_positions(folder, rank, positions))
-            if rank == 0:
-                names.append(write_options(folder, self.trainer.recorded_options))
-            manifest = RankManifest.of(
-                *(folder, names), rank=rank, ranks=ranks, replicas=replicas, outer_step=outer_step, state=state,
-                batches=batches, members=members, within_window=within_window,
-            )  # fmt: skip
-            manifest.write(folder)
-
-        def write_or_report() -> None:
-            try:
-                write_manifest()
-            except OSError as error:
-                self._report_failed(step, error.strerror or str(error))
-
-        return write_or_report
 
 
 @dataclass(frozen=True, slots=True)

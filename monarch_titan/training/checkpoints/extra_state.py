@@ -12,13 +12,16 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.checkpoints import RankManifest
+from monarch_titan.control.checkpoint_files import RankManifest
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 # The key of our state, next to TorchTitan's "train_state", "optimizer", "lr_scheduler" and "dataloader".
 REPLICA = "replica"
+
+RESIDUAL = "residual."
+"""Prefix of the keys of FP8's error feedback in the state of the outer steps."""
 
 
 class ExtraState:
@@ -29,6 +32,8 @@ class ExtraState:
         self._same_ranks = self._with_data_position = True
         self._with_ends = self._with_trained = True
         self._callbacks = bool(trainer.config.monarch.callbacks)
+        self._saves_once = self._without_residuals = trainer.config.monarch.save_inner_optimizer == "once"
+        """Whether the inner optimizer is saved once. As after healing, FP8's residuals then start at zero."""
         self.random: bytes | None = None
         """This rank's random state, as loaded."""
         self.trained: list[int] = []
@@ -36,7 +41,7 @@ class ExtraState:
 
     def expect(self, manifest: RankManifest, with_data_position: bool, names: Iterable[str]) -> None:
         """Limit ``state_dict`` to the entries to load from a checkpoint with this manifest and these keys."""
-        self._with_data_position = with_data_position
+        self._with_data_position, self._without_residuals = with_data_position, False
         self._with_ends = f"{REPLICA}.batches.ended" in names
         self._with_trained = f"{REPLICA}.trained" in names
         # Random state is per rank, so it is not restored if the number of ranks has changed.
@@ -53,6 +58,8 @@ class ExtraState:
             state["callbacks"] = self._trainer.callbacks.state_dict()
         if (membership := self._trainer.membership) is not None:
             state |= {"manager": membership.manager.state_dict(), "sync": membership.sync.state_dict()}
+            if self._without_residuals:
+                state["sync"] = {name: each for name, each in state["sync"].items() if not name.startswith(RESIDUAL)}
             if self._with_data_position:
                 state["batches"] = membership.seen.state_dict()
                 if self._with_trained:
@@ -81,6 +88,7 @@ class ExtraState:
             membership.manager.load_state_dict(state["manager"])
             membership.sync.load_state_dict(state["sync"])
         # Later checkpoints hold everything.
+        self._without_residuals = self._saves_once
         self._same_ranks = self._with_data_position = self._with_ends = self._with_trained = True
 
     def _sources(self) -> str:

@@ -1,45 +1,43 @@
-"""Copies of a rank's state in host memory, from which its replica continues after a failure.
+"""Copies: the snapshots that all ranks of a replica take at the same steps, to continue from after a failure.
 
-A copy starts between two steps and is written during the next forward and backward pass, which change neither the
-parameters nor the optimizer. The optimizer step waits for it. Each rank has two slots, and no rank overwrites one
-before all ranks have completed the other, so the ranks always have one step in common.
+No rank overwrites one slot before all ranks have completed the other, so the ranks always have one step in common.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import itertools
 import logging
-import os
 import secrets
 import statistics
 import time
 from collections import deque
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.control import tasks
-from monarch_titan.control.copies import SLOTS, CopyLocation, CopyLost, StoreAddress, automatic_interval
-from monarch_titan.control.data_interface import data_address
-from monarch_titan.control.events import CopiesOff, CopyKept, CopyRestored, ReplicaRejoined, StateAdopted
+from monarch_titan.control.copies import SLOTS, CopyLocation, StoreAddress, automatic_interval
+from monarch_titan.control.events import CopiesOff, CopyKept
 from monarch_titan.errors import one_line
-from monarch_titan.training import copy_state
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.copy_slots import RankSlots, Snapshot
-from monarch_titan.training.copy_store import Label, NoRoom, socket_path
 from monarch_titan.training.progress import Phase
+from monarch_titan.training.state.connection import Refused
+from monarch_titan.training.state.contents import Contents
+from monarch_titan.training.state.slots import Written
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.store import Label
+from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.tensors import from_all_ranks
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 SAMPLES = 3
 """Number of recent copies whose median cost determines the automatic interval."""
@@ -48,206 +46,209 @@ TRIES = 3
 """Consecutive failed copies after which a replica trains without copies."""
 
 
-def _from_all_ranks(value: T) -> list[T]:
-    values = [value] * dist.get_world_size()
-    if len(values) > 1:
-        dist.all_gather_object(values, value)
-    return values
-
-
 class Copies:
-    """Writes and restores the copies of one rank. All ranks of the replica call each method together."""
+    """Decides when one rank writes a copy. All ranks of the replica call each method together."""
 
-    def __init__(self, trainer: MonarchTrainer, context: ReplicaContext) -> None:
+    def __init__(
+        self, trainer: MonarchTrainer, context: ReplicaContext, writer: SnapshotWriter, contents: Contents
+    ) -> None:
         self._trainer, self._context, self._monarch = trainer, context, trainer.config.monarch
-        self._slots = RankSlots(socket_path(os.environ["XDG_RUNTIME_DIR"]), context.replica, context.rank)
+        self._writer, self._slots, self._contents = writer, writer.slots, contents
         self._host = context.rank // self._monarch.procs_per_host
-        self._transient = copy_state.transient_buffers(trainer)
         self._location: CopyLocation | None = None
-        self._label: Label | None = None
+        self._numbers = itertools.count()
+        self._announced = False
+        """Whether the controller knows the location."""
+        self._written: Future[Written] | None = None
         """The copy that was started last, until the ranks have agreed on its outcome."""
-        self._reported: Label | None = None
-        """The last copy that the controller knows of. It learns of the first only once all ranks have it."""
-        self._work: list[Future[None]] = []
-        """The write of that copy on this host, followed by its transfers to other hosts."""
-        self._slot = self._failures = 0
-        self._steps, self._interval = 0, 1
-        self._off = self._overlaps = False
-        self._began = time.monotonic()
-        self._costs: list[float] = []
-        """Seconds by which the parts of the last copy delayed training."""
-        self._typical = False
-        """Whether later copies will cost as much as the last one. The first write to a slot is slower."""
+        self._sends: list[Future[None]] = []
+        """Its transfers to other hosts."""
+        self._complete = 0
+        """The slot that was complete before it."""
+        self._failures, self._steps, self._interval = 0, 0, 1
+        self._began, self._cost = time.monotonic(), 0.0
         self._estimates: deque[int] = deque(maxlen=SAMPLES)
-        if trainer.manager is not None:
-            # Healing can replace the state before the optimizer step. TorchFT loads the first registered state first.
-            trainer.manager.register_state_dict_fn("copies", lambda _: self.wait(), lambda: None)
-
-    def restore(self) -> None:
-        """Load the newest usable copy that all ranks have, if any. Raises CopyLost if there is no other state."""
-        trainer, context = self._trainer, self._context
-        if context.copy is None:
-            return
-        rejoin = None if trainer.membership is None else trainer.membership.rejoin
-        if context.heals and rejoin is None:
-            return  # the peers commit every step, so the copy is out of date
-        found = self._slots.find(context.copy.writer, context.copy.holders(self._host))
-        labels = [each for each in set.intersection(*_from_all_ranks(set(found))) if each.step >= context.min_copy_step]
-        if labels and context.heals and rejoin is not None:
-            current = (peers := rejoin.peers()) and (peers.outer_step, peers.lineage)
-            labels = [each for each in labels if (each.outer_step, each.lineage) == current]
-        if labels and self._load(label := max(labels), found[label]):
-            where = {"replica": context.replica, "step": label.step, "outer_step": label.outer_step}
-            if context.rank == 0:
-                context.report(CopyRestored(**where))
-            if context.heals and rejoin is not None:
-                rejoin.enter()
-                return
-            if trainer.membership is not None:
-                context.report(StateAdopted(**context.ids(), outer_step=label.outer_step, lineage=label.lineage))
-            if context.rank == 0:
-                context.report(ReplicaRejoined(**where, source=None))
-        elif context.needs_copy:
-            raise CopyLost
-
-    def _load(self, label: Label, store: StoreAddress | str) -> bool:
-        """Load a copy if all ranks can read theirs."""
-        state = None
-        try:
-            state = self._slots.read(label, store)
-        except OSError as error:
-            logger.warning("could not read the copy of step %d: %s", label.step, error)
-        if not all(_from_all_ranks(state is not None)):
-            return False
-        copy_state.load(self._trainer, state)
-        self._slot = (label.slot + 1) % SLOTS
-        return True
-
-    def before_update(self) -> None:
-        """Wait before the optimizer step. Copies overlap with training only in a trainer whose step calls this."""
-        self._overlaps = True
-        self.wait()
-
-    def wait(self) -> None:
-        """Wait until the trainer's tensors may change."""
-        if self._work and not self._work[0].done():
-            began = time.monotonic()
-            with self._context.progress.waiting(Phase.PAUSE):
-                wait(self._work[:1])
-            self._costs.append(time.monotonic() - began)
-        # The ranks agree on this copy only before the next one, too late for the controller's choice of the newest.
-        if self._reported is not None and self._label is not None and self._work[0].exception() is None:
-            self._report(self._label)
+        self._taken_at: int | None = None
+        """Step of the last copy."""
 
     def between_steps(self) -> None:
         """Count a step, and start a copy if one is due."""
+        if self._slots.lasting and self._taken_at != self._trainer.step:
+            self._steps += 1
+            if self._is_due() and not self._exchanging():
+                self._take(hold=False)
+
+    def for_checkpoint(self) -> tuple[Snapshot, Future[Written]] | None:
+        """Start a snapshot that is held until ``release``, as a copy if possible. Returns None if there is no room.
+
+        Validation and ``should_continue_training`` follow. A user's code there may change the state, so it has to wait
+        for the snapshot, and a copy that is due after it is still taken.
+        """
+        steps, changes = self._steps, self._trainer.has_user_code
         self._steps += 1
-        if self._off or not self._is_due():
-            return
-        self.wait()
-        if upstream.accelerator() is not None:
-            torch.accelerator.current_stream().synchronize()  # the rest of the step is not a cost of the copy
-        began = time.monotonic()
-        finite = copy_state.is_finite(self._trainer)
-        self._costs.append(time.monotonic() - began)
-        if self._agree(finite):
-            self._start()
+        staged = self._take(hold=True) if self._slots.lasting and not self._exchanging() else None
+        if staged is None or changes:
+            self._steps, self._taken_at = steps, None
+        elif steps + 1 < (self._monarch.recovery.copy_interval or 0):
+            self._steps = steps + 1  # the copies of a fixed interval stay at their steps
+        if staged is None:
+            snapshot = self._contents.capture()
+            reserved = self._location is not None and self._slots.lasting
+            if not reserved and self._lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
+                return None
+            staged = snapshot, self._writer.start(snapshot)
+        if changes:
+            self._writer.wait()
+        return staged
+
+    def release(self, written: Written) -> None:
+        """End the use of the result of ``for_checkpoint``. Any thread of one rank may call this."""
+        self._slots.release(written.label)
+
+    def _exchanging(self) -> bool:
+        """Return whether a delayed exchange is under way, from which no replica could continue."""
+        sync = self._trainer.membership and self._trainer.membership.sync
+        return isinstance(sync, OuterSync) and sync.exchanging
 
     def _is_due(self) -> bool:
-        """Return whether the interval has passed. An automatic one of at most a window also restarts with the window.
+        """Return whether the interval has passed. An automatic one follows the windows.
 
         A copy from before the last outer step is of no use beside the peers, and undoes that step if all replicas fail.
+        So a short interval restarts with each window, and a long one ends with a window.
         """
-        membership = self._trainer.membership
+        membership, passed = self._trainer.membership, self._steps >= self._interval
         if membership is None or not isinstance(sync := membership.sync, OuterSync):
-            return self._steps >= self._interval
-        automatic = self._monarch.recovery.copy_interval is None and self._interval <= sync.interval
-        return not sync.exchanging and (self._steps >= self._interval or (automatic and membership.committed))
+            return passed
+        if self._monarch.recovery.copy_interval is not None:
+            return passed
+        if self._interval > sync.interval and self._monarch.shards > 1:
+            return passed and membership.committed
+        return passed or (membership.committed and self._interval <= sync.interval)
 
-    def _agree(self, finite: bool) -> bool:
-        """Agree on the outcome of the last copy and on the interval. Returns whether the next copy may start."""
-        busy = not all(work.done() for work in self._work)
-        error = None if busy else next(filter(None, (work.exception() for work in self._work)), None)
-        votes = [busy, error is not None, not finite, self._estimate()]
+    def _take(self, *, hold: bool) -> tuple[Snapshot, Future[Written]] | None:
+        self._writer.wait()
+        if upstream.accelerator() is not None:
+            torch.accelerator.current_stream().synchronize()  # the rest of the step is not a cost of the copy
+        self._writer.finish()
+        began = time.monotonic()
+        finite = self._contents.is_finite()
+        checking = time.monotonic() - began
+        if (slot := self._agree(finite)) is None:
+            return None
+        began = time.monotonic()
+        snapshot = self._contents.capture()
+        cost = checking + time.monotonic() - began
+        if self._location is None and not self._prepare(snapshot):
+            return None
+        self._steps, self._began, self._cost, self._taken_at = 0, began, cost, self._trainer.step
+        return snapshot, self._start(snapshot, slot, hold=hold)
+
+    def _agree(self, finite: bool) -> int | None:
+        """Agree on the outcome of the last copy and on the interval. Returns the slot for the next, if it may start."""
+        work: list[Future] = [*filter(None, [self._written]), *self._sends]
+        busy = not all(each.done() for each in work)
+        error = None if busy else next(filter(None, (each.exception() for each in work)), None)
+        try:
+            in_use = self._slots.in_use()
+        except OSError:  # the next write reports it
+            in_use = set()
+        votes = [busy, error is not None, not finite, self._estimate(), *(slot in in_use for slot in range(SLOTS))]
         if dist.get_world_size() > 1:
             tensor = torch.tensor(votes, dtype=torch.float32, device=self._trainer.device)
             dist.all_reduce(tensor, dist.ReduceOp.MAX)
             votes = tensor.tolist()
-        any_busy, any_failed, any_not_finite, estimate = votes
+        any_busy, any_failed, any_not_finite, estimate, *read = votes
         if any_busy:
-            return False
+            return None
+        self._written, self._sends = None, []
         if any_failed:
             self._note_failure(error)
-        elif self._label is not None:
-            self._slot, self._failures = (self._slot + 1) % SLOTS, 0
-            self._report(self._label)
+        elif work:
+            self._failures = 0
             self._estimates.extend([int(estimate)] if estimate else [])
-        self._label, self._work = None, []
         automatic = statistics.median_low(self._estimates) if len(self._estimates) == SAMPLES else 1
         self._interval = self._monarch.recovery.copy_interval or automatic
-        return not (self._off or any_not_finite)
+        if any_not_finite or all(read) or not self._slots.lasting:
+            return None
+        return self._slots.spare_slot([slot for slot, is_read in enumerate(read) if is_read])
 
     def _estimate(self) -> int:
-        """Return the automatic interval for the cost of the last copy, or 0 if that cost was not typical."""
-        if not self._typical:
+        """Return the automatic interval for the cost of the last copy, or 0 if later copies will cost less."""
+        written = self._written
+        if written is None or not written.done() or written.exception() or written.result().grew:
             return 0
-        cost, manager = sum(self._costs), self._trainer.manager
+        if written.result().label.step == self._trainer.step:  # that of a checkpoint: no step has been timed
+            return 0
+        self._cost += self._writer.take_delay()
+        cost, manager = self._cost, self._trainer.manager
         step = (time.monotonic() - self._began) / self._steps
         if manager is not None and self._trainer.config.fault_tolerance.interval == 1:
             cost *= manager.rank_and_size[1]  # each step also waits for the peers' copies
         return automatic_interval(cost, step)
 
-    def _start(self) -> None:
-        if first := self._location is None:
-            self._location = self._locate()
-        self._steps, self._began = 0, time.monotonic()
-        membership = self._trainer.membership
-        history = (0, "") if membership is None else (membership.manager.current_step(), membership.seen.lineage)
-        label = self._label = Label(self._trainer.step, *history, self._location.writer, self._slot)
-        snapshot = Snapshot(copy_state.capture(self._trainer, self._transient))
-        self._typical = self._slots.is_mapped(label.slot, snapshot.size)
-        self._costs = [time.monotonic() - self._began]
-        written = tasks.start(functools.partial(self._write, label, snapshot), "copy")
-        sends = (functools.partial(self._send, written, label, each) for each in self._location.holders(self._host)[1:])
-        self._work = [written, *(tasks.start(send, "copy") for send in sends)]
-        if first or not self._overlaps:
-            self.wait()
-        if first and all(_from_all_ranks(written.exception() is None)):
-            self._report(label)  # the next agreement may be many steps away
-
-    def _locate(self) -> CopyLocation:
-        """Free this host's outdated copies, and learn the stores of the replica's other hosts."""
+    def _prepare(self, snapshot: Snapshot) -> bool:
+        """Free this host's outdated copies, and learn the stores of the other hosts. Returns whether copies fit."""
         monarch, per_host, copies = self._monarch, self._monarch.procs_per_host, self._monarch.recovery.copies
         hosts = {(self._host - offset) % monarch.hosts_per_replica for offset in range(1 + copies)}
-        ranks = [rank for rank in range(monarch.ranks_per_replica) if rank // per_host in hosts]
-        address = self._slots.keep_only(ranks, data_address(self._context.hostname))
-        writers, stores = zip(*_from_all_ranks((secrets.token_hex(8), address)), strict=True)
-        return CopyLocation(writer=writers[0], stores=stores[::per_host], copies=copies)
+        self._slots.keep_only([rank for rank in range(monarch.ranks_per_replica) if rank // per_host in hosts])
+        size = self._contents.full_bytes(snapshot, at_outer_steps=monarch.recovery.copy_interval is None)
+        if reason := self._lack_of_room((1 + copies) * size):
+            self._turn_off(reason)
+            return False
+        writers, stores = zip(*from_all_ranks((secrets.token_hex(8), self._slots.address())), strict=True)
+        self._location = CopyLocation(writer=writers[0], stores=stores[::per_host], copies=copies)
+        return True
 
-    def _write(self, label: Label, snapshot: Snapshot) -> None:
-        self._slots.write(label, snapshot)
-        if self._trainer.device.type == "cpu":  # this thread competes with training for the cores
-            self._costs.append(time.thread_time())
+    def _lack_of_room(self, size: int) -> str:
+        """Reserve ``size`` bytes for this rank. Returns the reason if a rank has no room, and else an empty string."""
+        reason = ""
+        try:
+            self._slots.reserve(size, self._monarch.procs_per_host)
+        except Refused as error:
+            reason = str(error)
+        if reason := max(from_all_ranks(reason)):
+            self._slots.reserve(0)
+        return reason
 
-    def _send(self, written: Future[None], label: Label, store: StoreAddress) -> None:
-        written.result()
-        self._slots.send(label, store)
+    def _start(self, snapshot: Snapshot, slot: int, *, hold: bool) -> Future[Written]:
+        assert self._location is not None
+        membership = self._trainer.membership
+        history = (0, "") if membership is None else (membership.manager.current_step(), membership.seen.lineage)
+        label = Label(self._trainer.step, *history, self._location.writer, slot, next(self._numbers))
+        self._complete, self._slots.kept = (slot + 1) % SLOTS, slot
+        self._writer.take_delay()
+        written = self._written = self._writer.start(snapshot, label, hold=hold)
+        sends = (functools.partial(self._send, written, each) for each in self._location.holders(self._host)[1:])
+        self._sends = [tasks.start(send, "copy") for send in sends]
+        if self._announced:
+            written.add_done_callback(lambda done: done.exception() or self._report(label))
+            return written
+        # The first copy makes the controller forget those of the attempt before, so all ranks must have it.
+        with self._context.progress.waiting(Phase.PAUSE):
+            wait([written])
+        self._announced = all(from_all_ranks(written.exception() is None))
+        if self._announced:
+            self._report(label)
+        return written
+
+    def _send(self, written: Future[Written], store: StoreAddress) -> None:
+        self._slots.send(written.result(), store)
 
     def _report(self, label: Label) -> None:
-        before, self._reported = self._reported, label
-        if self._context.rank == 0 and label != before:
+        if self._context.rank == 0:
             history = {"step": label.step, "outer_step": label.outer_step, "lineage": label.lineage}
             self._context.report(CopyKept(**self._context.ids(), **history, location=self._location))
 
     def _note_failure(self, error: BaseException | None) -> None:
-        """Count a failed copy. Turn copies off and free them if memory is short or copies keep failing."""
-        own = None if error is None else (True, str(error)) if isinstance(error, NoRoom) else (False, one_line(error))
-        no_room, reason = max(filter(None, _from_all_ranks(own)))
+        """Count a failed copy, and turn copies off if they keep failing."""
+        reason = max(from_all_ranks("" if error is None else one_line(error)))
         logger.warning("could not copy the state to host memory: %s", reason)
-        self._failures += 1
-        self._off = no_room or self._failures >= TRIES
-        if self._off:
-            with contextlib.suppress(OSError):  # an unreachable store may be the reason
-                self._slots.keep_only([], self._context.hostname)
-            if self._context.rank == 0:
-                self._context.report(CopiesOff(replica=self._context.replica, reason=reason))
+        self._failures, self._slots.kept = self._failures + 1, self._complete
+        if self._failures >= TRIES:
+            self._turn_off(reason)
+
+    def _turn_off(self, reason: str) -> None:
+        self._slots.lasting = False
+        self._slots.release()
+        if self._context.rank == 0:
+            self._context.report(CopiesOff(replica=self._context.replica, reason=reason))

@@ -1,11 +1,12 @@
 """The trainer state that a replica sends to a healing peer: everything except the data position.
 
 TorchFT moves the state between the same ranks of two replicas, so plain local shards suffice for any parallelism within
-the replica. A saved state shares the trainer's memory: the transport copies it.
+the replica.
 """
 
 from __future__ import annotations
 
+import pickle
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -21,14 +22,28 @@ if TYPE_CHECKING:
 
 State = dict[str, Any]
 
+PARAMETERS = "parameters"
+"""Name of the part that a replica does not need if it starts from the global parameters."""
+TRANSIENT = "transient_buffers"
+"""Name of the part with the buffers that checkpoints and copies omit, such as RoPE tables, which can be large."""
+
 
 def state_functions(trainer: titan.Trainer) -> dict[str, tuple[Callable[[Any], None], Callable[[], Any]]]:
-    """Return name -> (load, save) for the parameters and buffers, inner optimizers, schedule and step."""
+    """Return name -> (load, save) for the parameters, buffers, inner optimizers, schedule and step.
+
+    A saved state shares the tensors that stay unchanged until the next optimizer step, and has copies of all else.
+    """
+    transient = _transient_buffers(trainer)
     return {
-        "model": (partial(_load_model, trainer), partial(_save_model, trainer)),
+        PARAMETERS: _by_name(partial(_model_parameters, trainer), live),
+        "model_buffers": _by_name(partial(_buffers, trainer, lambda name: name not in transient), torch.clone),
+        TRANSIENT: _by_name(partial(_buffers, trainer, lambda name: name in transient), torch.clone),
         "optimizer": (partial(_load_optimizers, trainer), partial(_save_optimizers, trainer)),
         "lr_scheduler": (trainer.lr_schedulers.load_state_dict, trainer.lr_schedulers.state_dict),
-        "trainer": (trainer.load_state_dict, trainer.state_dict),
+        "trainer": (
+            lambda state: trainer.load_state_dict(pickle.loads(state)),
+            lambda: pickle.dumps(trainer.state_dict()),
+        ),
         **{
             name: (partial(_load_tensors, holder), partial(_save_tensors, holder))
             for name, holder in trainer.other_tensor_states().items()
@@ -42,12 +57,6 @@ def register(manager: torchft.Manager, trainer: titan.Trainer) -> None:
         manager.register_state_dict_fn(name, load, save)
 
 
-def buffers(trainer: titan.Trainer) -> State:
-    """Return the state "model" without the parameters."""
-    parts = enumerate(trainer.model_parts)
-    return {f"{part}.{name}": live(buffer) for part, model in parts for name, buffer in model.named_buffers()}
-
-
 def _save_tensors(holder: Any) -> State:
     return {name: live(value) for name, value in holder.state_dict().items() if isinstance(value, torch.Tensor)}
 
@@ -59,22 +68,36 @@ def _load_tensors(holder: Any, state: State) -> None:
     holder.load_state_dict(own)  # its state_dict may consist of copies
 
 
-def _model_tensors(trainer: titan.Trainer) -> dict[str, torch.Tensor]:
-    tensors = {}
+def _model_parameters(trainer: titan.Trainer) -> State:
+    parts = enumerate(map(sharded, trainer.model_parts))
+    return {f"{part}.{name}": local(tensor) for part, model in parts for name, tensor in model.named_parameters()}
+
+
+def _buffers(trainer: titan.Trainer, wanted: Callable[[str], bool]) -> State:
+    parts = enumerate(trainer.model_parts)
+    named = ((f"{part}.{name}", buffer) for part, model in parts for name, buffer in model.named_buffers())
+    return {name: local(buffer) for name, buffer in named if wanted(name)}
+
+
+def _transient_buffers(trainer: titan.Trainer) -> set[str]:
+    names = set()
     for part, model in enumerate(trainer.model_parts):
-        for name, tensor in [*sharded(model).named_parameters(), *model.named_buffers()]:
-            tensors[f"{part}.{name}"] = local(tensor)
-    return tensors
+        persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
+        names |= {f"{part}.{name}" for name, buffer in model.named_buffers() if id(buffer) not in persistent}
+    return names
 
 
-def _save_model(trainer: titan.Trainer) -> State:
-    return {name: live(tensor) for name, tensor in _model_tensors(trainer).items()}
+def _by_name(
+    tensors: Callable[[], State], saved: Callable[[torch.Tensor], torch.Tensor]
+) -> tuple[Callable[[State], None], Callable[[], State]]:
+    """Return the functions that load and save the tensors of a dictionary."""
 
+    def load(state: State) -> None:
+        own = tensors()
+        for name, tensor in state.items():
+            own[name].copy_(tensor)
 
-def _load_model(trainer: titan.Trainer, state: State) -> None:
-    own = _model_tensors(trainer)
-    for name, tensor in state.items():
-        own[name].copy_(tensor)
+    return load, lambda: {name: saved(tensor) for name, tensor in tensors().items()}
 
 
 def _save_optimizers(trainer: titan.Trainer) -> list[State]:

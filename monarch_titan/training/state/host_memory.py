@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +19,12 @@ CGROUP_FILES = {
 def available_bytes() -> int:
     """Return the available memory, within the limits of a job or container."""
     return min([psutil.virtual_memory().available, *cgroup_headroom(Path("/proc/self/cgroup"), Path("/sys/fs/cgroup"))])
+
+
+def return_free_memory() -> None:
+    """Give the host the memory that the allocator has kept, if the C library can."""
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)
 
 
 def cgroup_headroom(membership: Path, mount: Path) -> Iterator[int]:

@@ -16,6 +16,9 @@ NOTICE_SECONDS = (0.1, 0.4, 1.0, 2.0)
 LEAD_SECONDS = 0.5
 """Head start of a replica that missed the last quorum. The lighthouse does not wait for such a replica."""
 
+WINDOW_OVER = "the window is nearly over"
+SHARD_TAKEN = "a peer reads its data until the next outer step"
+
 
 class Activity(StrEnum):
     """A rank's place in the cycle of a window."""
@@ -69,16 +72,25 @@ def slowest(statuses: Iterable[PeerStatus]) -> PeerStatus | None:
     return min(statuses, key=lambda each: (each.following, each.activity is Activity.WAITING, each.step), default=None)
 
 
-def snapshot_step(source: PeerStatus, replica: int, *, notice: float, transfer: float = 0.0) -> int | None:
+def obstacle(peer: PeerStatus, replica: int, *, fixed_batch: bool) -> str:
+    """Return the reason why a returning replica should not enter a peer's window, or an empty string."""
+    if peer.readers[replica] != replica:
+        return SHARD_TAKEN
+    if fixed_batch and not peer.waits_for(replica):
+        return "the peers have divided the fixed global batch among themselves"
+    if peer.activity is not Activity.TRAINING or not peer.step_seconds:
+        return WINDOW_OVER
+    return WINDOW_OVER if (peer.quorum_step - peer.step - 1) * peer.step_seconds < MIN_REMAINING_SECONDS else ""
+
+
+def snapshot_step(source: PeerStatus, *, notice: float, transfer: float = 0.0) -> int | None:
     """Return the step before which a peer should take its snapshot, or None if healing in the quorum is better.
 
     Args:
         notice: seconds that the request may need to reach all ranks of the peer.
         transfer: expected seconds of the transfer.
     """
-    # A shard that a peer has taken over returns to its replica only at an outer step.
-    if source.activity is not Activity.TRAINING or not source.step_seconds or source.readers[replica] != replica:
-        return None
+    assert source.step_seconds, "the peer has no obstacle"
     step = source.step + 1 + int(notice / source.step_seconds)
     if (source.quorum_step - step) * source.step_seconds < MIN_REMAINING_SECONDS + transfer:
         return None

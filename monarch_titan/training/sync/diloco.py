@@ -129,6 +129,8 @@ class OuterSync:
         """Inner steps between consecutive outer steps of any fragment."""
         self.on_step: Callable[[], None] = lambda: None
         """Called after an inner step is counted and before its outer step. It may count skipped steps."""
+        self.make_room: Callable[[], None] = lambda: None
+        """Called before a quorum, in which a snapshot and the exchange's buffer need memory."""
         self._steps = 0
         self._synced_fragments = 0
         """Outer steps since the last inner step."""
@@ -251,6 +253,7 @@ class OuterSync:
         """
         for part in self.fragments:
             part.require_finite()
+        self.make_room()
         self._manager.start_quorum()
         begin = time.monotonic()
         if self._manager.healed:
@@ -323,6 +326,7 @@ class OuterSync:
                 fragment.step(pending.buffer, momentum)
             fragment.committed_checksum = fragment.checksum()
             fragment.restore(0.0 if self._at_end() else self._alpha)
+            pending.buffer.untyped_storage().resize_(0)  # the finished collective refers to it until the next one
         self._report(
             SyncResult(
                 committed=committed,
@@ -376,6 +380,10 @@ class OuterSync:
         """Return a hash of the global parameters and the float buffers."""
         parameters = digest(tensor for fragment in self.fragments for tensor in fragment.globals)
         return parameters + self._buffers.digest()
+
+    def checksum(self) -> str:
+        """Return a weaker hash than ``digest`` that is at hand, of the state after the last outer step."""
+        return f"{sum(fragment.committed_checksum for fragment in self.fragments):x}{self._buffers.digest()}"
 
     def optimizer_digest(self) -> str:
         """Return a hash of the outer optimizer's state."""

@@ -8,7 +8,8 @@ from typing import Any
 
 import torch
 
-from monarch_titan.training.tensors import digest, host_copy, local, quick_checksum, shard_like
+from monarch_titan.training.state.snapshot import VERSION, is_plain
+from monarch_titan.training.tensors import digest, has_finite_norm, host_copy, local, quick_checksum, shard_like
 
 MOMENTUM = "momentum_buffer"
 """Key of the momentum in SGD's state."""
@@ -48,6 +49,8 @@ class Fragment:
         """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
         self.committed_checksum = self.checksum()
         """The result of ``checksum`` right after the last outer step, or at the start of this run."""
+        self.version = 0
+        """Changes whenever the global parameters, the outer optimizer's state or the residual may have changed."""
 
     @property
     def weight(self) -> float:
@@ -101,10 +104,20 @@ class Fragment:
             shard = local(parameter)
             shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
         self.contributes, self.steps, self.skipped = True, 0, 0
+        self.version += 1
+
+    def equal_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]] | None:
+        """Return each parameter's shard with its global value if all are equal bit for bit, as after an outer step."""
+        if self.steps:
+            return None
+        pairs = [(local(each), globals_) for each, globals_ in zip(self._parameters, self.globals, strict=True)]
+        equal = (torch.equal(*(each.view(torch.int32) for each in pair)) for pair in pairs)
+        comparable = all(is_plain(shard) and shard.dtype == torch.float32 for shard, _ in pairs)
+        return pairs if comparable and all(equal) else None
 
     def require_finite(self) -> None:
         """Raise FloatingPointError for the first parameter that would contribute a NaN or an infinity."""
-        if not self.contributes or not self._parameters:
+        if not self.contributes or has_finite_norm(self._parameters):
             return
         finite = torch.stack([local(parameter).isfinite().all() for parameter in self._parameters]).tolist()
         if not all(finite):
@@ -113,7 +126,7 @@ class Fragment:
     def state_dict(self) -> dict[str, Any]:
         """Return the global parameters and the outer optimizer's state, without copying them."""
         tensors = {"globals": list(self.globals), "known": self._optimizer_states()}
-        return tensors | {"steps": self.steps, "checksum": self.committed_checksum}
+        return tensors | {"steps": self.steps, "checksum": self.committed_checksum, VERSION: self.version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a peer's global parameters and optimizer state, and stop contributing for the current window."""
@@ -129,6 +142,7 @@ class Fragment:
             self.residual.zero_()  # it belonged to the replaced state
         self.contributes, self.steps, self.skipped = False, state["steps"], 0
         self.committed_checksum = state["checksum"]
+        self.version += 1
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the global parameters, optimizer state and residual by name, sharded like the parameters.

@@ -17,7 +17,7 @@ import torch
 from monarch_titan.training.sync.comparison import Comparison
 from monarch_titan.training.sync.diloco import SyncResult
 from monarch_titan.training.sync.exchange import Exchange
-from monarch_titan.training.tensors import digest, local, quick_checksum, sharded
+from monarch_titan.training.tensors import digest, has_finite_norm, local, quick_checksum, sharded
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Float8Comm
@@ -89,7 +89,7 @@ class GradientSync:
         Raises NoGradients if the data of all members has ended.
         """
         gradients = [local(parameter.grad) for parameter in self._parameters() if parameter.grad is not None]
-        if gradients and not torch.stack([gradient.isfinite().all() for gradient in gradients]).all():
+        if not (has_finite_norm(gradients) or all(gradient.isfinite().all() for gradient in gradients)):
             raise FloatingPointError("gradients are not finite in this step")
         with self._manager.waiting():
             while not self._attempt(gradients):
@@ -135,8 +135,9 @@ class GradientSync:
             position=position,
         )
         if committed:
-            self._result = result
-            if self._seen.finite and not tail[0]:
+            self._result, without_data = result, self._seen.finite and not tail[0]
+            buffer.untyped_storage().resize_(0)  # the finished collective refers to it until the next one
+            if without_data:
                 raise NoGradients
         else:
             self._report(result)
@@ -147,6 +148,13 @@ class GradientSync:
         if self._result is not None:
             self._report(self._result)
         self._result = None
+
+    def window_state(self) -> dict[str, Any]:
+        """Return an empty state: a window has one step."""
+        return {}
+
+    def load_window_state(self, state: dict[str, Any]) -> None:
+        """Do nothing: there is no state."""
 
     def sync_remaining_fragments(self) -> None:
         """Do nothing: each step ends with equal parameters."""
@@ -164,6 +172,10 @@ class GradientSync:
     def digest(self) -> str:
         """Return a hash of the parameters, which are also the global parameters."""
         return digest(self._parameters())
+
+    def checksum(self) -> str:
+        """Return a weaker and quicker hash than ``digest``."""
+        return f"{quick_checksum(self._parameters()):x}"
 
     def optimizer_digest(self) -> str:
         """Return an empty string: there is no outer optimizer."""

@@ -247,6 +247,12 @@ def member_name(replica: int, attempt: int) -> str:
     return f"attempt_{attempt}_replica_{replica}"
 
 
+def member_numbers(name: str) -> tuple[int, int]:
+    """Return the replica and the attempt of a ``member_name``."""
+    _, attempt, _, replica = name.split("_")
+    return int(replica), int(attempt)
+
+
 class QuorumPeers:
     """The members of the current quorum, and which of them have failed. All methods are thread-safe.
 
@@ -286,6 +292,11 @@ class QuorumPeers:
         """Whether a member of the current quorum has failed."""
         with self._lock:
             return not self._gone.isdisjoint(self._members)
+
+    def has_ended(self, replica: int, attempt: int) -> bool:
+        """Return whether the end of a replica's attempt, or of a later one, has been reported."""
+        with self._lock:
+            return any(number == replica and ended >= attempt for number, ended in map(member_numbers, self._gone))
 
     def count_intact(self, quorums: Sequence[Sequence[str]]) -> int:
         """Return the number of these quorums of which no member has failed."""

@@ -21,8 +21,9 @@ from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.peer_status import Activity
-from monarch_titan.training.state_transport import StateServer
-from monarch_titan.training.sync.process_groups import member_name, process_group
+from monarch_titan.training.state.server import TORCHFT, StateServer
+from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.training.sync.process_groups import member_name, member_numbers, process_group
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class ReplicaManager(torchft.Manager):
         # In the vote, ranks whose exchange succeeded wait for ranks whose exchange has to time out.
         self._vote_timeout = 3 * timeout
         self._group = process_group(fault_tolerance, context.members, offloaded=offloaded)
-        self.server = StateServer(context.hostname, timeout)
+        self.server = StateServer(SnapshotWriter(context, monarch), context.hostname, timeout)
         self._state_functions: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
         super().__init__(
             pg=self._group,
@@ -92,10 +93,12 @@ class ReplicaManager(torchft.Manager):
         """Replicas of the last quorum in rank order."""
         self.held = False
         """Whether this replica has trained all steps and only stays to let peers heal."""
-        self.must_heal = context.heals
+        self.must_heal = context.sources.heals
         """Whether this replica needs a peer's state before it can train."""
         self.healed = False
         """Whether the last quorum replaced our state by a peer's."""
+        self.on_first_state: Callable[[], None] = lambda: None
+        """Called when a replica that must heal has done so in a quorum."""
         self.rank_and_size = (context.replica, monarch.num_replicas)
         """Our rank in the last quorum and its size. Before the first quorum, the configured values."""
         self._replicas_needed = monarch.replicas_needed(1)
@@ -125,19 +128,25 @@ class ReplicaManager(torchft.Manager):
     def live_state(self, without: str) -> dict[str, Any]:
         """Return all parts of the state but one. Its tensors are not copied."""
         state = {key: save() for key, (_, save) in self._state_functions.items() if key != without}
-        return state | {"manager": self.state_dict()}
+        return state | {TORCHFT: self.state_dict()}
 
     def load_live_state(self, state: dict[str, Any]) -> None:
-        """Load a peer's state outside a quorum."""
-        self.load_state_dict(state["manager"])
+        """Load the parts of a peer's state outside a quorum."""
+        self.load_state_dict(state[TORCHFT])
         for key, (load, _) in self._state_functions.items():
-            load(state[key])
+            if key in state:
+                load(state[key])
 
     def adopt_members(self, members: list[int]) -> None:
         """Take the place that an earlier attempt of this replica had in the peers' last quorum."""
         self.members = members
         if self.context.replica in members:
             self.rank_and_size = (members.index(self.context.replica), len(members))
+
+    def savers(self) -> dict[int, int]:
+        """Return replica -> attempt for the replicas that save a checkpoint of the last quorum's outer step."""
+        alone = self.held or (self.healed and self._peer_was_held)  # the others have saved long ago
+        return {} if alone else dict(map(member_numbers, self._member_names))
 
     def on_all_ranks(self, healed: bool) -> bool:
         """Wait for this replica's slowest transfer, and return whether all its ranks have received their state.
@@ -150,8 +159,8 @@ class ReplicaManager(torchft.Manager):
     def _on_formed(self, members: list[str]) -> None:
         self.context.members.enter(members)
         self._member_names, self.server.quorum_id = members, self.client.group_id
-        self.members = [int(member.rpartition("_")[2]) for member in members]
-        self.server.source.update(activity=Activity.EXCHANGING)
+        self.members = [member_numbers(member)[0] for member in members]
+        self.server.board.update(activity=Activity.EXCHANGING)
 
     def _on_healed(self, held: bool) -> None:
         """Record that we have healed. TorchFT calls this first when it applies a peer's state."""
@@ -179,6 +188,8 @@ class ReplicaManager(torchft.Manager):
                     f"({self._max_quorum_wait_seconds})."
                 )
             time.sleep(ASK_AGAIN_SECONDS)
+        if self.must_heal:
+            self.on_first_state()
         self.must_heal = False
         if self.healed and self._peer_was_held:
             raise PeersFinished("the peers had trained all steps")
@@ -189,10 +200,11 @@ class ReplicaManager(torchft.Manager):
         ids = self.context.ids()
         begin = time.monotonic()
         self.healed = False
-        self.server.source.end_window()
+        self.server.board.end_window()
         if not self.held:
             self.context.report(QuorumRequested(**ids))
-        super().start_quorum(allow_heal, shrink_only, timeout)
+        with self.server.receiving():
+            super().start_quorum(allow_heal, shrink_only, timeout)
         if self.client.heal:
             self._check_healed()
         rank = self.participating_rank()

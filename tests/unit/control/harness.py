@@ -20,6 +20,7 @@ from monarch_titan.control.contracts import (
     SaveNow,
 )
 from monarch_titan.control.controller import Controller
+from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import (
     Event,
     OuterStep,
@@ -33,9 +34,10 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.restart import Checkpoint
+from monarch_titan.control.sources import OwnCopy
 from monarch_titan.errors import RunFailed
 
-WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1, heals=False)
+WITHOUT_PLACE = Launch(replica=-1, attempt=-1, action=Action.START, positions={}, lighthouse_attempt=-1)
 START, RESPAWN, REALLOCATE = Action.START, Action.RESPAWN, Action.REALLOCATE
 
 
@@ -400,3 +402,13 @@ async def fail(run: Run, replica_id: int, times: int = 1) -> None:
     for _ in range(times):
         run[replica_id].fail()
         await settle()
+
+
+def own_copy(launch: Launch) -> CopyLocation | None:
+    """Return the copies of its own that a launch may continue from."""
+    return next((each.location for each in launch.sources.order if isinstance(each, OwnCopy)), None)
+
+
+def needs_copy(launch: Launch) -> bool:
+    """Return whether a launch has no source but its own copy."""
+    return [type(each) for each in launch.sources.order] == [OwnCopy]

@@ -5,7 +5,7 @@ import pytest
 from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff, CopyKept
-from tests.unit.control.harness import Saved, fail, policy, settle, state, train
+from tests.unit.control.harness import Saved, fail, needs_copy, own_copy, policy, settle, state, train
 
 HERE = CopyLocation(writer="a", stores=())
 MIRRORED = CopyLocation(writer="a", stores=(), copies=1)
@@ -25,9 +25,9 @@ def test_copy_is_dropped_unless_restarts_get_past_the_failure(progress, last):
             await fail(run, 0)
 
     run = train(scenario, checkpoints=Saved(), **ALONE)
-    assert [(each.launch.copy, each.launch.load_step) for each in run.replicas[1:]] == [(HERE, None)] * RESTORES + [
-        last
-    ]
+    assert [(own_copy(each.launch), each.launch.sources.load_step) for each in run.replicas[1:]] == [
+        (HERE, None)
+    ] * RESTORES + [last]
 
 
 @pytest.mark.parametrize("case", ["lost", "off", "new hosts"])
@@ -48,12 +48,15 @@ def test_after_a_lost_host_the_checkpoint_is_the_fallback(location, copies):
         copy(run[0], 30, location)
         run[0].hosts.gone.set_result("host n1: connection lost")
         await settle()
-        if run[0].launch.needs_copy:
+        if needs_copy(run[0].launch):
             run[0].fail(state_fault=StateFault.COPY_LOST)
             await settle()
 
     launches = [each.launch for each in train(scenario, checkpoints=Saved(), **ALONE).replicas[1:]]
-    assert [(each.copy, each.load_step) for each in launches] == [*((each, None) for each in copies), (None, 20)]
+    assert [(own_copy(each), each.sources.load_step) for each in launches] == [
+        *((each, None) for each in copies),
+        (None, 20),
+    ]
 
 
 def test_state_that_differs_from_the_peers_is_not_restored():
@@ -64,7 +67,23 @@ def test_state_that_differs_from_the_peers_is_not_restored():
         await settle()
 
     launch = train(scenario)[2].launch
-    assert (launch.attempt, launch.copy) == (1, None)
+    assert (launch.attempt, own_copy(launch)) == (1, None)
+    assert launch.sources.missing == {"own copy": "the failure may lie in its state"}
+
+
+def test_sources_come_in_the_order_of_their_freshness():
+    async def scenario(run):
+        for replica in range(3):
+            copy(run[replica], 5, CopyLocation(writer=str(replica), stores=()))
+        await fail(run, 1)
+
+    run = train(scenario)
+    order = run[1].launch.sources.order
+    assert [each.name for each in order] == ["own copy", "peer's copy", "peer's copy", "peer", "outer step"]
+    assert [each.location.writer for each in order[:3]] == ["1", "2", "0"]
+    assert [each.restart_step for each in order[1:3]] == [None, None], "running peers tell which state is theirs"
+    assert run[1].launch.secret == run[0].launch.secret != train(scenario)[0].launch.secret
+    assert run[1].launch.secret not in repr(run[1].launch)
 
 
 def test_ledger_keeps_a_bounded_number_of_positions_before_recent_copies():

@@ -40,7 +40,7 @@ def test_minority_is_restarted_once_however_many_members_report():
     assert [(each.right, each.wrong, each.what) for each in run.events(ReplicasDiffer)] == [
         ([0, 2], [1], "global parameters")
     ]
-    assert [each.replica for each in run.events(ReplicaFailed)] == [1] and run[1].launch.heals
+    assert [each.replica for each in run.events(ReplicaFailed)] == [1] and run[1].launch.sources.heals
 
 
 def test_run_fails_if_no_member_is_known_to_be_right():

@@ -57,7 +57,7 @@ def test_replica_whose_hosts_come_late_heals_from_those_who_have_trained(queue):
         run[0].commit(1)
         come.set()
         await asyncio.sleep(0.01)
-        assert run[2].launch.heals and not run[0].launch.heals
+        assert run[2].launch.sources.heals and not run[0].launch.sources.heals
 
     assert train(scenario, setup=setup).reason is None
 
@@ -69,7 +69,7 @@ def test_replica_whose_hosts_come_before_anybody_has_trained_begins_like_the_oth
         await asyncio.sleep(0.01)
         come.set()
         await asyncio.sleep(0.01)
-        assert not run[2].launch.heals
+        assert not run[2].launch.sources.heals
 
     assert train(scenario, setup=setup).reason is None
 
@@ -128,7 +128,7 @@ def test_replica_moves_after_an_outer_step_when_the_time_of_its_hosts_is_nearly_
         for replica in range(3):
             run[replica].commit(2)
         await settle()
-        assert run.hosts[1].released and run[1].launch.attempt == 1 and run[1].launch.heals
+        assert run.hosts[1].released and run[1].launch.attempt == 1 and run[1].launch.sources.heals
 
     run = train(scenario)
     assert run.reason is None and used(run, 1) == [1, 3]
@@ -182,7 +182,7 @@ def test_replicas_that_get_no_hosts_at_first_begin_like_any_others():
 
     async def scenario(run):
         await settle()
-        assert [replica.launch.heals for replica in run.replicas] == [False] * 3
+        assert [replica.launch.sources.heals for replica in run.replicas] == [False] * 3
 
     run = train(scenario, setup=refuse)
     assert run.reason is None and len(run.events(ReplicaFailed)) == 3

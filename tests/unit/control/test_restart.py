@@ -18,7 +18,8 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.requests import Refused
 from monarch_titan.control.restart import Checkpoint
-from tests.unit.control.harness import RESPAWN, Saved, fail, policy, settle, train
+from monarch_titan.control.sources import OwnCopy, PeerCopy
+from tests.unit.control.harness import RESPAWN, Saved, fail, needs_copy, own_copy, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())
 MAJORITY = {"replicas_needed": lambda replicas: replicas // 2 + 1}
@@ -40,7 +41,9 @@ async def fail_all(run, **fields):
 
 def sources(run, replicas=3):
     launches = (run[replica].launch for replica in range(replicas))
-    return ["heals" if each.heals else "copy" if each.needs_copy else each.load_step for each in launches]
+    return [
+        "heals" if each.sources.heals else "copy" if needs_copy(each) else each.sources.load_step for each in launches
+    ]
 
 
 @pytest.mark.parametrize(
@@ -63,7 +66,12 @@ def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, 
     assert [(each.step, each.stopped) for each in run.events(Restarted)] == [(step, [0, 1])]
     assert len(run.events(ReplicaFailed)) == 3, "a replica that waited to heal has not failed again"
     assert checkpoints.verified == (step == saved), "a checkpoint is read only if it is needed"
-    assert run[0].launch.min_copy_step == saved and run[2].launch.copy is None
+    assert own_copy(run[2].launch) is None
+    if step != saved:
+        assert run[0].launch.sources.order == (OwnCopy(location=HERE, min_step=saved),)
+        from_peer = PeerCopy(replica=0, location=HERE, restart_step=45)
+        assert from_peer in run[2].launch.sources.order, "it need not wait for a quorum"
+    assert run[2].launch.sources.missing == {"own copy": "it is not part of the newest state"}
 
 
 @pytest.mark.parametrize(("saved", "healed", "restarts"), [(40, False, True), (20, False, False), (40, True, False)])
@@ -173,7 +181,7 @@ def test_copy_is_tried_after_a_nan_only_without_peers(replicas, offered):
         copy(run[0], 25)
         run[0].fail(state_fault=StateFault.DIVERGED)
 
-    assert train(scenario, num_replicas=replicas, **MAJORITY)[0].launch.copy == offered
+    assert own_copy(train(scenario, num_replicas=replicas, **MAJORITY)[0].launch) == offered
 
 
 def test_stop_during_a_back_off_restarts_at_once_to_save_the_copy():
@@ -182,7 +190,7 @@ def test_stop_during_a_back_off_restarts_at_once_to_save_the_copy():
         await fail(run, 0, times=2)
         assert run[0].stopped and run.controller.end("SIGTERM")
         await settle()
-        assert run[0].launch.needs_copy and run[0].launch.attempt == 2
+        assert needs_copy(run[0].launch) and run[0].launch.attempt == 2
 
     train(scenario, num_replicas=1, min_replicas=1, policy=policy(backoff_seconds=600), checkpoints=Saved())
 

@@ -39,8 +39,8 @@ def test_replicas_that_join_heal_from_the_others():
     async def scenario(run):
         await scale(run, 4)
         assert launched(run)[2:] == [(2, 0), (3, 0)]
-        assert all(run[replica].launch.heals for replica in (2, 3))
-        assert not run[0].launch.heals
+        assert all(run[replica].launch.sources.heals for replica in (2, 3))
+        assert not run[0].launch.sources.heals
 
     run = train(scenario, num_replicas=2, max_replicas=4)
     assert [(event.from_replicas, event.to_replicas, event.reason) for event in run.events(Scaled)] == [
@@ -277,7 +277,7 @@ def test_replica_that_left_joins_again_where_it_was():
         await commit(run, 3, 0, 1)
         await scale(run, 3)
         launch = run[2].launch
-        assert (launch.attempt, launch.action, launch.heals) == (1, Action.START, True)
+        assert (launch.attempt, launch.action, launch.sources.heals) == (1, Action.START, True)
         assert launch.positions == {2: {0: {20: "0.1.0", 40: "0.2.0"}}}
 
     assert train(scenario).reason is None
@@ -299,7 +299,7 @@ def test_only_replica_left_of_two_is_not_taken_for_one_that_restarts_alone():
         await scale(run, 2)
         run[1].form(has_state=True)
         await fail(run, 0)
-        assert run[0].launch.heals
+        assert run[0].launch.sources.heals
 
     assert train(scenario, num_replicas=1, min_replicas=1, max_replicas=2, checkpoints=Saved()).reason is None
 

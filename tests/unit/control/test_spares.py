@@ -38,7 +38,7 @@ def test_spare_takes_the_place_of_a_replica_that_fails():
         assert run[1] is spare
         assert len(run.replicas) == 4, "nothing else was launched"
         launch = spare.launch
-        assert (launch.replica, launch.attempt, launch.action, launch.heals) == (1, 1, Action.RESPAWN, True)
+        assert (launch.replica, launch.attempt, launch.action, launch.sources.heals) == (1, 1, Action.RESPAWN, True)
         assert launch.positions == {1: {0: {20: "0.1.0"}}}
         assert spare.runs and not spare.stopped
 

@@ -1,0 +1,92 @@
+"""The sources from which a launched replica can get its state. ``training.state.sources`` tries them in order."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import ClassVar, TypeAlias
+
+from monarch_titan.control.copies import CopyLocation
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OwnCopy:
+    """The copies of an earlier attempt. Beside peers, a copy must have their global state."""
+
+    name: ClassVar[str] = "own copy"
+
+    location: CopyLocation
+    min_step: int = 0
+    """Step of the oldest copy that may be used. A checkpoint is newer than earlier ones."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class PeerCopy:
+    """The copies of another replica, which need not be alive. A copy must have the global state of the peers."""
+
+    name: ClassVar[str] = "peer's copy"
+
+    replica: int
+    location: CopyLocation
+    restart_step: int | None = None
+    """If all replicas restart from copies, and no peer can tell its state yet: the step of this peer's newest copy."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Peers:
+    """Running replicas. They tell their progress, and take a snapshot on request."""
+
+    name: ClassVar[str] = "peer"
+
+    addresses: dict[int, dict[int, str]]
+    """Replica -> rank -> address of its state server, in order of preference."""
+
+
+@dataclass(frozen=True, slots=True)
+class NextQuorum:
+    """Healing from a member of the next quorum, at its outer step."""
+
+    name: ClassVar[str] = "outer step"
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The replica's part of a checkpoint. Step 0 stands for the initial state."""
+
+    step: int = 0
+
+    @property
+    def name(self) -> str:
+        return "checkpoint" if self.step else "initial state"
+
+
+Source: TypeAlias = OwnCopy | PeerCopy | Peers | NextQuorum | Saved
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """The sources of one launch."""
+
+    order: tuple[Source, ...] = (Saved(),)
+    """The newest state comes first."""
+    missing: dict[str, str] = field(default_factory=dict)
+    """Name of a source -> the reason why it is not on the list."""
+
+    @property
+    def heals(self) -> bool:
+        """Whether the replica needs the state of its peers before it trains."""
+        return NextQuorum() in self.order
+
+    @property
+    def saved(self) -> Saved | None:
+        """The state that TorchTitan has to load or build, if that is one of the sources."""
+        return next((source for source in self.order if isinstance(source, Saved)), None)
+
+    @property
+    def load_step(self) -> int | None:
+        """Step of the checkpoint to load, if any. A healing replica loads none: it may have been deleted by now."""
+        return (saved.step or None) if (saved := self.saved) else None
+
+    def peers(self, rank: int) -> dict[int, str]:
+        """Return replica -> address of a rank's counterpart, for the running peers."""
+        lists = (source.addresses for source in self.order if isinstance(source, Peers))
+        return {peer: ranks[rank] for addresses in lists for peer, ranks in addresses.items()}

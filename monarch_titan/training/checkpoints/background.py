@@ -1,0 +1,280 @@
+"""Writes a replica's checkpoints from a snapshot while training continues, one at a time.
+
+If the host has no room for a snapshot, and at the last step, training waits and the tensors are written as they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import pickle
+import shutil
+import time
+import traceback
+from collections.abc import Callable, Collection, Hashable
+from concurrent.futures import Future, wait
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.checkpoint.api import CheckpointException
+
+from monarch_titan import upstream
+from monarch_titan.control import tasks
+from monarch_titan.control.checkpoint_files import RankManifest, write_options, write_positions
+from monarch_titan.control.events import CheckpointSaved, SaveStarted, WriteFailed
+from monarch_titan.options.sections import DAY
+from monarch_titan.training.checkpoints import save
+from monarch_titan.training.checkpoints.extra_state import REPLICA, RESIDUAL
+from monarch_titan.training.checkpoints.files import Activity, File, Saver, Shares
+from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.progress import Phase
+from monarch_titan.training.state.slots import Written
+from monarch_titan.training.state.snapshot import Snapshot, identity, is_plain
+from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.tensors import local
+
+if TYPE_CHECKING:
+    from monarch_titan.training.state.contents import Contents
+    from monarch_titan.training.state.copies import Copies
+    from monarch_titan.training.trainer import MonarchTrainer
+
+MIN_FREE_BYTES = 2**16
+"""A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
+
+POLL_SECONDS = 0.5
+
+State = Callable[[], dict[str, Any]]
+
+
+class BackgroundSaves:
+    """The saves of one rank. All ranks of the replica call ``start`` and ``write_now`` together.
+
+    Args:
+        retire: called on rank 0 after each complete checkpoint, with its step and whether it is the last.
+    """
+
+    def __init__(
+        self,
+        trainer: MonarchTrainer,
+        context: ReplicaContext,
+        copies: Copies,
+        contents: Contents,
+        retire: Callable[[int, bool], None],
+    ) -> None:
+        self._trainer, self._context, self._copies, self._contents = trainer, context, copies, contents
+        self._retire = retire
+        self._running: Future[CheckpointException | None] | None = None
+        self._activity = Activity()
+        self._paused = 0.0
+        """Seconds for which training has waited for the running save, before ``_paused_since``."""
+        self._paused_since: float | None = None
+
+    def start(self, step: int, folder: Path, state: State) -> None:
+        """Start to save, after the save before has ended. A failure is reported, and its files are removed."""
+        self.wait()
+        self._paused, self._paused_since = 0.0, time.monotonic()
+        staged = self._copies.for_checkpoint()
+        write = self._prepare(step, folder, state, staged, last=False)
+
+        def write_or_report() -> None:
+            failure = write()
+            if staged is not None and staged[1].exception() is None:
+                self._copies.release(staged[1].result())
+            if failure is not None and dist.get_rank() == 0:
+                with self._activity.on_disk():
+                    reason = failure_reason(failure, folder)
+                    shutil.rmtree(folder, ignore_errors=True)  # free the space for the next checkpoint
+                self._context.report(WriteFailed(replica=self._context.replica, step=step, error=reason))
+
+        if self._context.rank == 0:
+            self._context.report(SaveStarted(**self._context.ids(), step=step))
+        self._running = tasks.start(write_or_report, "checkpoint")
+        self._end_pause()
+        if staged is None:
+            self.wait()
+
+    def write_now(self, step: int, folder: Path, state: State) -> None:
+        """Save the last step. Raises CheckpointException on all ranks."""
+        self.wait()
+        self._paused, self._paused_since = 0.0, time.monotonic()
+        running = self._running = tasks.start(self._prepare(step, folder, state, None, last=True), "checkpoint")
+        self.wait()
+        if (failure := running.result()) is not None:
+            raise failure
+
+    def wait(self, seconds: float | None = None) -> None:
+        """Wait for the running save. That counts as a hang only while this rank's disk takes no bytes."""
+        if (running := self._running) is None:
+            return
+        self._paused_since = self._paused_since or time.monotonic()
+        deadline, activity = time.monotonic() + (seconds or float("inf")), self._activity
+
+        def waits() -> bool:
+            return not wait([running], POLL_SECONDS).done and time.monotonic() < deadline
+
+        while not running.done() and time.monotonic() < deadline:
+            with self._context.progress.waiting(Phase.PAUSE):
+                mark = activity.mark
+                while waits() and activity.uses_disk and activity.mark == mark:
+                    pass
+        self._end_pause()
+        if seconds is None:
+            self._running = None
+            running.result()
+
+    def _end_pause(self) -> None:
+        self._paused, self._paused_since = self._paused_seconds(), None
+
+    def _paused_seconds(self) -> float:
+        return self._paused + (0.0 if (since := self._paused_since) is None else time.monotonic() - since)
+
+    def _shares(self, folder: Path, activity: Activity) -> Shares:
+        """Return this rank's shares among the members of the last quorum."""
+        context, manager = self._context, self._trainer.manager
+        members = ({} if manager is None else manager.savers()) or {context.replica: context.attempt}
+        savers = [
+            Saver(
+                folder=context.folder_of(replica, folder),
+                has_ended=functools.partial(context.members.has_ended, replica, attempt),
+            )
+            for replica, attempt in members.items()
+        ]
+        occasion = "" if manager is None else context.signed(f"quorum {manager.client.group_id}")
+        return Shares(savers, list(members).index(context.replica), dist.get_rank(), occasion, activity)
+
+    @functools.cached_property
+    def _group(self) -> Any:
+        """The ranks' group for saves. A rank whose disk hangs is found by its own heartbeats."""
+        return dist.new_group(backend="gloo", timeout=timedelta(seconds=DAY))
+
+    def _prepare(
+        self, step: int, folder: Path, state: State, staged: tuple[Snapshot, Future[Written]] | None, *, last: bool
+    ) -> Callable[[], CheckpointException | None]:
+        """Capture the state, and return the function that writes it. That returns its failure, on all ranks."""
+        began, activity, group = self._paused_since or 0.0, Activity(), self._group
+        equal = self._contents.equal_tensors() if staged is None else staged[0].equal
+        reader = _live if staged is None else functools.partial(_staged, *staged)
+        captured = CapturedState(state(), Tensors(sharing=self._sharing(equal, last=last), equal=equal, reader=reader))
+        shares = self._shares(folder, activity)
+        seal, event = self._sealer(folder, last=last)
+        self._activity, device = activity, self._trainer.device
+
+        def write() -> CheckpointException | None:
+            if device.type != "cpu":
+                torch.accelerator.set_device_index(device.index)
+            try:
+                files = save.write(captured, folder, shares, activity, group)
+            except CheckpointException as failure:
+                return failure
+            outcomes: list[Any] = [None] * dist.get_world_size()
+            dist.all_gather_object(outcomes, (_error_of(lambda: seal(files), activity), activity.bytes), group)
+            if errors := {rank: (each, traceback.StackSummary()) for rank, (each, _) in enumerate(outcomes) if each}:
+                return CheckpointException("seal", errors)  # type: ignore[arg-type]
+            if dist.get_rank() == 0:
+                with activity.on_disk():
+                    self._retire(step, last)
+                times = {
+                    "seconds": round(time.monotonic() - began, 4),
+                    "paused_seconds": round(self._paused_seconds(), 4),
+                }
+                self._context.report(event(step=step, bytes=sum(size for _, size in outcomes), **times))
+            return None
+
+        return write
+
+    def _sharing(
+        self, equal: Collection[Hashable], *, last: bool
+    ) -> Callable[[tuple[Any, ...], torch.Tensor], Sharing]:
+        """Return the function that tells which tensors the replicas have in common."""
+        trainer, membership = self._trainer, self._trainer.membership
+        if membership is None:
+            return lambda *_: Sharing.OWN
+        outer, drifts = isinstance(membership.sync, OuterSync), trainer.config.fault_tolerance.fragment_update_alpha > 0
+        buffers = {identity(local(buffer)) for model in trainer.model_parts for buffer in model.buffers()}
+        equal_models = not outer or not (membership.sync.has_local_steps or (drifts and not last))
+        once = Sharing.ANY if trainer.config.monarch.save_inner_optimizer == "once" else Sharing.OWN
+
+        def sharing(path: tuple[Any, ...], tensor: torch.Tensor) -> Sharing:
+            if len(path) == 1:  # TorchTitan nests all but the model
+                common = identity(tensor) in equal or (equal_models and identity(tensor) not in buffers)
+                return Sharing.EQUAL if common else Sharing.OWN
+            if path[:2] == (REPLICA, "sync"):
+                return Sharing.OWN if path[2].startswith(RESIDUAL) else Sharing.EQUAL
+            if not outer and path[0] in ("optimizer", "ema"):
+                return Sharing.EQUAL
+            return once if path[0] == "optimizer" else Sharing.OWN
+
+        return sharing
+
+    def _sealer(
+        self, folder: Path, *, last: bool
+    ) -> tuple[Callable[[list[File]], None], Callable[..., CheckpointSaved]]:
+        """Capture the rest of the state. Returns a function that writes this rank's manifest, and the event's maker."""
+        trainer, membership, rank = self._trainer, self._trainer.membership, dist.get_rank()
+        values: dict[str, Any] = {"outer_step": 0, "state": "", "batches": 0, "members": 1}
+        positions = pickle.dumps({} if membership is None else membership.batches.marks())
+        if membership is not None:
+            values = {"outer_step": membership.manager.current_step(), "state": membership.sync.checksum()}
+            values |= {"batches": membership.batches.own.drawn, "members": membership.manager.num_participants()}
+            values["within_window"] = last and membership.sync.has_local_steps
+
+        def seal(files: list[File]) -> None:
+            names = [write_positions(folder, rank, pickle.loads(positions))]
+            if rank == 0:
+                names += [".metadata", write_options(folder, trainer.recorded_options)]
+            _sync_folder(folder)
+            hashed = {file.name: (file.size, file.sha256) for file in files}
+            place = {"rank": rank, "ranks": dist.get_world_size(), "replicas": trainer.config.monarch.shards}
+            RankManifest.of(folder, names, files=hashed, **place, **values).write(folder)
+
+        known = {"replica": self._context.replica, "outer_step": values["outer_step"], "members": values["members"]}
+        return seal, functools.partial(CheckpointSaved, **known)
+
+
+def _live(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
+    """Read a tensor that does not change during the save. ``torch.save`` would write the whole storage of a view."""
+    whole = is_plain(tensor) and tensor.is_cpu and tensor.untyped_storage().nbytes() == tensor.nbytes
+    return lambda: tensor if whole else tensor.detach().to("cpu", copy=True)
+
+
+def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
+    """Read a tensor from the snapshot. One that only checkpoints have, such as a user's, is copied now."""
+    if (index := snapshot.index(tensor)) is None:
+        copy = tensor.detach().to("cpu", copy=True)
+        return lambda: copy
+    dtype, shape = tensor.dtype, tensor.shape
+    return lambda: written.result().memory.tensor(written.result().blocks[index]).view(dtype).view(shape)
+
+
+def _error_of(write: Callable[[], None], activity: Activity) -> OSError | None:
+    try:
+        with activity.on_disk():
+            write()
+    except OSError as error:
+        return error
+    return None
+
+
+def _sync_folder(folder: Path) -> None:
+    """Make the folder's entries durable, so that no manifest outlives a file. Not all file systems can do that."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    with contextlib.suppress(OSError):
+        os.fsync(descriptor)
+    os.close(descriptor)
+
+
+def failure_reason(failure: CheckpointException, folder: Path) -> str:
+    """Return the first failed rank's error in one line. Torch's message for a full disk is misleading."""
+    existing = next(each for each in (folder, *folder.parents) if each.is_dir())
+    if shutil.disk_usage(existing).free < MIN_FREE_BYTES:
+        return os.strerror(errno.ENOSPC)
+    error = upstream.root_cause(failure)
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]

@@ -1,0 +1,148 @@
+"""One save of a checkpoint: its state is captured between two steps, and written by a thread.
+
+The files are those of ``torch.distributed.checkpoint``, whose planner also decides which rank writes a value that
+several have. The thread has a process group of its own, so it never meets the collectives of training.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
+from torch.distributed.checkpoint.planner import SavePlan, SavePlanner, WriteItemType
+from torch.distributed.checkpoint.stateful import Stateful
+from torch.distributed.checkpoint.storage import WriteResult
+
+from monarch_titan import upstream
+from monarch_titan.control.checkpoint_files import manifest_path
+from monarch_titan.training.checkpoints.files import Activity, File, Item, Shares, divide, write_file
+from monarch_titan.training.state.snapshot import identity, is_plain
+
+
+class Sharing(Enum):
+    """The relation of a tensor to the tensors of the same name in other replicas."""
+
+    OWN = auto()
+    EQUAL = auto()
+    ANY = auto()
+    """They differ, but one of them is enough."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Tensors:
+    """The way to the tensors of a state."""
+
+    sharing: Callable[[tuple[Any, ...], torch.Tensor], Sharing]
+    """Classifies a local shard, given its path in the nested state."""
+    equal: Mapping[Hashable, torch.Tensor]
+    """``identity`` of a tensor -> another tensor with the same bytes."""
+    reader: Callable[[torch.Tensor], Callable[[], torch.Tensor]]
+    """Returns a function that gives the present value of a tensor on the CPU, until the save has ended."""
+
+
+class CapturedState(dcp.DefaultSavePlanner):
+    """A planner that has made its local plan, and captured all values, before the save begins."""
+
+    def __init__(self, state: Mapping[str, Any], tensors: Tensors) -> None:
+        super().__init__()
+        plain = {name: part.state_dict() if isinstance(part, Stateful) else part for name, part in state.items()}
+        super().set_up_planner(plain, is_coordinator=dist.get_rank() == 0)
+        self._local_plan = super().create_local_plan()
+        self.items: dict[MetadataIndex, tuple[Item, Sharing]] = {}
+        """Equal tensors have the same Item."""
+        known: dict[Hashable, tuple[Item, Sharing]] = {}
+        for request in self._local_plan.items:
+            name, value = request.index.fqn, self.lookup_object(request.index)
+            if request.type is WriteItemType.BYTE_IO:
+                self.items[request.index] = Item(name=name, value=_captured(value)), Sharing.OWN
+            elif not (is_plain(value) and value.dim() and value.numel()):
+                self.items[request.index] = Item(name=name, value=tensors.reader(value)), Sharing.OWN
+            else:
+                tensor = tensors.equal.get(identity(value), value)
+                if (key := identity(tensor)) not in known:
+                    sharing, read = tensors.sharing(self.mappings[name], value), tensors.reader(tensor)
+                    known[key] = (
+                        Item(name=name, value=read, size=tensor.nbytes, equal=sharing is Sharing.EQUAL),
+                        sharing,
+                    )
+                self.items[request.index] = known[key]
+        self.state_dict = {}
+
+    def set_up_planner(self, state_dict: Any, storage_meta: Any = None, is_coordinator: bool = False) -> None:
+        """Do nothing: that is done."""
+
+    def create_local_plan(self) -> SavePlan:
+        return self._local_plan
+
+
+def _captured(value: object) -> Callable[[], object]:
+    """Save a value now, unless it cannot change. An optimizer has ten constants for each of its parameters."""
+    if all(isinstance(each, int | float | str | None) for each in (value if isinstance(value, tuple) else (value,))):
+        return lambda: value
+    torch.save(value, saved := io.BytesIO())
+    return saved.getvalue
+
+
+class _Writer(dcp.FileSystemWriter):
+    """Writes the data files of ``checkpoints.files``, and torch's own ``.metadata``."""
+
+    def __init__(self, folder: Path, shares: Shares, activity: Activity) -> None:
+        super().__init__(folder)
+        self._folder, self._shares, self._activity = folder, shares, activity
+        self.files: list[File] = []
+
+    def write_data(self, plan: SavePlan, planner: SavePlanner) -> torch.futures.Future[list[WriteResult]]:
+        assert isinstance(planner, CapturedState)
+        items = {id(item): (item, sharing) for item, sharing in (planner.items[each.index] for each in plan.items)}
+        own = [item for item, sharing in items.values() if sharing is Sharing.OWN]
+        parts = divide([item for item, sharing in items.values() if sharing is not Sharing.OWN], self._shares.count)
+        places: dict[int, tuple[str, int, int]] = {}
+
+        def note(file: File, part: list[Item]) -> None:
+            self.files.append(file)
+            places.update({id(item): (file.name, *span) for item, span in zip(part, file.spans, strict=True)})
+
+        with self._activity.on_disk(), self._shares.beating():
+            if mine := parts[self._shares.own]:  # first, because the peers wait for it
+                note(self._shares.write(self._shares.own, mine), mine)
+            note(write_file(self._folder / f"__{dist.get_rank()}_0.distcp", own, self._activity), own)
+            for index, part in enumerate(parts):
+                if part and index != self._shares.own:
+                    note(self._shares.get(index, part), part)
+        results = torch.futures.Future[list[WriteResult]]()
+        found = ((each.index, places[id(planner.items[each.index][0])]) for each in plan.items)
+        results.set_result([WriteResult(index, place[2], upstream.stored_at(*place)) for index, place in found])
+        return results
+
+    def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
+        """Remove the remains of an earlier save. No rank writes before all have done so."""
+        with self._activity.on_disk():
+            self._folder.mkdir(parents=True, exist_ok=True)
+            for name in (manifest_path(Path(), dist.get_rank()), ".metadata"):
+                (self._folder / name).unlink(missing_ok=True)
+            self._shares.remove_old()
+        return plan
+
+    def finish(self, metadata: Metadata, results: list[list[WriteResult]]) -> None:
+        with self._activity.on_disk():
+            super().finish(metadata, results)
+
+
+def write(
+    state: CapturedState, folder: Path, shares: Shares, activity: Activity, group: dist.ProcessGroup | None
+) -> list[File]:
+    """Write a checkpoint with all ranks, and return this rank's files. Raises CheckpointException on all."""
+    writer = _Writer(folder, shares, activity)
+    try:
+        dcp.save({}, storage_writer=writer, planner=state, process_group=group)
+    finally:
+        state.items.clear()  # TorchTitan rarely collects garbage, and they refer to the snapshot
+    return writer.files

@@ -1,0 +1,167 @@
+"""A rank's memory file in the store: its division into blocks, its mapping, and copies from the device into it.
+
+The file is a sequence of segments, and a segment is a sequence of blocks. A block keeps its size for ever and holds one
+tensor. States have the same tensors each time, so free blocks always fit, and the file stops growing after a window.
+"""
+
+from __future__ import annotations
+
+import bisect
+import functools
+import itertools
+import logging
+import mmap
+import os
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+import torch
+
+from monarch_titan import upstream
+from monarch_titan.training.state.snapshot import as_bytes
+from monarch_titan.training.state.store import Range
+
+logger = logging.getLogger(__name__)
+
+ALIGNMENT = 64
+"""Alignment of blocks in bytes."""
+SEGMENT_BYTES = 2**28
+"""Size of a segment, unless one tensor is larger. Pinning a segment blocks other calls to the GPU's driver."""
+UNMAP_BYTES = 2**24
+"""Size of the pieces in which memory is unmapped."""
+
+
+def round_up(size: int, unit: int = ALIGNMENT) -> int:
+    return -(-size // unit) * unit
+
+
+class Mapping(mmap.mmap):
+    """Shared memory that never keeps the rank's other threads from sending heartbeats.
+
+    Mapping or unmapping all pages in one call stops every thread that needs the GIL or allocates memory. So pages are
+    mapped when they are first touched, and unmapped in pieces.
+    """
+
+    def __init__(self, *_: object, **__: object) -> None:
+        self._pinned: dict[int, Callable[[], None] | None] = {}
+        """Offset of a range -> the function that unpins it, or None if pinning it has failed."""
+
+    def tensor(self, offset: int, size: int) -> torch.Tensor:
+        """Return a range as uint8, with a storage of exactly that size."""
+        return torch.frombuffer(self, dtype=torch.uint8, count=size, offset=offset)
+
+    def pin(self, offset: int, size: int, device: torch.device) -> None:
+        """Let the device write to a range directly. If it cannot, its driver copies through a buffer."""
+        if offset not in self._pinned:
+            address = self.tensor(offset, 1).data_ptr()
+            if error := upstream.pin_memory(device, address, size):
+                logger.warning("snapshots take longer, because %d bytes cannot be pinned: %s", size, error)
+            self._pinned[offset] = None if error else functools.partial(upstream.unpin_memory, device, address)
+
+    def discard(self, offset: int, size: int) -> None:
+        """Free the whole pages of a range, also in the file, unless a device may write to them."""
+        start = round_up(offset, mmap.PAGESIZE)
+        if (length := (offset + size - start) // mmap.PAGESIZE * mmap.PAGESIZE) > 0 and not self._pinned:
+            self.madvise(mmap.MADV_REMOVE, start, length)
+
+    def __del__(self) -> None:
+        if self.closed:  # it could not be mapped
+            return
+        for unpin in filter(None, self._pinned.values()):
+            unpin()
+        for start in range(0, len(self), UNMAP_BYTES):
+            self.madvise(mmap.MADV_DONTNEED, start, UNMAP_BYTES)  # the file keeps its contents
+
+
+class _Segment(NamedTuple):
+    """The unit of pinning. Segments that are added together share a mapping, because each takes a descriptor."""
+
+    start: int
+    size: int
+    mapping: Mapping
+    mapped_from: int
+    """Offset of the mapping in the file."""
+
+
+class Memory:
+    """The writer's view of its file. Takes over ``descriptor``.
+
+    Args:
+        layout: the sizes of the blocks of each segment, as an earlier attempt has left them.
+    """
+
+    def __init__(self, descriptor: int, layout: Sequence[list[int]]) -> None:
+        self._descriptor, self.inode = descriptor, os.fstat(descriptor).st_ino
+        weakref.finalize(self, os.close, descriptor)
+        self.layout: list[list[int]] = []
+        self.size = 0
+        self.retired: set[int] = set()
+        """Offsets of the blocks that are never used again."""
+        self._segments: list[_Segment] = []
+        self._blocks: dict[int, list[int]] = {}
+        """Size -> the offsets of the blocks of that size, in ascending order."""
+        self._add_segments(layout)
+
+    def allocate(self, sizes: Sequence[int], taken: Collection[int]) -> list[int]:
+        """Return the offsets of blocks for tensors of these sizes, without those in ``taken``. The file may grow."""
+        unusable, sizes = {*taken, *self.retired}, [round_up(size) for size in sizes]
+        free = {size: (each for each in self._blocks.get(size, ()) if each not in unusable) for size in set(sizes)}
+        found = [next(free[size], None) for size in sizes]
+        segments, room = list[list[int]](), 0
+        for size in (size for size, offset in zip(sizes, found, strict=True) if offset is None):
+            if size > room:
+                segments.append([])
+                room = SEGMENT_BYTES
+            segments[-1].append(size)
+            room -= size
+        added = iter(self._add_segments(segments))
+        return [next(added) if offset is None else offset for offset in found]
+
+    def _add_segments(self, layout: Sequence[list[int]]) -> list[int]:
+        """Append segments to the file, and return the offsets of their blocks."""
+        # The gap after each keeps the blocks of two segments from looking like one range.
+        lengths = [round_up(sum(sizes) + 1, mmap.ALLOCATIONGRANULARITY) for sizes in layout]
+        if not lengths:
+            return []
+        if os.fstat(self._descriptor).st_size < self.size + sum(lengths):
+            os.ftruncate(self._descriptor, self.size + sum(lengths))
+        mapping, mapped_from, offsets = Mapping(self._descriptor, sum(lengths), offset=self.size), self.size, []
+        for sizes, length in zip(layout, lengths, strict=True):
+            self._segments.append(_Segment(self.size, length, mapping, mapped_from))
+            self.layout.append(sizes)
+            for offset, size in zip(itertools.accumulate(sizes, initial=self.size), sizes, strict=False):
+                self._blocks.setdefault(size, []).append(offset)
+                offsets.append(offset)
+            self.size += length
+        return offsets
+
+    def _segment(self, offset: int) -> _Segment:
+        return self._segments[bisect.bisect_right(self._segments, offset, key=lambda each: each.start) - 1]
+
+    def locate(self, offset: int) -> tuple[Mapping, int]:
+        """Return the mapping of an offset in the file, and the offset within it."""
+        segment = self._segment(offset)
+        return segment.mapping, offset - segment.mapped_from
+
+    def discard(self, block: Range) -> None:
+        """Free the memory of a block that nothing reads."""
+        mapping, offset = self.locate(block[0])
+        mapping.discard(offset, block[1])
+
+    def tensor(self, block: Range) -> torch.Tensor:
+        """Return a range within a segment as uint8."""
+        mapping, offset = self.locate(block[0])
+        return mapping.tensor(offset, block[1])
+
+    def view(self, block: Range) -> memoryview:
+        """Return a range within a segment."""
+        mapping, offset = self.locate(block[0])
+        return memoryview(mapping)[offset : offset + block[1]]
+
+    def write(self, offset: int, tensor: torch.Tensor) -> None:
+        """Copy a tensor to a block. From a device, the copy is only queued on the current stream."""
+        if not tensor.is_cpu:
+            segment = self._segment(offset)
+            segment.mapping.pin(segment.start - segment.mapped_from, segment.size, tensor.device)
+        self.tensor((offset, tensor.nbytes)).copy_(as_bytes(tensor), non_blocking=True)

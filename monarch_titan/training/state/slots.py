@@ -1,0 +1,329 @@
+"""A rank's side of the stores: writing snapshots to its two slots, and reading those of any rank."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import logging
+import os
+import pickle
+import threading
+from collections.abc import Callable, Collection, Generator, Hashable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from monarch_titan.control.copies import SLOTS, StoreAddress
+from monarch_titan.control.data_interface import data_address
+from monarch_titan.control.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
+from monarch_titan.training.state.connection import Connection, connect
+from monarch_titan.training.state.memory import Mapping, Memory
+from monarch_titan.training.state.rdma import Rdma
+from monarch_titan.training.state.snapshot import Part, Parts, Snapshot, load_parts
+from monarch_titan.training.state.store import Label, Range, send_ranges
+from monarch_titan.training.state.transfer import Move, over_tcp
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Place:
+    """Where to find a snapshot of the same rank of any replica."""
+
+    store: StoreAddress | str
+    """Another host's store, or the Unix socket of this host's."""
+    replica: int
+    label: Label
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Written:
+    """A snapshot in one of this rank's slots."""
+
+    label: Label
+    blocks: list[Range]
+    """The block of each of its tensors."""
+    new: list[Range]
+    """The blocks that it does not share with the snapshot before it."""
+    after: Label | None
+    """The snapshot before it."""
+    memory: Memory
+    grew: bool
+    """Whether it needed new memory, which is slower to write."""
+
+
+@dataclass(frozen=True, slots=True)
+class Received:
+    """The parts of a snapshot. Their tensors are views of a slot, so copy them."""
+
+    parts: Parts
+    transport: str
+
+
+class RankSlots:
+    """The slots of one rank. Methods raise OSError, and can be called from any thread.
+
+    Args:
+        store: the Unix socket of this host's store.
+        hostname: the name under which other hosts reach this one.
+        transport: ``monarch.state_transport``.
+    """
+
+    def __init__(
+        self,
+        store: str,
+        replica: int,
+        rank: int,
+        *,
+        hostname: str,
+        secret: str,
+        transport: str = "auto",
+        rdma: Rdma | None = None,
+    ) -> None:
+        self.store, self.replica, self.rank, self.rdma = store, replica, rank, rdma
+        self._hostname, self.secret, self._transport = hostname, secret, transport
+        self.kept = 0
+        """The slot of the newest copy."""
+        self.lasting = False
+        """Whether the slots hold copies. If not, their memory is freed when no snapshot is in use."""
+        self._memory: Memory | None = None
+        self._last: Label | None = None
+        self._unchanged: dict[Hashable, int] = {}
+        """Version of a tensor -> its offset in the last snapshot."""
+        self._held: dict[Label, list[Range]] = {}
+        """The snapshots that this process uses, with their blocks."""
+        self._lock = threading.RLock()
+
+    def _request(
+        self, store: StoreAddress | str, verb: str, timeout: float = COPY_SILENCE_SECONDS, **arguments: Any
+    ) -> Connection:
+        with contextlib.ExitStack() as on_error:
+            connection = on_error.enter_context(connect(store, self.secret, timeout))
+            connection.send(verb=verb, **arguments)
+            on_error.pop_all()
+        return connection
+
+    def _ask(self, store: StoreAddress | str, verb: str, **arguments: Any) -> dict[str, Any]:
+        with self._request(store, verb, **arguments) as connection:
+            return connection.receive()
+
+    @property
+    def _owner(self) -> dict[str, Any]:
+        return {"replica": self.replica, "rank": self.rank}
+
+    # This host's store -----------------------------------------------------------------------------------------------
+
+    def address(self) -> StoreAddress:
+        """Open this host's store to the run's other hosts, and return its address on the data network."""
+        port = self._ask(self.store, "listen", host=self._hostname, secret=self.secret)["port"]
+        return StoreAddress(data_address(self._hostname), port)
+
+    def keep_only(self, ranks: Sequence[int]) -> None:
+        """Free all snapshots on this host except those of our replica's ``ranks``."""
+        self._ask(self.store, "keep", replica=self.replica, ranks=ranks)
+
+    def reserve(self, size: int, ranks: int = 1) -> None:
+        """Raise Refused unless this host has room for ``size`` bytes for each of ``ranks`` ranks of this replica."""
+        self._ask(self.store, "reserve", **self._owner, size=size, ranks=ranks)
+
+    def in_use(self) -> set[int]:
+        """Return the slots that are being read."""
+        return {*self._ask(self.store, "labels", **self._owner)["in_use"], *(label.slot for label in list(self._held))}
+
+    def spare_slot(self, in_use: Collection[int]) -> int:
+        """Return the slot to overwrite: the older one, unless only that is in use, which keeps it complete."""
+        older = (self.kept + 1) % SLOTS
+        return self.kept if older in in_use and self.kept not in in_use else older
+
+    def release(self, label: Label | None = None) -> None:
+        """End the use of a snapshot that was written with ``hold``, and free the memory if nothing needs it."""
+        if label is not None:
+            self._held.pop(label, None)
+        if self.lasting:
+            return
+        with self._lock:
+            if not self._held:
+                self._memory, self._last, self._unchanged = None, None, {}
+                with contextlib.suppress(OSError):  # without a store, the memory is free
+                    self._ask(self.store, "drop", **self._owner)
+
+    # Writing ---------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _emptied(self, slot: int) -> Generator[tuple[Connection, Memory, set[int]]]:
+        """Empty a slot. Yields the connection that completes it, the memory, and the offsets that must not change."""
+        with self._lock, self._request(self.store, "write", **self._owner, slot=slot) as connection:
+            reply, descriptor = connection.receive(), connection.receive_descriptor()
+            if self._memory is not None and self._memory.inode == os.fstat(descriptor).st_ino:
+                os.close(descriptor)
+            else:
+                self._memory, self._last, self._unchanged = Memory(descriptor, reply["layout"]), None, {}
+            held = (offset for blocks in list(self._held.values()) for offset, _ in blocks)
+            try:
+                yield connection, self._memory, {*reply["taken"], *held}
+            except BaseException:
+                with contextlib.suppress(OSError):  # or the next write could find the store waiting for this one
+                    _complete(connection, self._memory)
+                raise
+
+    def write(
+        self, label: Label, snapshot: Snapshot, *, hold: bool = False, queued: Callable[[], None] = lambda: None
+    ) -> Written:
+        """Write a snapshot to the slot of its label.
+
+        Args:
+            hold: keep it unchanged until ``release``.
+            queued: called when all copies from the device are queued. It must wait for them.
+        """
+        with self._emptied(label.slot) as (connection, memory, taken):
+            unchanged, after, size = self._unchanged, self._last, memory.size
+            self._unchanged, self._last = {}, None  # until this write has succeeded
+            offsets = {index: unchanged[key] for index, key in snapshot.versions.items() if key in unchanged}
+            new = {index: tensor for index, tensor in enumerate(snapshot.tensors) if index not in offsets}
+            allocated = memory.allocate([tensor.nbytes for tensor in new.values()], {*taken, *offsets.values()})
+            offsets |= dict(zip(new, allocated, strict=True))
+            for index, tensor in new.items():
+                memory.write(offsets[index], tensor)
+            queued()
+            blocks: list[Range] = [(offsets[index], tensor.nbytes) for index, tensor in enumerate(snapshot.tensors)]
+            _complete(connection, memory, label, blocks, snapshot.structure)
+            self._unchanged, self._last = {key: offsets[index] for index, key in snapshot.versions.items()}, label
+            if hold:
+                self._held[label] = blocks
+        fresh = [blocks[index] for index in new]
+        return Written(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=memory.size > size)
+
+    def send(self, written: Written, store: StoreAddress) -> None:
+        """Send a copy from this host to another."""
+        label, place = written.label, Place(store=self.store, replica=self.replica, label=written.label)
+        with (
+            self._reading(place) as (_, _, structure, descriptor),
+            self._request(store, "mirror", **self._owner, label=label, after=written.after or ()) as connection,
+        ):
+            ranges = written.new if connection.receive()["has_last"] else written.blocks
+            connection.send(ranges=ranges)
+            send_ranges(connection, descriptor, ranges)
+            _complete(connection, written.memory, label, written.blocks, structure)
+
+    # Reading ---------------------------------------------------------------------------------------------------------
+
+    def find(self, replica: int, writer: str, stores: Sequence[StoreAddress]) -> dict[Label, Place]:
+        """Return a writer's snapshots on this host, or else in the first reachable store that has any."""
+        here = [self.store] if self._transport == "auto" or replica == self.replica else []
+        timeout = COPY_SILENCE_SECONDS if replica == self.replica else PEER_STATUS_SECONDS
+        for store in (*here, *stores):
+            try:
+                reply = self._ask(store, "labels", timeout=timeout, replica=replica, rank=self.rank)
+            except OSError as error:
+                logger.info("no snapshots from %s: %s", getattr(store, "host", "this host"), error)
+                continue
+            if found := [label for label in itertools.starmap(Label, reply["labels"]) if label.writer == writer]:
+                return {label: Place(store=store, replica=replica, label=label) for label in found}
+        return {}
+
+    def nearest(self, place: Place) -> Place:
+        """Return the place of a snapshot on this host, if it is here and may be read from here."""
+        return self.find(place.replica, place.label.writer, ()).get(place.label, place)
+
+    def _open(self, place: Place, timeout: float, *, describe: bool) -> tuple[Connection, list[Range], bytes]:
+        arguments: dict[str, Any] = {"replica": place.replica, "rank": self.rank, "label": place.label}
+        with contextlib.ExitStack() as on_error:
+            connection = self._request(place.store, "read", timeout, **arguments, describe=describe)
+            opened = on_error.enter_context(connection), connection.receive()["blocks"], connection.receive_signed()
+            on_error.pop_all()
+        return opened
+
+    @contextlib.contextmanager
+    def _reading(
+        self, place: Place, timeout: float = COPY_SILENCE_SECONDS
+    ) -> Generator[tuple[Connection, list[Range], bytes, int]]:
+        """Keep a snapshot unchanged. Yields the connection, its blocks, its structure and its file if that is here."""
+        connection, blocks, structure = self._open(place, timeout, describe=True)
+        with connection, contextlib.ExitStack() as stack:
+            descriptor = -1
+            if connection.is_local:
+                stack.callback(os.close, descriptor := connection.receive_descriptor())
+            yield connection, blocks, structure, descriptor
+
+    @contextlib.contextmanager
+    def mapped(self, replica: int, label: Label) -> Generator[Mapping]:
+        """Yield the file of a snapshot on this host, and keep the snapshot unchanged."""
+        with self._reading(Place(store=self.store, replica=replica, label=label)) as (*_, descriptor):
+            yield Mapping(descriptor, 0)
+
+    @contextlib.contextmanager
+    def read(
+        self,
+        place: Place,
+        wanted: Callable[[str], bool] = lambda _: True,
+        *,
+        offer: tuple[str, Callable[[], Connection]] | None = None,
+        timeout: float = COPY_SILENCE_SECONDS,
+    ) -> Generator[Received]:
+        """Yield the ``wanted`` parts of a snapshot. One from another host is first received into a slot of this rank.
+
+        Args:
+            offer: the address of a rank that can offer the snapshot over RDMA, and a function that asks it to.
+            timeout: the longest silence of the store. A whole transfer may take longer.
+        """
+        with contextlib.ExitStack() as stack:
+            connection, blocks, structure, descriptor = stack.enter_context(self._reading(place, timeout))
+            parts: dict[str, Part] = {name: part for name, part in pickle.loads(structure).items() if wanted(name)}
+            if connection.is_local:
+                file = functools.cache(lambda: Mapping(descriptor, 0))  # a state without tensors has an empty file
+                yield Received(load_parts(parts, lambda index: file().tensor(*blocks[index])), "memory")
+                return
+            needed = sorted({tuple(blocks[index]) for part in parts.values() for index in part.tensors})
+            stack.callback(self._release_received, place.label)
+            tensor_at, transport = self._receive(place, needed, offer, timeout)
+            connection.stream.close()  # the writer may use its slot again
+            yield Received(load_parts(parts, lambda index: tensor_at(blocks[index][0])), transport)
+
+    def _release_received(self, label: Label) -> None:
+        with self._lock:
+            # The targets of a failed RDMA read keep the whole file alive, so dropping it would free nothing.
+            if not self.lasting and self._memory is not None and self._memory.retired:
+                for block in self._held.get(label, ()):
+                    self._memory.discard(block)
+            self.release(label)
+
+    def _receive(
+        self, place: Place, blocks: Sequence[Range], offer: tuple[str, Callable[[], Connection]] | None, timeout: float
+    ) -> tuple[Callable[[int], torch.Tensor], str]:
+        """Fetch blocks into the spare slot. Returns a function from their offsets to their bytes, and the way."""
+        with self._emptied(self.spare_slot(self.in_use())) as (connection, memory, taken):
+            self._unchanged, self._last, transport = {}, None, "tcp"
+
+            def allocate() -> list[Move]:
+                targets = memory.allocate([size for _, size in blocks], taken)
+                return [Move(offset, target, size) for (offset, size), target in zip(blocks, targets, strict=True)]
+
+            moves = allocate()
+            if offer is not None and self.rdma is not None and self.rdma.works(offer[0]):
+                try:
+                    self.rdma.fetch(moves, memory, *offer)
+                    transport = "rdma"
+                except OSError as error:
+                    logger.warning("the transfer over RDMA failed, and starts again over TCP: %s", error)
+                    moves = allocate()
+            if transport == "tcp":
+                over_tcp(moves, memory, lambda: self._open(place, timeout, describe=False)[0])
+            _complete(connection, memory)
+            targets: dict[int, Range] = {move.source: (move.target, move.size) for move in moves}
+            self._held[place.label] = list(targets.values())
+        return lambda offset: memory.tensor(targets[offset]), transport
+
+
+def _complete(
+    connection: Connection,
+    memory: Memory,
+    label: Label | None = None,
+    blocks: Sequence[Range] = (),
+    structure: bytes = b"",
+) -> None:
+    """Tell a store what has been written, and wait until it knows."""
+    connection.send(layout=memory.layout, label=label, blocks=blocks)
+    connection.send_signed(structure)
+    connection.receive()

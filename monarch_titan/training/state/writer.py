@@ -1,0 +1,131 @@
+"""Writes a rank's snapshots in the background, one after the other.
+
+A snapshot starts between two steps and is written during the next forward and backward pass, which change neither the
+parameters nor the optimizer. The optimizer step waits for it. On a GPU it is the training stream that waits, so the
+host stays ahead of the device.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+import time
+from collections import deque
+from concurrent.futures import Future, wait
+
+import torch
+
+from monarch_titan import upstream
+from monarch_titan.control import tasks
+from monarch_titan.control.copies import SLOTS
+from monarch_titan.control.events import TransportLimited
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.progress import Phase
+from monarch_titan.training.state.rdma import Rdma
+from monarch_titan.training.state.slots import RankSlots, Written
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.store import Label, socket_path
+from monarch_titan.training.tensors import on_side_stream
+
+
+def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
+    """Return the slots of a rank in this host's store."""
+
+    def limited(reason: str) -> None:
+        if context.rank % monarch.procs_per_host == 0:
+            context.report(TransportLimited(replica=context.replica, reason=reason))
+
+    rdma, transport = None, monarch.state_transport
+    if context.actor is not None and transport != "tcp" and monarch.shards > 1:
+        rdma = Rdma(transport, context.actor, limited)
+    store = socket_path(os.environ.get("XDG_RUNTIME_DIR", ""))
+    access = {"hostname": context.hostname, "secret": context.secret, "transport": transport}
+    slots = RankSlots(store, context.replica, context.rank, **access, rdma=rdma)
+    slots.lasting = monarch.recovery.copy_interval != 0
+    return slots
+
+
+class SnapshotWriter:
+    """Starts snapshots, and keeps training from changing their tensors too early."""
+
+    def __init__(self, context: ReplicaContext, monarch: Monarch) -> None:
+        self.slots, self._progress = open_slots(context, monarch), context.progress
+        self._idle = threading.Event()
+        """Set when the last snapshot has ended."""
+        self._idle.set()
+        self._read: list[Future[torch.Event | None]] = []
+        """For each snapshot that training has not waited for: the event after which its tensors may change."""
+        self._overlaps = False
+        self._delay = 0.0
+        self._waits: deque[tuple[torch.Event, torch.Event]] = deque(maxlen=SLOTS)
+        """The start and the end of the training stream's last waits."""
+
+    def start(self, snapshot: Snapshot, label: Label | None = None, *, hold: bool = False) -> Future[Written]:
+        """Start to write a snapshot.
+
+        Args:
+            label: that of a copy. Without one, the snapshot goes to the spare slot, and is held.
+            hold: keep it unchanged until ``slots.release``.
+        """
+        before, read, slots = self._idle, Future[torch.Event | None](), self.slots
+        idle = self._idle = threading.Event()
+
+        def queued() -> None:
+            if upstream.accelerator() is not None:
+                read.set_result(event := torch.accelerator.current_stream().record_event())
+                event.synchronize()
+
+        def write() -> Written:
+            before.wait()
+            name = label or Label(0, 0, "", secrets.token_hex(8), slots.spare_slot(slots.in_use()))
+            written = slots.write(name, snapshot, hold=hold or label is None, queued=queued)
+            if upstream.accelerator() is None:  # this thread competes with training for the cores
+                self._delay += time.thread_time()
+            return written
+
+        done = tasks.start(on_side_stream(write), "snapshot")
+        done.add_done_callback(lambda _: read.done() or read.set_result(None))
+        done.add_done_callback(lambda _: idle.set())
+        self._read.append(read)
+        if not self._overlaps:
+            self.wait()
+        return done
+
+    def before_update(self) -> None:
+        """Wait before the optimizer step. Snapshots overlap with training only in a trainer whose step calls this."""
+        self._overlaps = True
+        self.wait()
+
+    def wait(self) -> None:
+        """Wait until the trainer's tensors may change."""
+        reads, self._read = self._read, []
+        if not reads:
+            return
+        with self._progress.waiting(Phase.PAUSE):
+            if upstream.accelerator() is None:
+                began = time.monotonic()
+                wait(reads)
+                self._delay += time.monotonic() - began
+                return
+            stream = torch.accelerator.current_stream()
+            began_at, ended_at = torch.Event(enable_timing=True), torch.Event(enable_timing=True)
+            began_at.record(stream)
+            for event in filter(None, (read.result() for read in reads)):
+                stream.wait_event(event)
+            ended_at.record(stream)
+        self._waits.append((began_at, ended_at))
+
+    def finish(self) -> None:
+        """Wait until all snapshots are in the store."""
+        self._idle.wait()
+
+    def take_delay(self) -> float:
+        """Return the seconds by which snapshots have delayed training since the last call."""
+        seconds, self._delay = self._delay, 0.0
+        while self._waits:
+            began_at, ended_at = self._waits.pop()
+            ended_at.synchronize()
+            seconds += began_at.elapsed_time(ended_at) / 1000
+        return seconds
