@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.bench.common import ENVIRONMENT, Tables
 
 HERE = Path(__file__).parents[2]
+JOB = '[torchtitan]\nmodule = "state_model"\nconfig = "llama3"\n'
 KILL = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"
 OFF, ONCE = "monarch.recovery.copy_interval=0", "monarch.save_inner_optimizer=once"
 SMALL, MIDDLE, LARGE = 64, 512, 1024
@@ -34,11 +35,11 @@ def train(checkout: Path, width: int, replicas: int, *options: str, rate: float 
     """Train 3 windows of 4 steps, and return the peak memory and what ``state_model`` has noted."""
     with tempfile.TemporaryDirectory() as folder:
         shutil.copy(Path(__file__).with_name("state_model.py"), folder)  # the other checkout does not have it
-        Path(folder, "run.toml").write_text('[torchtitan]\nmodule = "state_model"\nconfig = "llama3"\n')
+        Path(folder, "run.toml").write_text(JOB, encoding="utf-8")
         variables = {"PYTHONPATH": f"{checkout}{os.pathsep}{folder}", "WIDTH": str(width), "DISK_RATE": str(rate)}
         command = [sys.executable, "-m", "monarch_titan", "train", "run.toml", "dump_folder=run"]
         before = peak = used_bytes()
-        with Path(folder, "terminal").open("w") as terminal:
+        with Path(folder, "terminal").open("w", encoding="utf-8") as terminal:
             run = subprocess.Popen(
                 [*command, f"monarch.num_replicas={replicas}", f"monarch.min_replicas={replicas}", *options],
                 cwd=folder, env=ENVIRONMENT | variables, stdout=terminal, stderr=terminal, stdin=subprocess.DEVNULL,
@@ -48,7 +49,7 @@ def train(checkout: Path, width: int, replicas: int, *options: str, rate: float 
             peak = max(peak, used_bytes())
             time.sleep(0.02)
         run.kill()
-        assert run.wait() == 0, Path(folder, "terminal").read_text()
+        assert run.wait() == 0, Path(folder, "terminal").read_text(encoding="utf-8")
         files = (path.stat() for path in Path(folder).glob("run/replica_*/checkpoint/step-8/*"))
         found = {"peak": peak - before, "disk": sum({each.st_ino: each.st_size for each in files}.values())}
         for name in ("parameters", "pause"):

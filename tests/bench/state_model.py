@@ -42,11 +42,15 @@ def instrumented(text):
     return text
 
 
+def _note(name, value):
+    Path(f"{name}_{os.getpid()}").write_text(str(value), encoding="ascii")
+
+
 def _noting(train):
     """Note the parameters, and the time in ``save`` plus the next step's wait before its optimizer, for step 8."""
 
     def noting(trainer):
-        Path(f"parameters_{os.getpid()}").write_text(str(sum(map(torch.numel, trainer.model_parts[0].parameters()))))
+        _note("parameters", sum(map(torch.numel, trainer.model_parts[0].parameters())))
         save, hooks, pauses = trainer.checkpointer.save, trainer._port_hooks, []
 
         def timed(call, step):
@@ -54,7 +58,7 @@ def _noting(train):
                 begin = time.monotonic()
                 call(*arguments, **keywords)
                 pauses.extend([time.monotonic() - begin] if trainer.step == step else [])
-                Path(f"pause_{os.getpid()}").write_text(str(sum(pauses)))
+                _note("pause", sum(pauses))
 
             return run
 
