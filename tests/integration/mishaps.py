@@ -16,6 +16,7 @@ from monarch_titan.control.checkpoint_files import RankManifest
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.state import rdma, transfer
 from monarch_titan.training.state.memory import Memory
+from tests.unit.stores import until
 
 SAVE_STAGES = {
     "start": (files.Shares, "remove_old"),
@@ -89,7 +90,10 @@ class Mishap(mt.Callback):
 
         def on_step():
             context = self.trainer.context
-            Path(f"pid_{context.replica}").write_text(str(os.getpid()), encoding="utf-8")
+            if self.trainer.step >= step and not Path("killed").exists():  # by now, each has announced its first copy
+                Path(f"pid_{context.replica}").write_text(str(os.getpid()), encoding="utf-8")
+                with context.progress.waiting():
+                    until(lambda: len(list(Path().glob("pid_*"))) == self.trainer.config.monarch.num_replicas, 180)
             if context.replica == 1 and self.trainer.step >= step and first_time("killed"):
                 raise FloatingPointError("so that its own copy is not used")
             if context.replica != 1 and Path("killed").exists() and not Path("hit").exists():
