@@ -102,14 +102,14 @@ class MonarchCluster:
         )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
-        self._copies = Store(upstream.socket_folder(), shared=True)  # for replicas on this host
+        self._store = Store(upstream.socket_folder(), shared=True)  # for replicas on this host
         return self
 
     async def __aexit__(self, *_: object) -> None:
         async with self._cleanup:
             if self._fork_server is not None:
                 self._fork_server.stop()  # also kills the processes that Monarch would wait for
-            self._copies.close()
+            self._store.close()
             await asyncio.gather(*self._stopping)
             self._reserved.close()
 
@@ -165,7 +165,7 @@ class MonarchCluster:
         stopping.add_done_callback(self._stopping.discard)
 
     def free_copies(self, replica: int) -> None:
-        self._copies.free(replica)
+        self._store.free(replica)
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
         launch = functools.partial(self._launch_lighthouse, attempt, replicas_needed)

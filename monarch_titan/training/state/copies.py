@@ -63,7 +63,7 @@ class Copies:
         """The copy that was started last, until the ranks have agreed on its outcome."""
         self._sends: list[Future[None]] = []
         """Its transfers to other hosts."""
-        self._complete = 0
+        self._complete_slot = 0
         """The slot that was complete before it."""
         self._failures, self._steps, self._interval = 0, 0, 1
         self._began, self._cost = time.monotonic(), 0.0
@@ -215,7 +215,7 @@ class Copies:
         membership = self._trainer.membership
         history = (0, "") if membership is None else (membership.manager.current_step(), membership.seen.lineage)
         label = Label(self._trainer.step, *history, self._location.writer, slot, next(self._numbers))
-        self._complete, self._slots.kept = (slot + 1) % SLOTS, slot
+        self._complete_slot, self._slots.kept = (slot + 1) % SLOTS, slot
         self._writer.take_delay()
         written = self._written = self._writer.start(snapshot, label, hold=hold)
         sends = (functools.partial(self._send, written, each) for each in self._location.holders(self._host)[1:])
@@ -243,7 +243,7 @@ class Copies:
         """Count a failed copy, and turn copies off if they keep failing."""
         reason = max(from_all_ranks("" if error is None else one_line(error)))
         logger.warning("could not copy the state to host memory: %s", reason)
-        self._failures, self._slots.kept = self._failures + 1, self._complete
+        self._failures, self._slots.kept = self._failures + 1, self._complete_slot
         if self._failures >= TRIES:
             self._turn_off(reason)
 
