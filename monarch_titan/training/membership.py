@@ -88,7 +88,7 @@ class Membership:
             )
             self.rejoin = Rejoin(self, self.sync)
             self.sync.on_step, manager.server.board.at_end = self.rejoin.follow, self._at_end
-            self.sync.make_room = self._free_gradients
+            self.sync.make_room, manager.server.stand_ins = self._free_gradients, self.sync.parameters_to_discard
 
     def _free_gradients(self) -> None:
         """On a CPU, free the gradients unless a user's code may read them. A GPU's CUDA graphs need their addresses."""

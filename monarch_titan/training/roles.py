@@ -137,7 +137,12 @@ class Single(Standalone):
     def _join_late_quorum(self) -> None:
         """Do nothing: there are no peers."""
 
-    def _report_finished(self, outer_step: int = 0, state: str = "") -> None:
+    def _final_state(self) -> tuple[int, str]:
+        """Return the last outer step, and a hash of the state that all replicas share."""
+        return 0, ""
+
+    def _report_finished(self) -> None:
+        outer_step, state = self._final_state()
         self._report_skipped_rows(at_end=True)
         end = {"step": self.trainer.step, "outer_step": outer_step, "interrupted": self.trainer.interrupted}
         self.context.report(TrainerFinished(**self.context.ids(), **end, state=state))
@@ -201,8 +206,10 @@ class Member(Single):
         if self._membership.manager.help_peer_heal():
             self._report_finished()
 
-    def _report_finished(self, outer_step: int = 0, state: str = "") -> None:
-        membership = self._membership
-        if self.context.rank == 0 and all(membership.seen.ended):
+    def _final_state(self) -> tuple[int, str]:
+        return self._membership.manager.current_step(), self._membership.sync.digest()
+
+    def _report_finished(self) -> None:
+        if self.context.rank == 0 and all(self._membership.seen.ended):
             self.context.report(DataEnded(replica=self.context.replica, step=self.trainer.step))
-        super()._report_finished(membership.manager.current_step(), membership.sync.digest())
+        super()._report_finished()

@@ -16,6 +16,7 @@ from monarch_titan.control.checkpoint_files import RankManifest
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.state import rdma, transfer
 from monarch_titan.training.state.memory import Memory
+from tests.patches import before
 from tests.unit.stores import until
 
 SAVE_STAGES = {
@@ -34,11 +35,6 @@ def mishap(name, **arguments):
     """Return the options of a run with one of the methods of ``Mishap``."""
     text = json.dumps(json.dumps([name, arguments]))
     return f"monarch.callbacks=['{__name__}.Mishap']", f"monarch.callback_options.Mishap.plan={text}"
-
-
-def before(owner, name, call):
-    method = getattr(owner, name)
-    setattr(owner, name, lambda *arguments, **keywords: (call(*arguments), method(*arguments, **keywords))[1])
 
 
 def first_time(name):

@@ -6,7 +6,6 @@ The fork server imports this module, and its forks call ``main``.
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 import os
 import pickle
@@ -41,6 +40,7 @@ from monarch_titan.training.state.memory import Memory
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.quorum import ReplicaManager
+from tests.patches import before
 from tests.soak import mutations
 from tests.soak.audit import Audit
 from tests.soak.schedule import Kind, Moment
@@ -50,18 +50,6 @@ CLUSTER, TOKEN = "MONARCH_TITAN_SOAK_CLUSTER", "MONARCH_TITAN_SOAK_TOKEN"
 
 STEP_SECONDS = 0.04
 """Added to each step, so that a returning replica can reserve a snapshot within a window."""
-
-
-def before(owner, name, call):
-    """Call ``call`` with the arguments of a method, before the method."""
-    method = getattr(owner, name)
-
-    @functools.wraps(method)
-    def wrapped(*arguments, **keywords):
-        call(*arguments)
-        return method(*arguments, **keywords)
-
-    setattr(owner, name, wrapped)
 
 
 class Rank:

@@ -20,6 +20,7 @@ from torchft.local_sgd import DiLoCo
 from monarch_titan.control.fingerprint import difference
 from monarch_titan.options.sections import FaultTolerance, OuterOptimizer
 from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.state.snapshot import Snapshot
 from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.sync.fragments import Fragment, split
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer, outer_sgd
@@ -856,6 +857,19 @@ def test_buffers_stay_where_nobody_contributes():
         replica.sync.fragments[0].contributes = False
     outer_step(pair, [1.0, 1.0])
     assert [replica.model.bias.unique().tolist() for replica in pair] == [[2.0]] * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "sent"),
+    [({}, 1), ({"fragment_update_alpha": 0.5}, 2), ({"fragment_sync_delay": 1}, 2), ({"num_fragments": 2}, 2)],
+)
+def test_healer_gets_the_local_parameters_only_if_it_trains_on_from_them(options, sent):
+    (replica,) = replicas(1, sizes=(3,), sync_steps=4, **options)
+    fill(replica.model, 5.0)
+    state = {"model": [each.detach() for each in replica.model.parameters()]}
+    state["outer"] = [part.state_dict() for part in replica.sync.fragments]
+    tensors = Snapshot(state, replica.sync.parameters_to_discard()).tensors
+    assert sorted(tensor[0].item() for tensor in tensors) == [1.0, 5.0][:sent]
 
 
 def test_state_is_compared_as_of_the_last_outer_step():

@@ -36,9 +36,9 @@ def new_server(new_store):
         yield new
 
 
-def give(server, state, quorum=0):
+def give(server, state, quorum=0, healers=(1, 2)):
     server.quorum_id = quorum
-    server.send_checkpoint([1], 3, {"user": state, "torchft": {"step": 3}}, SECONDS)
+    server.send_checkpoint(list(healers), 3, {"user": state, "torchft": {"step": 3}}, SECONDS)
 
 
 def take(healer, server, quorum=0, limit=SECONDS):
@@ -60,6 +60,16 @@ def test_state_takes_the_shortest_way_and_leaves_no_memory_behind(new_server, sa
     assert memory_bytes(server.store) > 0, "another healer may follow"
     server.disallow_checkpoint()
     until(lambda: memory_bytes(server.store) == memory_bytes(healer.store) == 0)
+
+
+def test_snapshot_is_freed_after_the_last_healer_and_before_the_exchange(new_server):
+    server = new_server()
+    give(server, {"weight": torch.ones(2**18)})
+    for replica in (1, 2):
+        assert take(new_server(replica, server.store), server)["weight"].all()
+    until(lambda: memory_bytes(server.store) == 0)
+    server.disallow_checkpoint()
+    assert server.board._in_quorums == {}
 
 
 def test_state_without_tensors_arrives_and_takes_no_proxy(new_server, monkeypatch):

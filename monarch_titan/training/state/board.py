@@ -36,6 +36,8 @@ class Order:
     label: Future[Label] = field(default_factory=Future)
     started: bool = False
     users: int = 0
+    healers: int = 0
+    """In a quorum: the peers that have yet to read it. While there are any, they count as one more user."""
 
     def fulfil(self, written: Future[Written]) -> None:
         """Pass on the outcome of the write."""
@@ -100,6 +102,14 @@ class Board:
         try:
             yield order
         finally:
+            self._count_healers(order, 1)
+            self._leave(order)
+
+    def _count_healers(self, order: Order, done: int) -> None:
+        with self._lock:
+            last = 0 < order.healers <= done
+            order.healers = max(0, order.healers - done)
+        if last:
             self._leave(order)
 
     def _leave(self, order: Order) -> None:
@@ -138,17 +148,17 @@ class Board:
             return order
 
     @contextlib.contextmanager
-    def serving(self, quorum: int) -> Generator[Order]:
+    def serving(self, quorum: int, healers: int) -> Generator[Order]:
         """Yield the order to fulfil for a quorum. A quorum that forms again with the same id gets a new snapshot."""
         with self._lock:
             if (order := self._in_quorums.get(quorum)) is None or order.started:
                 order = self._in_quorums[quorum] = Order(quorum)
-            order.started, order.users = True, order.users + 1
+            order.started, order.users, order.healers = True, order.users + 1, healers
             self._past.append(quorum)
         try:
             yield order
         finally:
-            self._leave(order)
+            self._count_healers(order, healers)
 
     def end_window(self) -> None:
         """Refuse an order for a step of the window that has ended."""

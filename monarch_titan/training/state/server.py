@@ -12,7 +12,7 @@ import dataclasses
 import functools
 import secrets
 import select
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Hashable, Mapping
 from concurrent.futures import wait
 from datetime import timedelta
 from typing import Any
@@ -57,6 +57,8 @@ class StateServer(CheckpointTransport[Any]):
         self.board = Board(self._slots.release)
         self.quorum_id = 0
         """The quorum whose members now heal from each other."""
+        self.stand_ins: Callable[[], Mapping[Hashable, torch.Tensor]] = dict
+        """Returns ``equal`` for a quorum's snapshot: tensors to send in place of those that healers discard."""
         self.transport = ""
         """The way by which the last quorum's state has arrived."""
         self._served, self._received = contextlib.ExitStack(), contextlib.ExitStack()
@@ -151,12 +153,12 @@ class StateServer(CheckpointTransport[Any]):
         return f"{data_address(self._hostname)} {self._server.port} {self._name}"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
-        """Write a state to a slot, and keep it until :meth:`disallow_checkpoint` and the end of its last reader."""
+        """Write a state to a slot, and keep it until all of ``dst_ranks`` have read it, or ``disallow_checkpoint``."""
         self.disallow_checkpoint()
         if upstream.accelerator() is not None:
             torch.accelerator.synchronize()  # this is not the training thread
-        order = self._served.enter_context(self.board.serving(self.quorum_id))
-        written = self.writer.start(Snapshot(state_dict["user"] | {TORCHFT: state_dict[TORCHFT]}))
+        order = self._served.enter_context(self.board.serving(self.quorum_id, len(dst_ranks)))
+        written = self.writer.start(Snapshot(state_dict["user"] | {TORCHFT: state_dict[TORCHFT]}, self.stand_ins()))
         order.fulfil(written)
         written.result()
 

@@ -32,7 +32,7 @@ them loses a window.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -40,6 +40,7 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control import tasks
+from monarch_titan.training.state.snapshot import identity
 from monarch_titan.training.sync.comparison import Comparison
 from monarch_titan.training.sync.exchange import Exchange, PendingSum
 from monarch_titan.training.sync.fragments import FloatBuffers, Fragment, split
@@ -159,6 +160,12 @@ class OuterSync:
         self._buffers.load_state_dict(state["buffers"])
         for part, saved in zip(self.fragments, state["fragments"], strict=True):
             part.contributes, part.steps, part.skipped = saved
+
+    def parameters_to_discard(self) -> dict[Hashable, torch.Tensor]:
+        """Return ``identity`` -> global value for the parameters that a replica replaces right after it has healed."""
+        if self._alpha or self._delay or len(self.fragments) > 1:
+            return {}
+        return {identity(shard): globals_ for shard, globals_ in self.fragments[0].float32_parameters()}
 
     def restart_from_globals(self) -> None:
         """Set the parameters to the global ones, and count each fragment's steps since its outer step as skipped."""

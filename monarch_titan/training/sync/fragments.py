@@ -108,12 +108,14 @@ class Fragment:
 
     def equal_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]] | None:
         """Return each parameter's shard with its global value if all are equal bit for bit, as after an outer step."""
-        if self.steps:
-            return None
-        pairs = [(local(each), globals_) for each, globals_ in zip(self._parameters, self.globals, strict=True)]
+        pairs = [] if self.steps else self.float32_parameters()
         equal = (torch.equal(*(each.view(torch.int32) for each in pair)) for pair in pairs)
-        comparable = all(is_plain(shard) and shard.dtype == torch.float32 for shard, _ in pairs)
-        return pairs if comparable and all(equal) else None
+        return pairs if not self.steps and len(pairs) == len(self.globals) and all(equal) else None
+
+    def float32_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return the shards that are plain float32 tensors, each with its global value."""
+        pairs = zip(map(local, self._parameters), self.globals, strict=True)
+        return [(shard, globals_) for shard, globals_ in pairs if is_plain(shard) and shard.dtype == torch.float32]
 
     def require_finite(self) -> None:
         """Raise FloatingPointError for the first parameter that would contribute a NaN or an infinity."""

@@ -276,7 +276,7 @@ class QuorumPeers:
         ranks: dict[int, list[int]] = {}
         with self._lock:
             for rank, member in enumerate(self._members):
-                ranks.setdefault(int(member.rpartition("_")[2]) // replicas, []).append(rank)
+                ranks.setdefault(member_numbers(member)[0] // replicas, []).append(rank)
         return [ranks[region] for region in sorted(ranks)]
 
     def gone(self, member: str) -> None:
