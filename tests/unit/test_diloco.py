@@ -869,7 +869,7 @@ def test_healer_gets_the_local_parameters_only_if_it_trains_on_from_them(options
     state = {"model": [each.detach() for each in replica.model.parameters()]}
     state["outer"] = [part.state_dict() for part in replica.sync.fragments]
     tensors = Snapshot(state, replica.sync.parameters_to_discard()).tensors
-    assert sorted(tensor[0].item() for tensor in tensors) == [1.0, 5.0][:sent]
+    assert sorted(tensor.max().item() for tensor in tensors) == [1.0, 5.0][:sent]
 
 
 def test_state_is_compared_as_of_the_last_outer_step():
