@@ -148,20 +148,24 @@ typedef uint32_t CodeWords __attribute__((vector_size(16), aligned(4), may_alias
 #endif
 
 // Loads the lane's codes of the block at `from`.
+#if defined(MT_GPU)
 MT_DEVICE Codes load_codes(const uint8_t* from) {
 #if defined(__CUDACC__)
     const uint32_t* words = reinterpret_cast<const uint32_t*>(from + first_element());
     if (is_aligned(from)) return *reinterpret_cast<const Codes*>(words);
     return Codes{{words[0], words[1], words[2], words[3]}};  // rows are only 4-byte aligned
-#elif defined(MT_GPU)
+#else
     const CodeWords words = *reinterpret_cast<const CodeWords*>(from + first_element());
     return Codes{{words[0], words[1], words[2], words[3]}};
-#else
-    Codes codes;
-    for (uint32_t i = 0; i < kElements; i++) codes.bytes[i] = from[i];
-    return codes;
 #endif
 }
+#else
+MT_DEVICE const Codes& load_codes(const uint8_t* from) {
+    const uintptr_t ahead = uintptr_t(from) + 16 * kBlock;  // as in load_all
+    for (uint32_t i = 0; i < kBlock; i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
+    return *reinterpret_cast<const Codes*>(from);
+}
+#endif
 
 MT_DEVICE void store_codes(uint8_t* to, const Codes& codes) {
 #if defined(__CUDACC__)

@@ -65,13 +65,15 @@ MT_DEVICE void from_float(float value, Bf16& out) {
 }
 
 // A lane's codes: words for the GPU's conversion instructions, bytes for the CPU's vectors.
-struct alignas(16) Codes {
 #if defined(MT_GPU)
+struct alignas(16) Codes {
     uint32_t words[kElements / 4];
-#else
-    uint8_t bytes[kElements];
-#endif
 };
+#else
+struct __attribute__((may_alias)) Codes {
+    uint8_t bytes[kElements];
+};
+#endif
 
 #if defined(MT_GPU)
 
@@ -195,41 +197,15 @@ MT_DEVICE void decode(const Codes& codes, float scale, float (&values)[kElements
 
 // Written for the vectorizer: no branches, and no selects whose condition and values differ in width.
 
-#if defined(__AVX2__) && !defined(__AVX512F__)
-#include <immintrin.h>
+// A sign-extended code, shifted left by 7 and masked with kHalfBits, is an fp16 of its value / kHalfScale, also if it is
+// subnormal. x86 converts 8 or 16 of these in one instruction. Folding kHalfScale into the scale changes no product.
+constexpr int16_t kHalfBits = int16_t(0xbf80);
+constexpr float kHalfScale = 256.0f;
 
-// The loops below as intrinsics, 32 codes at a time and 10% faster than compiled code: four vectors are packed into one
-// with a single final permutation. AVX-512 has a narrowing instruction, which compilers already use.
-template <class E>
-MT_DEVICE Codes encode_floats(const float (&values)[kElements], float inverse, bool keep) {
-    typedef Rounding<E> R;
-    Codes codes;
-    for (uint32_t i = 0; i < kElements; i += 32) {
-        __m256i steps[4], binades[4];
-        MT_UNROLL for (uint32_t j = 0; j < 4; j++) {
-            const __m256 scaled = _mm256_mul_ps(_mm256_loadu_ps(values + i + 8 * j), _mm256_set1_ps(inverse));
-            const __m256i exponent = _mm256_and_si256(_mm256_castps_si256(scaled), _mm256_set1_epi32(0x7f800000));
-            const __m256i binade = _mm256_max_epi32(exponent, _mm256_set1_epi32(R::lowest));
-            const __m256i magic = _mm256_add_epi32(binade, _mm256_set1_epi32(R::magic));
-            const __m256 sum = _mm256_add_ps(scaled, _mm256_castsi256_ps(magic));
-            steps[j] = _mm256_sub_epi32(_mm256_castps_si256(sum), magic);
-            binades[j] = _mm256_srli_epi32(binade, R::dropped);
-        }
-        const __m256i step = _mm256_packs_epi16(_mm256_packs_epi32(steps[0], steps[1]),
-                                                _mm256_packs_epi32(steps[2], steps[3]));
-        const __m256i lowest = _mm256_set1_epi16(R::lowest >> R::dropped);
-        const __m256i binade = _mm256_packus_epi16(
-            _mm256_sub_epi16(_mm256_packus_epi32(binades[0], binades[1]), lowest),
-            _mm256_sub_epi16(_mm256_packus_epi32(binades[2], binades[3]), lowest));
-        const __m256i size = _mm256_add_epi8(_mm256_abs_epi8(step), binade);
-        const __m256i code = _mm256_or_si256(size, _mm256_and_si256(step, _mm256_set1_epi8(char(0x80))));
-        const __m256i kept = _mm256_and_si256(code, _mm256_set1_epi8(keep ? char(0xff) : 0));
-        const __m256i order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
-        _mm256_storeu_si256(reinterpret_cast<__m256i*>(codes.bytes + i), _mm256_permutevar8x32_epi32(kept, order));
-    }
-    return codes;
-}
-
+#if defined(__AVX512F__)
+#include "avx512.h"
+#elif defined(__AVX2__)
+#include "avx2.h"
 #else
 
 template <class E>
@@ -257,7 +233,16 @@ MT_DEVICE Codes encode_floats(const float (&values)[kElements], float inverse, b
 
 template <class E>
 MT_DEVICE void decode_floats(const Codes& codes, float scale, float (&values)[kElements]) {
+#if defined(__AVX2__)
+    const bool overflows = (bit_cast<uint32_t>(scale) & 0x7fffffffu) >= (255u - 8) << 23;  // times kHalfScale
+    if (__builtin_expect(overflows, 0)) {
+        decode_halves(codes, kHalfScale, scale, values);
+    } else {
+        decode_halves(codes, kHalfScale * scale, 1.0f, values);
+    }
+#else
     for (uint32_t i = 0; i < kElements; i++) values[i] = decode_float<E>(int8_t(codes.bytes[i])) * scale;
+#endif
 }
 
 template <class E>
