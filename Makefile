@@ -8,6 +8,11 @@ VENV ?= .venv
 # The second environment, with TorchTitan 0.4.
 TORCH4 ?= 2.16.0
 VENV4 ?= $(VENV)-titan4
+# The third, for check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
+VENV_GPU ?= $(VENV)-gpu
+# Otherwise it installs one from this package index. An AMD machine needs that of a build for ROCm.
+TORCH_INDEX ?=
+AMD_DRIVER ?= /dev/kfd
 # Of soak and soak-simulation.
 MINUTES ?= 10
 # Of a measurement, as in: make bench-soak ARGUMENTS="--minutes 5"
@@ -60,9 +65,9 @@ test-titan4: $(READY) $(VENV4)/.ready
 test-parallelism: $(READY)
 	MONARCH_TITAN_ALL_PARALLELISM=1 $(PYTEST) tests/integration/test_parallelism.py
 
-check-gpu: $(READY)
-	$(PYTEST) -m gpu tests/kernels
-	$(BIN)/monarch-titan check
+check-gpu: $(VENV_GPU)/.ready
+	$(VENV_GPU)/bin/python -m pytest -m gpu tests/kernels; kernels=$$?; \
+		$(VENV_GPU)/bin/monarch-titan check --table && exit $$kernels
 
 # Random failures against the real trainers. Replay one seed with ARGUMENTS="--first SEED --count 1".
 soak: $(READY)
@@ -116,6 +121,19 @@ $(VENV4)/.ready: $(READY)
 		pytest pytest-timeout pytest-xdist
 	@touch $@
 
+# Without the extra "test", which would put a second Triton beside that of ROCm's torch.
+$(VENV_GPU)/.ready: pyproject.toml setup.py
+	@set -e; build=$(if $(wildcard $(AMD_DRIVER)),hip,cuda); \
+	packages=$$($(PYTHON) -c "import torch; torch.version.$$build and print(torch.__path__[0] + '/..')" 2>/dev/null || true); \
+	[ -n "$$packages$(TORCH_INDEX)" ] || [ $$build = cuda ] || { echo "AMD GPUs need torch for ROCm:" \
+		"make check-gpu PYTHON=/a/python/with/it, or TORCH_INDEX=the index that pytorch.org names for ROCm" >&2; exit 1; }; \
+	$(PYTHON) -m venv $(VENV_GPU); \
+	if [ -n "$$packages" ]; then echo "$$packages" > $$(echo $(VENV_GPU)/lib/python*/site-packages)/machine.pth; \
+	else $(VENV_GPU)/bin/python -m pip install --quiet "torch==$(TORCH)" $(TORCH_INDEX:%=--index-url %); fi
+	titan=$$($(VENV_GPU)/bin/python -c "import torch; print('titan3' if torch.__version__ < '2.15' else 'titan4')"); \
+	$(VENV_GPU)/bin/python -m pip install --quiet --editable ".[float8,kernels,$$titan]" hypothesis pytest pytest-timeout
+	@touch $@
+
 clean:
-	rm -rf .venv .venv-titan4 .venv-newest build dist .pytest_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-titan4 .venv-gpu .venv-newest build dist .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

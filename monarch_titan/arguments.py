@@ -171,6 +171,10 @@ def plan_options(command: argparse.ArgumentParser) -> None:
     command.add_argument("--speed", type=positive, metavar="TOKENS", help=speed)
     recovery = "time until a failed replica trains again (default: 120)"
     command.add_argument("--recovery", type=positive, default=120.0, metavar="SECONDS", help=recovery)
+    command.add_argument("--r", dest="recovery", type=positive, help=argparse.SUPPRESS)  # not --rates
+    command.add_argument("--disk", type=positive, metavar="GB/S", help="rate of each host to the disk (default: 1)")
+    rates = "a report of check, whose measured rates replace the assumed ones; may be repeated"
+    command.add_argument("--rates", type=Path, action="append", default=[], metavar="FILE.json", help=rates)
 
 
 def write_new(path: Path | None, text: str) -> None:

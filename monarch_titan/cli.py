@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import logging
 import os
 import random
@@ -156,11 +157,19 @@ def plan(options: argparse.Namespace) -> int:
     """
     from rich.console import Console
 
-    from monarch_titan.estimate.plan import Assumptions, alternatives, plan, render
+    from monarch_titan.estimate.rates import read_rates
 
     network = None if options.network is None else options.network * 1e9 / 8
-    assumed = Assumptions(days=options.days, recovery=options.recovery, network=network, speed=options.speed)
+    rates = read_rates(options.rates)
+    if options.disk is not None:
+        rates = dataclasses.replace(rates, disk=options.disk * 1e9, measured=rates.measured - {"disk"})
     with _described(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
+        from monarch_titan.estimate.plan import Assumptions, alternatives, plan  # loads torch, which a typo need not
+        from monarch_titan.estimate.plan_view import render
+
+        assumed = Assumptions(
+            days=options.days, recovery=options.recovery, network=network, speed=options.speed, rates=rates
+        )
         estimate = plan(config, gpu=options.gpu, hosts=options.hosts, assumed=assumed)
     others = [] if assumed.speed else alternatives(config, estimate)  # a measured speed holds for one layout only
     Console(highlight=False, soft_wrap=True).print(render(estimate, others))
@@ -177,13 +186,17 @@ def check(options: argparse.Namespace) -> int:
         if options.accelerators is not None:
             rule = "be omitted with CONFIG, where monarch.procs_per_host applies"
             raise ConfigError(f"--accelerators must {rule}, got {options.accelerators}.")
+        if options.table:
+            raise ConfigError(
+                f"--table must be used without CONFIG, because it measures this host, got {options.config}."
+            )
         with _described(options, notes=False) as config:
             from monarch_titan.run import check_hosts
 
             return check_hosts(config, options.output)
     from monarch_titan.gpu_check.check import check
 
-    return check(options.accelerators, options.output)
+    return check(options.accelerators, options.output, table=options.table)
 
 
 def convert(options: argparse.Namespace) -> int:
@@ -372,6 +385,8 @@ def _parser() -> argparse.ArgumentParser:
     completed(command.add_argument("config", nargs="?", metavar="CONFIG", help=CONFIG), configs)
     overrides(command, OVERRIDES)
     command.add_argument("--accelerators", type=int, metavar="N", help="expected number of GPUs (default: as detected)")
+    table = "measure for 15 minutes, and print a Markdown table with the predictions of plan"
+    command.add_argument("--table", action="store_true", help=table)
     command.add_argument(
         "-o", "--output", type=Path, metavar="FILE.json", help="result file (default: monarch-titan-check-DATE.json)"
     )

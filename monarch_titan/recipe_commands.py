@@ -18,7 +18,7 @@ def add_recipe_commands(commands: Any) -> None:
         completed(command.add_argument("name", nargs="?", metavar="NAME", help=f"the recipe {help_}"), recipe_names)
         if function is recipes_copy:
             command.add_argument("file", metavar="FILE", help="TOML file to create")
-        choice = "group choices, such as cluster=slurm; for a published model also KEY=VALUE"
+        choice = "group choices, such as cluster=slurm; for a copy or a published model also KEY=VALUE"
         model_options(command)
         completed(
             command.add_argument("overrides", nargs="*", default=[], metavar="GROUP=OPTION", help=choice), choices
@@ -41,28 +41,34 @@ def recipes(options: argparse.Namespace) -> int:
 
 def recipes_show(options: argparse.Namespace) -> int:
     """Print a recipe as TOML."""
-    print(_composed(options), end="")
+    from monarch_titan.config import recipes
+
+    choices, rest = recipes.split(options.overrides)
+    if (text := _for_published_model(options)) is None and rest:
+        raise ConfigError(f"{rest[0]!r} must be group=option; other options are for train and for recipes copy.")
+    print(text or recipes.show(options.name, choices), end="")
     return 0
 
 
 def recipes_copy(options: argparse.Namespace) -> int:
     """Write a recipe to a TOML file that you can edit."""
-    write_new(options.file, _composed(options))
+    from monarch_titan.config.recipe_copy import copy_of
+
+    write_new(options.file, _for_published_model(options) or copy_of(options.name, options.overrides, options.file))
     return 0
 
 
-def _composed(options: argparse.Namespace) -> str:
+def _for_published_model(options: argparse.Namespace) -> str | None:
+    """Return the options that are chosen for ``torchtitan.model``, or None if the recipe has no such model."""
     from monarch_titan.config import published, recipes
     from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.options.given import give
 
-    choices, rest = recipes.split(options.overrides)
-    if options.name is None or names_model(give(recipes.compose(options.name, choices), f"recipe {options.name}")):
-        given = find(options.name, options.overrides)
-        # Without this setting, the file keeps working when monarch.num_replicas is raised.
-        settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
-        heading = ["Options with a comment were chosen for this model and this hardware."]
-        return recipes.as_toml(published.with_settings(given, settings).plain(), heading, settings)
-    if rest:
-        raise ConfigError(f"{rest[0]!r} must be group=option; other options are for train and for the copied file.")
-    return recipes.show(options.name, choices)
+    choices, _ = recipes.split(options.overrides)
+    if options.name and not names_model(give(recipes.compose(options.name, choices), f"recipe {options.name}")):
+        return None
+    given = find(options.name, options.overrides)
+    # Without this setting, the file keeps working when monarch.num_replicas is raised.
+    settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
+    heading = ["Options with a comment were chosen for this model and this hardware."]
+    return recipes.as_toml(published.with_settings(given, settings).plain(), heading, settings)

@@ -361,15 +361,19 @@ async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Cont
 
 
 def _host_requirements(config: MonarchTrainer.Config, data: RunData) -> dict[str, Any]:
-    """Return the files and package versions that remote hosts need."""
+    """Return the files, package versions and kernels that remote hosts need."""
     facts = titan.facts(config)
     other = facts.data.path if facts.data.name != "local_text" and os.path.exists(facts.data.path or "") else None
     paths = [*data.first_files, other, facts.tokenizer_folder, titan.first_weights(config)]
-    return {"files": [str(Path(path).absolute()) for path in paths if path], "versions": _versions()}
+    return {
+        "files": [str(Path(path).absolute()) for path in paths if path],
+        "versions": _versions(*(["torchao"] if facts.quantized else [])),
+        "float8_experts": facts.float8_experts,
+    }
 
 
-def _versions() -> dict[str, str]:
-    return {name: version for name in PACKAGES if (version := versions.running(name))}
+def _versions(*more: str) -> dict[str, str]:
+    return {name: version for name in (*PACKAGES, *more) if (version := versions.running(name))}
 
 
 def _handle_request(controller: Controller, stop_command: asyncio.Event, request: dict[str, Any]) -> str:

@@ -209,12 +209,60 @@ def hide_accelerators() -> None:
     os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["HIP_VISIBLE_DEVICES"] = "-1"
 
 
-def nccl_is_rewritten() -> bool:
-    """Return whether torch has the NCCL backend of 2.15, whose abort across replicas is untested on GPUs."""
+@contextlib.contextmanager
+def gpu_described_as(architecture: str | None) -> Generator[None]:
+    """Answer questions for the GPU's architecture, such as ``gfx942`` or ``sm_90``, without starting its driver.
+
+    Importing TorchTitan imports torchao 0.18, which asks them. Any other question still goes to the driver. So do all
+    questions after the block, also through a function or an answer that a module has kept.
+    """
+    import torch
+    import torch._dynamo.device_interface  # binds the real functions
+
+    cuda: Any = torch.cuda
+    if architecture is None or accelerator() != "cuda":
+        yield
+        return
+    digits = architecture.removeprefix("gfx")[:-1] if architecture.startswith("gfx") else architecture[3:]
+    known = {"gcnArchName": architecture, "major": int(digits[:-1]), "minor": int(digits[-1], 16)}
+    properties, current = cuda.get_device_properties, cuda.current_device
+
+    class Properties:
+        def __init__(self, device: Any = None) -> None:
+            self._device = device
+
+        def __getattr__(self, name: str) -> Any:
+            return known[name] if name in known else getattr(properties(self._device), name)
+
+    cuda.get_device_properties, cuda.current_device = Properties, lambda: 0 if known else current()
+    try:
+        yield
+    finally:
+        cuda.get_device_properties, cuda.current_device = properties, current
+        known.clear()
+
+
+def nccl_abort_may_exit() -> bool:
+    """Return whether this is torch 2.15, the first with the rewritten NCCL backend, whose abort may end the process.
+
+    From 2.16 on, the backend promises that it does not.
+    """
     import torch
     from packaging.version import Version
 
-    return Version(torch.__version__) >= Version("2.15.0.dev0")
+    return Version(torch.__version__).release[:2] == (2, 15)
+
+
+def share_compile_caches(environment: dict[str, str], folder: str) -> None:
+    """Put the caches of torch.compile and Triton into a folder, unless the user has chosen others.
+
+    Torch writes its own default into the environment, from where a cluster's jobs inherit it.
+    """
+    name = "TORCHINDUCTOR_CACHE_DIR"
+    if os.path.basename(environment.get(name, "torchinductor_")).startswith("torchinductor_"):
+        environment[name] = os.path.join(folder, "inductor")
+    environment.setdefault("TRITON_CACHE_DIR", os.path.join(folder, "triton"))
+    environment.setdefault("TRITON_CACHE_AUTOTUNING", "1")
 
 
 @contextlib.contextmanager
@@ -403,6 +451,33 @@ def nonfatal_nccl_errors() -> Generator[None]:
             os.environ[name] = before
 
 
+def disable_nccl_monitor() -> None:
+    """Keep an error in the group across replicas from ending this process later. Call it before any group exists.
+
+    In torch 2.13 and 2.14, an error of any NCCL group sets a flag that all groups share. The default group's monitor
+    then ends the process 8 minutes after the replica has recovered. This package detects hangs itself.
+    """
+    os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
+
+
+def device_backend(group: Any) -> Any:
+    """Return the backend of a process group for this host's GPUs. Only it has ``get_error``."""
+    import torch
+
+    return group._get_backend(torch.device(accelerator() or "cuda"))
+
+
+def wrapped_group(wrapper: Any) -> Any:
+    """Return torch's process group inside one of TorchFT's, or None while there is none."""
+    return wrapper._pg
+
+
+def is_completed(work: Any) -> bool:
+    """Return whether a collective of TorchFT's NCCL group has ended. Its wrapper in TorchFT 0.2 always says no."""
+    inner = getattr(work, "_work", work)
+    return inner is not None and inner.is_completed()
+
+
 class FsdpGroup:
     """The parameters of an FSDP module that share a message: one group per mesh, so two in a layer with experts.
 
@@ -463,7 +538,7 @@ class FsdpGroup:
 
 
 class TorchaoKernels(importlib.machinery.SourceFileLoader):
-    """An import hook that lets torchao 0.18 run on a GPU with Triton 3.9, which comes with torch 2.16.
+    """An import hook that lets torchao 0.18 run on a GPU with Triton 3.9, whichever torch is beside it.
 
     One of its kernels is tuned by an argument that it does not have, which now fails at import. TorchTitan imports
     it whenever torchao is installed, even without FP8. Two kernels slice a scalar, which now fails in the first
@@ -480,12 +555,12 @@ class TorchaoKernels(importlib.machinery.SourceFileLoader):
         return spec
 
     def exec_module(self, module: types.ModuleType) -> None:
-        import torch
+        from packaging.version import Version
 
-        if torch.__version__ < "2.15" or importlib.util.find_spec("triton") is None:  # compared as versions
+        triton: Any = importlib.util.find_spec("triton") and importlib.import_module("triton")
+        if triton is None or Version(triton.__version__).release < (3, 9):
             super().exec_module(module)
             return
-        triton: Any = importlib.import_module("triton")
         autotune = triton.autotune
 
         def repaired(kernel: Any, *, configs: Any, key: list[str], **options: Any) -> Any:
@@ -498,6 +573,34 @@ class TorchaoKernels(importlib.machinery.SourceFileLoader):
             super().exec_module(module)
         finally:
             triton.autotune = autotune
+
+
+def float8_grouped_mm() -> Callable[..., Any]:
+    """Return torchao's differentiable FP8 version of ``torch._grouped_mm(rows, weights, offs=...)``.
+
+    torchao's public way is a tensor subclass, which would end up in checkpoints and outer steps. TorchTitan's MXFP8
+    experts call the same function.
+
+    torchao 0.18 benchmarks 36 variants of one kernel for each new number of rows, which takes seconds. With expert
+    parallelism that number changes in every layer and step, so the kernel is tuned per shape of the weights instead.
+    """
+    from torchao.prototype.moe_training.config import Float8TrainingOpConfig
+    from torchao.prototype.moe_training.kernels import jagged_float8_scales
+    from torchao.prototype.moe_training.utils import _quantize_then_scaled_grouped_mm
+
+    kernel: Any = getattr(jagged_float8_scales, "_triton_fp8_per_group_colwise_scales_dual_kernel", None)
+    if getattr(kernel, "keys", None) == ["K", "N_GROUPS"]:
+        kernel.keys = ["N1", "N2", "N_GROUPS"]
+    return functools.partial(_quantize_then_scaled_grouped_mm, config=Float8TrainingOpConfig())
+
+
+def scaled_grouped_mm(rows: torch.Tensor, weights: torch.Tensor, ends: list[int]) -> torch.Tensor:
+    """Multiply FP8 rows by the FP8 weights of their experts, with scales of 1, in the kernel that torchao calls."""
+    import torch
+
+    scales = (torch.ones(shape, device=rows.device) for shape in (len(rows), (len(weights), weights.shape[-1])))
+    offsets = torch.tensor(ends, dtype=torch.int32, device=rows.device)
+    return torch._scaled_grouped_mm(rows, weights, *scales, offsets, out_dtype=torch.bfloat16)  # type: ignore[arg-type]
 
 
 def all_to_all_rows(

@@ -7,6 +7,7 @@ defaults:
   - float8_comm: "on"
   - data: c4
   - /common/full
+  - /common/compiled
   - _self_
 
 dump_folder: outputs/deepseek_v3_16b_float8

@@ -1,4 +1,4 @@
-# Llama 3.1 8B, DiLoCo across 4 replicas of 8 GPUs.
+# The published case study on GPUs: Llama 3.1 8B, DiLoCo across 4 replicas of 8 GPUs.
 defaults:
   - model: llama3_8b
   - replicas: 4x8
@@ -6,6 +6,7 @@ defaults:
   - float8: "off"
   - data: c4
   - /common/full
+  - /common/compiled
   - _self_
 
 dump_folder: outputs/llama3_8b_diloco

@@ -26,7 +26,7 @@ import psutil
 
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
-from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.actors.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
 from monarch_titan.actors.orphans import LocalRanks
 from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.actors.process_exit import watched
@@ -175,13 +175,14 @@ class HostAgent:
                     return await self._follow_orders(session, worker)
 
     async def _prepare(
-        self, address: str, forks: bool | None, alone: bool, tls: dict[str, str]
+        self, address: str, forks: bool | None, alone: bool, tls: dict[str, str], float8_experts: bool = False
     ) -> tuple[dict[str, str], list[str]]:
         """Start the fork server; return the environment and the command for new processes."""
         set_gpu_environment()
         upstream.set_monarch_environment(forks=True)
-        environment = {**os.environ, ADDRESS: address, **tls}
+        environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
         environment.setdefault(compiled.CACHE, str(self._folder))
+        upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
         if not alone:
             environment.setdefault("OMP_NUM_THREADS", "1")
         try:

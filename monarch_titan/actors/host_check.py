@@ -23,6 +23,8 @@ INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX",
 
 GPU_CHECK = "monarch_titan.gpu_check.devices"
 GPU_NAMES = "monarch_titan.gpu_check.names"
+CHECKS_EXPERTS = "MONARCH_TITAN_CHECKS_EXPERTS"
+"""Environment variable that adds the product of FP8 experts to the GPU check."""
 
 
 def identity(job: str | None) -> dict[str, Any]:

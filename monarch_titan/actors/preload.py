@@ -1,13 +1,15 @@
 """A trainer's imports, in the required order: the CPU device before TorchTitan.
 
-The fork server loads this module before it forks. A trainer that was not forked loads it at startup.
+The fork server loads this module before it forks, so the imports must not start a GPU's driver. A trainer that was not
+forked loads it at startup.
 """
 
-from monarch_titan import titan
+from monarch_titan import titan, upstream
+from monarch_titan.float8 import compiled
 
 titan.install_cpu_device()
 
-
-import monarch_titan.titan.byte_tokenizer  # noqa: E402
-import monarch_titan.titan.text_loader  # noqa: E402
-import monarch_titan.training.trainer  # noqa: E402, F401
+with upstream.gpu_described_as(upstream.accelerator() and compiled.architecture()):
+    import monarch_titan.titan.byte_tokenizer
+    import monarch_titan.titan.text_loader
+    import monarch_titan.training.trainer  # noqa: F401

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from monarch_titan import titan
 from monarch_titan.control.checkpoints import last_config, saved_options
 from monarch_titan.control.files import write_atomically
@@ -48,7 +50,18 @@ def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
     if config.monarch.save_inner_optimizer == "auto":
         inner = last.get("monarch", {}).get("save_inner_optimizer", "each")
         config.monarch.save_inner_optimizer = "once" if previous is None else inner
+    if config.fault_tolerance.process_group == "auto" and _has_used_gloo_on_gpus(config, last):
+        config.fault_tolerance.process_group = "gloo"
     return notes
+
+
+def _has_used_gloo_on_gpus(config: MonarchTrainer.Config, last: Mapping[str, Any]) -> bool:
+    """Return whether the run's last start did so. In version 0.1.0, ``auto`` meant gloo from torch 2.15 on."""
+    if not titan.facts(config).may_use_gpus:
+        return False
+    before = last.get("fault_tolerance", {}).get("process_group")
+    is_old = "state_transport" not in last.get("monarch", {})
+    return before == "gloo" or (before == "auto" and is_old and torch.__version__ >= "2.15")  # compared as versions
 
 
 def keep_checkpoints(config: MonarchTrainer.Config, folders: list[Path]) -> list[str]:

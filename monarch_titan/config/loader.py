@@ -20,6 +20,7 @@ from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.config.timeouts import extend_collective_timeouts
+from monarch_titan.control.checkpoints import last_config, saved_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, require
 from monarch_titan.options.overlay import apply
@@ -32,6 +33,11 @@ if TYPE_CHECKING:
 
 REPLICA_SECTIONS = {"fault_tolerance", "monarch"}
 """Sections whose presence enables fault tolerance."""
+
+STAYS_UNCOMPILED = (
+    "the model stays uncompiled, as when the run began; new runs of this recipe use compile.enable=true "
+    "compile.components=[model,loss]"
+)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -73,8 +79,30 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
     from monarch_titan.config import recipes
 
     choices, rest = recipes.split(overrides)
-    tree = recipes.compose(path.name, choices)
-    return with_overrides(give(tree, f"recipe {path.name}"), rest)
+    tree, source = recipes.compose(path.name, choices), f"recipe {path.name}"
+    given = with_overrides(give(tree, source), rest)
+    if "compile" not in tree or not _continues_uncompiled(given):
+        return given
+    origins = recipes.origins(path.name, choices)
+    if any(
+        origin.file != recipes.COMPILED.resolve() for name, origin in origins.items() if name.startswith("compile.")
+    ):
+        return given
+    given = with_overrides(give({name: table for name, table in tree.items() if name != "compile"}, source), rest)
+    if "compile" not in given.value:
+        given.value["dump_folder"] = dataclasses.replace(given.value["dump_folder"], note=STAYS_UNCOMPILED)
+    return given
+
+
+def _continues_uncompiled(given: SourcedValue) -> bool:
+    """Return whether the options continue a run whose model was not compiled, on any version of TorchTitan."""
+    if (folder := _lookup(_expand_home(given), "dump_folder")) is None:
+        return False
+    run = Path(folder.text or str(folder.value))
+    if not (last := last_config(run)) or saved_options(run) is None:
+        return False
+    section, regions = last.get("compile", {}), last.get("model", {}).get("local_compile_regions", [])
+    return not (set(regions) - {"loss"} or (section.get("enable") and "model" in section.get("components", ())))
 
 
 def load_given(given: SourcedValue) -> Loaded:

@@ -109,14 +109,26 @@ def mixture_notes(config: MonarchTrainer.Config) -> list[str]:
 
 
 def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if replicas with GPUs use gloo because torch's new NCCL backend is untested with failures."""
-    section, remote = config.fault_tolerance, config.monarch.scheduler != "local"
-    has_peers = section.enable and section.process_group == "auto" and config.monarch.shards > 1
-    if not (has_peers and upstream.nccl_is_rewritten() and (remote or upstream.accelerator() is not None)):
+    """Return a note with the cost of gloo, if replicas with GPUs use it."""
+    from monarch_titan.estimate import overheads
+    from monarch_titan.estimate.rates import Rates
+
+    section, facts = config.fault_tolerance, titan.facts(config)
+    if not (section.enable and config.monarch.num_replicas > 1 and facts.may_use_gpus and facts.is_language_model):
         return []
+    if facts.offloads or section.replicas_per_region or overheads.exchange(config, 0).backend != "gloo":
+        return []
+    try:
+        parameters, _ = titan.parameter_counts(titan.MetaModel(config).whole)
+    except (ConfigError, AssertionError, ValueError):  # the checks report it
+        return []
+    exchange, rates = overheads.exchange(config, parameters // config.monarch.ranks_per_replica), Rates()
+    steps = 1 if section.semi_sync_method == "none" else section.sync_steps
+    seconds = exchange.transfer_seconds(rates.gloo, rates)
+    remedy = "torch 2.16 can use NCCL" if upstream.nccl_abort_may_exit() else 'process_group = "nccl" is faster'
     return [
-        "fault_tolerance.process_group: replicas exchange over gloo, because the NCCL backend of torch 2.15 and newer "
-        'is untested with failing replicas; process_group = "nccl" uses it'
+        f"fault_tolerance.process_group: gloo sends {exchange.sent / 1e9:.3g} GB per GPU through host memory, which "
+        f"takes about {seconds:.2g} s in every {'step' if steps == 1 else f'{steps} steps'}; {remedy}"
     ]
 
 

@@ -11,13 +11,15 @@ import contextlib
 import difflib
 import json
 import os
-from collections.abc import Collection, Generator, Iterable, Mapping
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from monarch_titan import upstream
-from monarch_titan.config.sources import with_new_names
+from monarch_titan.config import recipe_files
+from monarch_titan.config.recipe_files import Origin
+from monarch_titan.config.sources import line_numbers, with_new_names
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, give
 from monarch_titan.released import RENAMED
@@ -27,6 +29,9 @@ VARIABLE = "MONARCH_TITAN_RECIPES"
 
 PUBLISHED = Path(__file__).parents[1] / "recipes"
 """The recipes that come with the package."""
+
+COMPILED = PUBLISHED / "common" / "compiled.yaml"
+"""The part of some recipes that compiles the model. Version 0.1.0 did not have it."""
 
 NO_CHOICES: Mapping[str, str] = {}
 
@@ -71,9 +76,11 @@ def available() -> list[Recipe]:
 
 
 def _find(name: str) -> Path | None:
-    if not name or name != Path(name).name:
-        return None
-    return next((path for folder in search_path() if (path := folder / f"{name}.yaml").is_file()), None)
+    return _in_search_path(f"{name}.yaml") if name and name == Path(name).name else None
+
+
+def _in_search_path(file: str) -> Path | None:
+    return next((path for folder in search_path() if (path := folder / file).is_file()), None)
 
 
 def _recipe(path: Path) -> Recipe:
@@ -123,13 +130,17 @@ def groups(name: str) -> dict[str, list[str]]:
     Raises ConfigError if there is no such recipe or Hydra cannot read it.
     """
     with _composition(name) as overrides:
-        from hydra.core.global_hydra import GlobalHydra
-        from hydra.types import RunMode
-
-        loader = GlobalHydra.instance().config_loader()
-        chosen = loader.compute_defaults_list(name, overrides, RunMode.RUN).overrides.known_choices
+        chosen = _defaults(name, overrides).overrides.known_choices
     known = options()
     return {group: known[group] for group in sorted(chosen) if group in known}
+
+
+def _defaults(name: str, overrides: list[str]) -> Any:
+    """Return Hydra's list of the files of a recipe. Call it in ``_composition``."""
+    from hydra.core.global_hydra import GlobalHydra
+    from hydra.types import RunMode
+
+    return GlobalHydra.instance().config_loader().compute_defaults_list(name, overrides, RunMode.RUN)
 
 
 def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any]:
@@ -151,27 +162,51 @@ def compose(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Any
     return _translated(_plain(tree, name), name)  # an interpolation may give an old value
 
 
+def origins(name: str, choices: Mapping[str, str] = NO_CHOICES) -> dict[str, Origin]:
+    """Return the file and the reason of each option of a recipe. Raises like compose()."""
+    with _composition(name, choices) as overrides:
+        merged = [(each.config_path, each.package) for each in _defaults(name, overrides).defaults]
+    files = [(_in_search_path(f"{path}.yaml"), table) for path, table in merged]
+    return recipe_files.origins((file, table) for file, table in files if file is not None)
+
+
 def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
     """Return the composed recipe as equivalent TOML, with ``"null"`` for None. Raises like compose()."""
     arguments = "".join(f" {group}={option}" for group, option in choices.items())
     heading = [f"The recipe {name}, composed.", "", f"    monarch-titan train {name}{arguments}"]
-    return as_toml(compose(name, choices), heading)
+    return with_reasons(as_toml(compose(name, choices), heading), origins(name, choices))
 
 
-def as_toml(tree: dict[str, Any], heading: Iterable[str], settings: Iterable[OptionStatus] = ()) -> str:
-    """Format options as TOML below lines of comment. Each of ``settings`` has its reason as a comment."""
+def with_reasons(text: str, known: Mapping[str, Origin]) -> str:
+    """Put the reason of each option above its line in TOML text. A table without a line passes it to its first key."""
+    lines, numbers, comments = text.split("\n"), line_numbers(text), dict[int, list[str]]()
+    for path in sorted(known, key=len):
+        if below := [number for name, number in numbers.items() if f"{name}.".startswith(f"{path}.")]:
+            comments.setdefault(min(below), []).extend(f"# {line}".rstrip() for line in known[path].reason)
+    return "\n".join(each for number, line in enumerate(lines, 1) for each in (*comments.get(number, ()), line))
+
+
+def as_toml(
+    tree: dict[str, Any], heading: Iterable[str], settings: Iterable[OptionStatus] = (), first: Sequence[str] = ()
+) -> str:
+    """Format options as TOML below lines of comment.
+
+    Args:
+        settings: options with a reason, which becomes a comment.
+        first: the tables that follow ``[torchtitan]``.
+    """
     import tomlkit
 
-    content, document = _toml(tree), tomlkit.document()
+    content, document, order = _toml(tree), tomlkit.document(), ["torchtitan", *first]
     for line in heading:
         document.add(tomlkit.comment(line))
     document.add(tomlkit.nl())
-    # [torchtitan] first, as the base of the rest; but TOML requires top-level values before all tables.
-    for key in sorted(content, key=lambda key: (isinstance(content[key], dict), key != "torchtitan")):
+    # TOML requires top-level values before all tables.
+    for key in sorted(content, key=lambda key: (isinstance(content[key], dict), [*order, key].index(key))):
         document.add(key, tomlkit.item(content[key]))
     for row in settings:
         table, key = _parent(document, row.new)
-        table[key] = tomlkit.item(row.value).comment(row.reason)
+        table[key] = tomlkit.item(_toml(row.value)).comment(row.reason)
     return tomlkit.dumps(document)
 
 

@@ -115,10 +115,10 @@ def parse(text: str, source: str) -> SourcedValue:
         content = tomli.loads(text)
     except tomli.TOMLDecodeError as error:
         raise ConfigError(f"{source}:{error.lineno}:{error.colno}: not TOML: {error.msg}.") from error
-    return with_new_names(give(content, source, _lines(text)))
+    return with_new_names(give(content, source, line_numbers(text)))
 
 
-def _lines(text: str) -> dict[str, int]:
+def line_numbers(text: str) -> dict[str, int]:
     """Find the line of each table and key. A plain scan suffices for messages; only multi-line strings mislead it."""
     lines: dict[str, int] = {}
     table, counts = "", Counter[str]()

@@ -39,6 +39,8 @@ class RankGroup:
     """The number of ranks in the group."""
     parameters: int
     """The number of parameter elements on ``rank``."""
+    tensors: int
+    """The number of its parameter tensors."""
     stages: int
     """The number of pipeline stages on each rank."""
     memory: Memory
@@ -70,11 +72,6 @@ class Estimate:
     """The number of hosts that keep a rank's copies in their memory."""
     snapshots: bool = False
     """Whether the run heals or saves checkpoints, which takes a snapshot of the state if there are no copies."""
-
-    @property
-    def copy_bytes(self) -> int:
-        """The size of the largest rank's copy in host memory."""
-        return max(group.memory.copied for group in self.groups)
 
     @property
     def host_bytes(self) -> int:
@@ -197,6 +194,7 @@ def _rank_group(model: titan.MetaModel, part: titan.Part) -> RankGroup:
         coordinates=part.coordinates,
         ranks=model.world_size // model.dims.pp,
         parameters=sum(shard.numel() for shard in part.shards()),
+        tensors=len(part.shards()),
         stages=len(part.modules),
         memory=rank_memory(model.config, part),
     )
@@ -258,6 +256,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         "unreduced gradients": gathered,
         "float8": gathered,
         "activations": ([] if full else ["full activation checkpointing"]) + tokens,
+        "gathered for a checkpoint": ["TorchTitan 0.4", "more parallelism.pipeline_parallel_degree"],
         "logits": ["more loss chunks", *tokens],
     }
 

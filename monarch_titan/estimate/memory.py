@@ -1,11 +1,14 @@
 """Count the memory of one rank: exactly for sharded state, approximately for temporary buffers.
 
-Memory peaks at two moments, whose temporary buffers never coexist: the start of the backward pass, and the exchange
-with the other replicas. The total is the larger peak.
+Memory peaks at three moments, whose temporary buffers never coexist. The total is the largest peak.
 
     state      parameters, buffers, gradients, optimizer states, outer state      from the first step on
     training   + gathered parameters, unreduced gradients, float8, activations, logits
     exchange   + the flat buffer that replicas reduce
+    saving     + the weights that TorchTitan 0.3 gathers for a checkpoint
+
+Not all of training's items coexist either. The loss comes before the gradients, and the backward pass frees activations
+while it allocates gradients.
 
 The allocator's fragmentation, the communication libraries' own buffers (0.5 to 2 GB) and workspaces are not counted.
 """
@@ -37,18 +40,32 @@ class Memory:
     exchange: dict[str, int]
     host: dict[str, int] = field(default_factory=dict)
     """The items that ``training.enable_cpu_offload`` moves to host memory."""
+    saving: dict[str, int] = field(default_factory=dict)
+    apart: int = 0
+    """The bytes of ``state`` and ``training`` that do not exist at the peak of a step."""
     derived: int = 0
     """The bytes of parameters that equal the global parameters after an outer step, so that a state can omit them."""
+    residual: int = 0
+    """The part of the outer state that is FP8's error feedback, which no other replica needs."""
+
+    def lasting(self, item: str) -> int:
+        """Return the bytes of an item of the state, wherever it is."""
+        return (self.state | self.host).get(item, 0)
+
+    @property
+    def changing(self) -> int:
+        """Bytes that each step changes, and that each copy therefore writes."""
+        return self.lasting("parameters") + self.lasting("optimizer states")
 
     @property
     def items(self) -> dict[str, int]:
         """All items that use GPU memory at some point."""
-        return self.state | self.training | self.exchange
+        return self.state | self.training | self.exchange | self.saving
 
     @property
     def copied(self) -> int:
-        """Bytes that a rank copies from a peer when its replica heals."""
-        return sum((self.state | self.host).get(item, 0) for item in ("parameters", "optimizer states", "outer state"))
+        """Bytes of a copy."""
+        return self.changing + self.lasting("outer state")
 
     @property
     def snapshot(self) -> int:
@@ -63,7 +80,8 @@ class Memory:
     @property
     def total(self) -> int:
         """Peak bytes on the GPU."""
-        return sum(self.state.values()) + max(sum(self.training.values()), sum(self.exchange.values()))
+        moments = sum(self.training.values()) - self.apart, sum(self.exchange.values()), sum(self.saving.values())
+        return sum(self.state.values()) + max(moments)
 
 
 def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
@@ -71,14 +89,20 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
     lasting, (_, exchange) = state_memory(config, parameters), _between_replicas(config, parameters)
-    sharded = lasting.state
+    sharded, facts, (saved, recomputed) = lasting.state, titan.facts(config), titan.activation_bytes(config, part)
     training = {
         **_fsdp_buffers(config, part),
-        "activations": titan.activation_bytes(config, part),
+        "activations": saved + recomputed,
         "logits": titan.logit_bytes(config, part),
     }
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
-    if titan.facts(config).offloads:
+    if facts.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := titan.saving_bytes(part)):
+        lasting = replace(lasting, saving={"gathered for a checkpoint": gathered})
+    if facts.pp == 1:
+        accumulates = facts.step_batch > facts.local_batch * facts.dp_ranks or config.monarch.global_batch == "fixed"
+        late = 0 if accumulates or facts.cuda_graphs or facts.offloads else sharded["gradients"]
+        lasting = replace(lasting, apart=min(late + recomputed, training["logits"] + min(late, saved)))
+    if facts.offloads:
         host = sharded | {"exchange between replicas": exchange}
         return replace(lasting, state=kept, training=training, host=host)
     exchanged = {"exchange between replicas": exchange}
@@ -99,7 +123,20 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
     section = config.fault_tolerance
     diloco = section.enable and section.semi_sync_method == "diloco"
     resets = diloco and section.num_fragments == 1 and not section.fragment_update_alpha
-    return Memory(state=state, training={}, exchange={}, derived=state["parameters"] if resets else 0)
+    derived = state["parameters"] if resets else 0
+    residual = FP32 * _numel(parameters) if _has_residual(config, _numel(parameters)) else 0
+    return Memory(state=state, training={}, exchange={}, derived=derived, residual=residual)
+
+
+def _numel(parameters: list[tuple[str, torch.Tensor]]) -> int:
+    return sum(local(parameter).numel() for _, parameter in parameters)
+
+
+def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
+    section, float8 = config.fault_tolerance, config.float8_comm
+    fragment = -(-numel // (section.num_fragments if section.semi_sync_method == "diloco" else 1))
+    quantized = section.enable and section.semi_sync_method != "none" and float8.between_replicas
+    return quantized and float8.error_feedback and fragment >= float8.min_numel
 
 
 def _parameters(part: titan.Part) -> Iterator[tuple[str, torch.Tensor]]:
@@ -119,7 +156,7 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
     section = config.fault_tolerance
     if not section.enable:
         return 0, 0
-    numel = sum(local(parameter).numel() for _, parameter in parameters)
+    numel = _numel(parameters)
     match section.semi_sync_method:
         case "none":
             return 0, FP32 * sum(local(p).numel() for _, p in parameters if p.requires_grad)
@@ -129,8 +166,8 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
             copies, fragment = 2 if section.outer_optimizer.momentum else 1, -(-numel // section.num_fragments)
         case method:
             raise AssertionError(f"unknown method: {method}")
-    float8, exchange = config.float8_comm, FP32 * (fragment + 1)
-    if float8.between_replicas and float8.error_feedback and fragment >= float8.min_numel:
+    exchange = FP32 * (fragment + 1)
+    if _has_residual(config, numel):
         # Add the residual and the quantized sum. The other communication buffers are small.
         return (copies + 1) * FP32 * numel, exchange + fragment * 33 // 32
     return copies * FP32 * numel, exchange

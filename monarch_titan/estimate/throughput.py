@@ -105,8 +105,13 @@ def local_gpu() -> str | None:
     if not torch.cuda.is_available():
         return None
     found = torch.cuda.get_device_properties(0)
+    return gpu_model(found.name, found.total_memory)
+
+
+def gpu_model(device: str, memory: int) -> str | None:
+    """Return the name in ``GPUS`` of a device with this name and these bytes of memory, or None."""
     for name, gpu in GPUS.items():
-        if name.partition("-")[0] in found.name and abs(found.total_memory / 2**30 / gpu.memory - 1) < 0.05:
+        if name.partition("-")[0] in device and abs(memory / 2**30 / gpu.memory - 1) < 0.05:
             return name
     return None
 
@@ -186,20 +191,14 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
         "expert parallelism": _expert_parallel_seconds(model, gpu, layout, share),
     }
     computed = sum(per_pass.values())
-    dense, experts = (model.parameters - model.experts) / layout.tensor, model.experts / layout.expert
-    sharing = layout.ranks / layout.tensor / layout.pipeline
-    held = (dense + experts) / layout.pipeline * (1 - 1 / sharing)
-    # Ranks of a tensor-parallel group gather different parts at the same time.
-    bandwidth = COPY_EFFICIENCY * gpu.link
-    if layout.ranks > gpu.per_host:
-        bandwidth = min(bandwidth, NETWORK_EFFICIENCY * gpu.network * max(1, gpu.per_host // layout.tensor))
+    held, transfer = _fsdp(model, gpu, layout)
     once = 0.0
     if layout.resharded:
-        sent = held * (2 * layout.gathered_bytes + layout.reduced_bytes) / bandwidth
+        sent = transfer * (2 * layout.gathered_bytes + layout.reduced_bytes)
         copied = held * 2 * (2 * layout.gathered_bytes + layout.reduced_bytes) / (COPY_EFFICIENCY * gpu.bandwidth)
         per_pass["FSDP"] = max(0.0, sent - 0.9 * computed) + OVERLAP_SLOWDOWN * sent + copied
     else:
-        once = held * (layout.gathered_bytes + layout.reduced_bytes) / bandwidth / 2
+        once = transfer * (layout.gathered_bytes + layout.reduced_bytes) / 2
     times = {name: seconds * layout.passes for name, seconds in per_pass.items()}
     times["FSDP"] = times.get("FSDP", 0.0) + once
     times["pipeline bubble"] = sum(per_pass.values()) * (layout.pipeline - 1) / layout.stages
@@ -207,11 +206,21 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     return {name: seconds for name, seconds in times.items() if seconds}
 
 
-def exchange(model: Costs, gpu: Gpu, layout: Layout, replicas: int, sent_bytes: float = 4) -> float:
-    """Return the seconds of an outer step: a ring all-reduce of each rank's shard, and the outer optimizer."""
-    held = model.parameters / layout.ranks
-    sent = 2 * (replicas - 1) / replicas * sent_bytes * held / (NETWORK_EFFICIENCY * gpu.network)
-    return sent + 2 * OPTIMIZER_BYTES * held / (COPY_EFFICIENCY * gpu.bandwidth)
+def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float]:
+    """Return the elements that a rank gathers in one pass, and the seconds that this takes with 1 byte for each.
+
+    The GPUs of a host share their network cards only for the parameters that they all gather. With tensor or expert
+    parallelism, each gathers other ones through its own card.
+    """
+    elements = seconds = 0.0
+    experts = model.experts if layout.expert > 1 else 0.0
+    for parameters, parts in ((model.parameters - experts, layout.tensor), (experts, layout.expert)):
+        gathered = parameters / parts / layout.pipeline * max(0.0, 1 - parts * layout.pipeline / layout.ranks)
+        bandwidth = COPY_EFFICIENCY * gpu.link
+        if layout.ranks > gpu.per_host:
+            bandwidth = min(bandwidth, NETWORK_EFFICIENCY * gpu.network * max(1, gpu.per_host // parts))
+        elements, seconds = elements + gathered, seconds + gathered / bandwidth
+    return elements, seconds
 
 
 def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:

@@ -15,6 +15,7 @@ it sums to the residual of its own values, so the next round compensates for bot
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -28,7 +29,10 @@ from monarch_titan.float8 import ops
 from monarch_titan.float8.format import Format, Layout
 
 CHUNK = 1 << 20
-"""Elements that are quantized, sent and summed at a time."""
+"""Elements that a CPU quantizes, sends and sums at a time."""
+
+GPU_CHUNK = 1 << 26
+"""The same on a GPU, where the messages of a small chunk would take less time than their launches."""
 
 DEPTH = 4
 """Number of all-to-alls in flight: enough to keep the link busy while one chunk is summed."""
@@ -108,20 +112,22 @@ class GroupWire:
     Args:
         group: a TorchFT process group.
         rank: this process's rank in the group.
+        more: further groups of the same ranks. The collectives take all in turns.
     """
 
-    def __init__(self, group: Any, rank: int, size: int) -> None:
-        self._group, self.rank, self.size = group, rank, size
+    def __init__(self, group: Any, rank: int, size: int, more: Sequence[Any] = ()) -> None:
+        self.rank, self.size = rank, size
+        self._scattering, self._gathering = itertools.cycle([group, *more]), itertools.cycle([group, *more])
 
     def expect(self, received: torch.Tensor, rows: torch.Tensor) -> None:
         """Do nothing: collectives have no receives to post."""
 
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
-        return self._group.alltoall_base(received, sent, [], [], AllToAllOptions())
+        return next(self._scattering).alltoall_base(received, sent, [], [], AllToAllOptions())
 
     def all_gather(self, rows: torch.Tensor) -> Waitable:
         segment = rows[self.rank].clone()  # gloo needs an input that does not alias the output
-        return self._group.allgather([list(rows)], [segment], AllgatherOptions())
+        return next(self._gathering).allgather([list(rows)], [segment], AllgatherOptions())
 
 
 @dataclass(slots=True)
@@ -142,7 +148,7 @@ class Sum:
 
     format: Format
     chunks: list[torch.Tensor]
-    """Wire buffers, uint8 (ranks, stride), of ``CHUNK`` elements each; the last may have fewer."""
+    """Wire buffers, uint8 (ranks, stride), of one chunk each; the last may have fewer."""
     sent: int
     """Bytes that this rank sent, including scales and padding."""
 
@@ -175,12 +181,13 @@ def all_reduce_with_feedback(values: torch.Tensor, residual: torch.Tensor, wire:
 
 
 def _chunks(flat: torch.Tensor) -> Sequence[torch.Tensor]:
-    return flat.split(CHUNK) if flat.numel() else ()
+    return flat.split(CHUNK if flat.is_cpu else GPU_CHUNK) if flat.numel() else ()
 
 
-def layouts(numel: int, ranks: int, format: Format) -> list[Layout]:
+def layouts(numel: int, ranks: int, format: Format, *, on_gpu: bool = False) -> list[Layout]:
     """Return the layout of each chunk of a tensor with ``numel`` elements."""
-    sizes = (min(CHUNK, numel - start) for start in range(0, numel, CHUNK))
+    chunk = GPU_CHUNK if on_gpu else CHUNK
+    sizes = (min(chunk, numel - start) for start in range(0, numel, chunk))
     return [Layout(format=format, numel=size, segments=ranks) for size in sizes]
 
 
@@ -190,7 +197,7 @@ class _Round:
     def __init__(self, values: torch.Tensor, wire: Wire, format: Format, residual: torch.Tensor | None) -> None:
         self._wire, self._format, self._values = wire, format, _chunks(values)
         self._residual = None if residual is None else _chunks(residual)
-        self._layouts = layouts(values.numel(), wire.size, format)
+        self._layouts = layouts(values.numel(), wire.size, format, on_gpu=not values.is_cpu)
         # Send buffers are reused every DEPTH chunks.
         self._sent = self._rows(DEPTH)
         # Receives are posted early (see _expect), so they need more buffers.

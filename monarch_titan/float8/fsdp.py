@@ -53,7 +53,7 @@ def install(model: nn.Module, config: Float8Comm, aliases: Aliases = lambda name
     elements, or if it has fewer than ``config.min_numel`` elements.
     """
     names = {id(module): name for name, module in model.named_modules()}
-    quantized = exact = untouched = 0
+    quantized = exact = untouched = gathered_as_they_are = 0
     for module in model.modules():
         for group in FsdpGroup.of(module) if isinstance(module, FSDPModule) else ():
             numels = group.shard_numels()
@@ -66,7 +66,9 @@ def install(model: nn.Module, config: Float8Comm, aliases: Aliases = lambda name
             quantized += (sum(numels) - kept) * group.ranks
             exact += kept * group.ranks
             layouts = functools.partial(_GroupLayouts, group, keep, Format(element=config.format))
-            if config.all_gather and not group.transforms:
+            if config.all_gather and group.transforms:
+                gathered_as_they_are += sum(numels) * group.ranks
+            elif config.all_gather:
                 group.set_all_gather(Float8AllGather(layouts(gradients=False), counter("all_gather")))
             if config.reduce_scatter:
                 group.set_reduce_scatter(Float8ReduceScatter(layouts(gradients=True), counter("reduce_scatter")))
@@ -74,6 +76,11 @@ def install(model: nn.Module, config: Float8Comm, aliases: Aliases = lambda name
         "Parameters in this rank's FSDP groups: %s sent in FP8, %s unquantized in the same messages, %s by FSDP's "
         "own collectives.", f"{quantized:,}", f"{exact:,}", f"{untouched:,}",
     )  # fmt: skip
+    if gathered_as_they_are:
+        logger.warning(
+            "float8_comm.all_gather does not apply to %s of them: their tensor subclass has its own all-gather.",
+            f"{gathered_as_they_are:,}",
+        )
 
 
 def _exact(group: FsdpGroup, names: dict[int, str], skip: Sequence[str], aliases: Aliases) -> list[bool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import tempfile
 import time
 from collections.abc import Iterator
@@ -17,7 +18,7 @@ from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, Host
 from monarch_titan.control.files import output_to
 from monarch_titan.control.requests import interruptible
 from monarch_titan.control.tasks import cancel
-from monarch_titan.gpu_check.report import Finding, new_report, verdict
+from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, verdict
 from monarch_titan.launch.agent_hosts import AgentLauncher
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.host_network import HostNetwork, probes
@@ -29,6 +30,8 @@ from monarch_titan.options.sections import Monarch
 
 SHOWN_LINKS = 10
 """Bad links that get a line each. The report file has all."""
+
+BLOCK_BYTES, WRITE_BYTES, WRITE_SECONDS = 2**26, 2**30, 5.0
 
 
 def check_cluster(monarch: Monarch, dump_folder: Path, needs: dict[str, Any], report: Path | None) -> int:
@@ -44,12 +47,27 @@ def check_cluster(monarch: Monarch, dump_folder: Path, needs: dict[str, Any], re
         try:
             with output_to(folder / "controller.log"):
                 asyncio.run(check.run(folder, needs))
+            check.findings.append(guarded("disk", lambda: timed_write(folder)))
         finally:
-            json.dump({"findings": [finding.to_json() for finding in check.findings]}, file, indent=1)
+            json.dump(report_of(check.findings), file, indent=1)
     width = max(len(finding.subject) for finding in check.findings) + 1
     print("", *(finding.line(width) for finding in check.findings), sep="\n")
     print(f"\n{verdict(check.findings)}; {file.name} has all figures, and {folder} the logs")
     return 1 if any(finding.wrong for finding in check.findings) else 0
+
+
+def timed_write(folder: Path) -> Finding:
+    """Write to a file in the folder as a checkpoint does, for ``WRITE_SECONDS`` or up to ``WRITE_BYTES``."""
+    block, written, began = os.urandom(BLOCK_BYTES), 0, time.monotonic()
+    limit = min(WRITE_BYTES, shutil.disk_usage(folder).free // 4)
+    with tempfile.TemporaryFile(dir=folder) as file:
+        while not written or (written < limit and time.monotonic() < began + WRITE_SECONDS):
+            written += file.write(block)
+            file.flush()
+            os.fsync(file.fileno())
+    rate = written / (time.monotonic() - began)
+    message = f"this host writes {rate / 1e9:.2g} GB/s to dump_folder, while no other one does"
+    return Finding(subject="disk", message=message, rates={"disk": rate})
 
 
 class _ClusterCheck:
@@ -120,7 +138,8 @@ def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:
     if median is not None:
         result = f"median {gigabits(median.rate)}, round trip {median.latency * 1e3:.2f} ms"
     message = f"{len(report.links)} tested in {seconds:.0f} s; {result}"
-    yield Finding(subject="links", wrong=median is None, message=message, figures=figures)
+    rates = {} if median is None else {"interface": median.rate / 8}
+    yield Finding(subject="links", wrong=median is None, message=message, figures=figures, rates=rates)
     hosts, links = report.faults()
     for host, text in (hosts | dict.fromkeys(sorted(report.silent), "its agent does not answer")).items():
         yield Finding(subject=report.names[host], wrong=True, message=text)

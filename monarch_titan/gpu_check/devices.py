@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import os
 import statistics
 import time
 from collections.abc import Callable, Mapping
@@ -17,6 +18,8 @@ from typing import Any
 
 import torch
 
+from monarch_titan import upstream
+from monarch_titan.actors.host_check import CHECKS_EXPERTS
 from monarch_titan.errors import one_line
 from monarch_titan.gpu_check.names import gpu_names
 
@@ -186,6 +189,19 @@ def _device_type() -> str:
     return device.type
 
 
+def experts_fault(index: int) -> str:
+    """Return the reason why this GPU cannot compute FP8 experts, or "". Torch needs a build option for it on ROCm."""
+    device = select(index)
+    name = getattr(torch.get_device_module(device.type).get_device_properties(index), "gcnArchName", "")
+    dtype = torch.float8_e4m3fnuz if name.startswith("gfx942") else torch.float8_e4m3fn
+    rows, weights = (torch.ones(shape, device=device).to(dtype) for shape in ((32, 128), (2, 128, 128)))
+    try:
+        product = upstream.scaled_grouped_mm(rows, weights.mT, [16, 32])
+    except RuntimeError as error:
+        return one_line(error).partition(". ")[0]
+    return "" if bool((product == 128).all()) else "their product is wrong"
+
+
 def check_host() -> dict[str, Any]:
     """Return the names of this host's GPUs and one message per fault. Takes a few seconds."""
     names = gpu_names()
@@ -194,6 +210,8 @@ def check_host() -> dict[str, Any]:
     wrong += [f"GPU {index} computes wrong results" for index, gpu in measurements.items() if gpu.wrong]
     still_slow = slow(measurements, UNUSABLE).items()
     wrong += [f"GPU {index} is slow, at {share:.0%} of the others' rate" for index, share in still_slow]
+    if measurements and CHECKS_EXPERTS in os.environ and (fault := experts_fault(min(measurements))):
+        wrong.append(f"its GPUs cannot compute FP8 experts: {fault}")
     return {"devices": names, "wrong": wrong}
 
 

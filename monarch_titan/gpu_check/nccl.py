@@ -1,18 +1,23 @@
-"""Two-process test of NCCL or RCCL: all-reduce bandwidth, and recovery after one process is killed."""
+"""Two-process tests of the group between replicas: the time of a sum, and recovery after one process is killed."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed import AllreduceOptions
 
 from monarch_titan import upstream
+from monarch_titan.float8 import collectives
+from monarch_titan.float8.format import Format
 from monarch_titan.gpu_check import devices
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.sync.process_groups import (
@@ -26,6 +31,11 @@ from monarch_titan.training.sync.process_groups import (
 SURVIVOR, VICTIM, SUCCESSOR = member_name(0, 0), member_name(1, 0), member_name(1, 1)
 NOTIFY_SECONDS = 1.0
 """Delay before the survivor is notified of the failure, as it would be by the controller."""
+WATCH_SECONDS = 40.0
+"""Time for which the survivor must stay alive afterwards."""
+TIMEOUT_MS = 120_000
+
+Group = AbortableGloo | AbortableNCCL
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -48,81 +58,103 @@ def new_store() -> torch.distributed.TCPStore:
     return torch.distributed.TCPStore(upstream.LOOPBACK, port, **options)
 
 
-def run_survivor(index: int, store: str) -> Recovery:
-    """All-reduce with a peer until it is killed, then with its replacement.
+def time_sums(index: int, store: str, backend: str, rank: int, size: int) -> tuple[float, float]:
+    """Sum ``size`` bytes with a peer as an outer step does. Returns the seconds in float32, and in FP8 with feedback.
 
     Raises ValueError if a sum is wrong.
     """
+    numbers = torch.empty(size // 4, device=devices.select(index))
+    group = _join(QuorumPeers(), [SURVIVOR, VICTIM], store, backend, rank=rank, quorum=1)
+    residual = torch.zeros_like(numbers)
+
+    def in_float8(wire: Any) -> None:
+        collectives.all_reduce_with_feedback(numbers, residual, wire, Format()).read(numbers)
+
+    seconds = min(_sum(group, numbers) for _ in range(3))
+    return seconds, min(_sum(group, numbers, lambda: group.run(in_float8)) for _ in range(2))
+
+
+def run_survivor(index: int, store: str, backend: str, size: int) -> Recovery:
+    """All-reduce with a peer until it is killed in the middle of that, then with its replacement.
+
+    Raises ValueError if a sum is wrong, or if a cancelled one looks complete.
+    """
     device, members = devices.select(index), QuorumPeers()
-    group = _join(members, [SURVIVOR, VICTIM], store, rank=0, quorum=1)
-    numbers = _numbers(device)
+    _start_default_group(device)
+    group = _join(members, [SURVIVOR, VICTIM], store, backend, rank=0, quorum=1)
+    numbers = torch.empty(size // 4, device=device)
     seconds = min(_sum(group, numbers) for _ in range(5))
     begin = time.monotonic()
-    try:
-        work = group.allreduce([numbers], AllreduceOptions())  # the peer has been killed, or is about to be
+    with contextlib.suppress(RuntimeError):  # expected: the peer has failed
+        work = group.allreduce([numbers.fill_(1.0)], AllreduceOptions())
         time.sleep(NOTIFY_SECONDS)
         begin = time.monotonic()
         members.gone(VICTIM)
         work.wait()
         torch.accelerator.synchronize(device)
-    except RuntimeError:
-        pass  # expected: the peer has failed
+        if group.errored() is None and not bool((numbers == 2).all()):
+            raise ValueError("a cancelled sum reports no error, so an outer step could commit it")
     group.abort()
     let_go = time.monotonic() - begin
     begin = time.monotonic()
     members.enter([SURVIVOR, SUCCESSOR])
     _configure(group, store, rank=0, quorum=2)
     reconnected = time.monotonic() - begin
-    _sum(group, _numbers(device))
-    return Recovery(
-        gigabytes=numbers.nbytes / seconds / 1e9,
-        let_go=let_go,
-        reconnected=reconnected,
-    )
+    _sum(group, numbers)
+    return Recovery(gigabytes=numbers.nbytes / seconds / 1e9, let_go=let_go, reconnected=reconnected)
 
 
-def run_victim(index: int, store: str) -> None:
-    """Run the peer: all-reduce five times, then kill this process."""
-    device = devices.select(index)
-    group = _join(QuorumPeers(), [SURVIVOR, VICTIM], store, rank=1, quorum=1)
-    for _ in range(5):
-        _sum(group, _numbers(device))
+def run_victim(index: int, store: str, backend: str, size: int) -> None:
+    """Run the peer: all-reduce five times, then kill this process in the sixth."""
+    numbers = torch.empty(size // 4, device=devices.select(index))
+    group = _join(QuorumPeers(), [SURVIVOR, VICTIM], store, backend, rank=1, quorum=1)
+    seconds = min(_sum(group, numbers) for _ in range(5))
+    group.allreduce([numbers.fill_(1.0)], AllreduceOptions())
+    time.sleep(seconds / 4)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def run_successor(index: int, store: str) -> None:
+def run_successor(index: int, store: str, backend: str, size: int) -> None:
     """Run the peer's replacement: join the next quorum and all-reduce once."""
-    device = devices.select(index)
-    _sum(_join(QuorumPeers(), [SURVIVOR, SUCCESSOR], store, rank=1, quorum=2), _numbers(device))
+    numbers = torch.empty(size // 4, device=devices.select(index))
+    _sum(_join(QuorumPeers(), [SURVIVOR, SUCCESSOR], store, backend, rank=1, quorum=2), numbers)
 
 
-def _join(
-    members: QuorumPeers, names: list[str], store: str, *, rank: int, quorum: int
-) -> AbortableGloo | AbortableNCCL:
+def _start_default_group(device: torch.device) -> None:
+    """Have a replica's own group, with TorchTitan's settings. Its monitor would end the process in WATCH_SECONDS."""
+    upstream.disable_nccl_monitor()
+    settings = {
+        "ASYNC_ERROR_HANDLING": "3",
+        "DUMP_ON_TIMEOUT": "1",
+        "HEARTBEAT_TIMEOUT_SEC": f"{WATCH_SECONDS / 2:.0f}",
+    }
+    os.environ.update({f"TORCH_NCCL_{name}": value for name, value in settings.items()})
+    backend = dist.get_default_backend_for_device(device)
+    dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+    dist.all_reduce(torch.ones(1, device=device))
+
+
+def _join(members: QuorumPeers, names: list[str], store: str, backend: Any, *, rank: int, quorum: int) -> Group:
     upstream.bind_to_loopback()
     members.enter(names)
-    backend = "gloo" if upstream.accelerator() is None else "nccl"
-    group = process_group(FaultTolerance(process_group=backend), members)
+    group = process_group(FaultTolerance(process_group=backend, process_group_timeout_ms=TIMEOUT_MS), members)
     _configure(group, store, rank=rank, quorum=quorum)
     return group
 
 
-def _configure(group: AbortableGloo | AbortableNCCL, store: str, *, rank: int, quorum: int) -> None:
+def _configure(group: Group, store: str, *, rank: int, quorum: int) -> None:
     group.configure(f"{store}/{quorum}", "check", rank, 2, quorum)
 
 
-def _numbers(device: torch.device) -> torch.Tensor:
-    return torch.ones(devices.copied_bytes(device) // 16, device=device)
-
-
-def _sum(group: AbortableGloo | AbortableNCCL, numbers: torch.Tensor) -> float:
-    """Time an all-reduce of ones, in seconds. Raises ValueError if the result is wrong."""
+def _sum(group: Group, numbers: torch.Tensor, start: Callable[[], Any] | None = None) -> float:
+    """Time a sum of ones, by default an all-reduce, in seconds. Raises ValueError if the result is wrong."""
     numbers.fill_(1.0)
     torch.accelerator.synchronize(numbers.device)
     begin = time.monotonic()
-    group.allreduce([numbers], AllreduceOptions()).wait()
+    if (work := start() if start else group.allreduce([numbers], AllreduceOptions())) is not None:
+        work.wait()
     torch.accelerator.synchronize(numbers.device)
     seconds = time.monotonic() - begin
-    if wrong := int((numbers != 2).sum()):
+    if wrong := int((~((numbers - 2).abs() <= (1e-5 if start else 0))).sum()):  # FP8's scales are rounded
         raise ValueError(f"{wrong:,} of {numbers.numel():,} sums are wrong")
     return seconds

@@ -68,6 +68,7 @@ async def launcher(
         return
     tls = tls_environment(monarch)
     start = {"forks": monarch.fork_server, "alone": monarch.procs_per_host == 1, "tls": tls}
+    start["float8_experts"] = needs.get("float8_experts", False)
     backend = scheduler(monarch, folder)
     async with AgentLauncher(
         backend,
@@ -76,7 +77,7 @@ async def launcher(
         hosts=monarch.hosts_per_replica,
         timeout=monarch.controller_timeout_seconds,
         start=start,
-        needs={**needs, "files": [*needs["files"], *tls.values()]},
+        needs={"files": [*needs["files"], *tls.values()], "versions": needs["versions"]},
         gpus=0 if monarch.host_check == "none" else monarch.procs_per_host,
         require_gpus=monarch.require_gpus,
         log=log,

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         logit_bytes,
         optimizer_bytes,
         parameter_counts,
+        saving_bytes,
     )
     from monarch_titan.titan.v3.options import (
         apply_options,
@@ -67,7 +68,7 @@ MODULES = {
     "checkpoint_format": "CheckpointFormat",
     # Estimates
     "meta_model": "MetaModel Part",
-    "model_size": "activation_bytes costs logit_bytes optimizer_bytes parameter_counts",
+    "model_size": "activation_bytes costs logit_bytes optimizer_bytes parameter_counts saving_bytes",
     # Training
     "compat": "install_cpu_device main start_logging",
     "cpu": "adapt_to_device",

@@ -29,6 +29,11 @@ def _reshards(config: Any) -> bool:
     return get_fsdp_reshard_after_forward_policy(config.parallelism.fsdp_reshard_after_forward, pipelined)
 
 
+def _float8_experts(config: Any) -> bool:
+    table = config.torchtitan.converters.get("float8_grouped_experts")
+    return table is not None and table.get("enable", True) and not table.get("emulate", False)
+
+
 class CommonFacts(Facts):
     """The base class of each version's facts."""
 
@@ -48,6 +53,8 @@ class CommonFacts(Facts):
     reshard_policy = option("parallelism.fsdp_reshard_after_forward")
     reshards = derived(_reshards)
     offloads = option("training.enable_cpu_offload")
+    cuda_graphs = derived(lambda config: not (config.training.disable_cuda_graphs or config.fault_tolerance.enable))
+    float8_experts = derived(_float8_experts)
     log_interval = option("metrics.log_freq")
     tensorboard = option("metrics.enable_tensorboard")
     tensorboard_folder = option("metrics.save_tb_folder")

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 FLOAT8_BLOCK = 128
 """Elements per FP8 scale."""
 
+NO_GRAPHS = "CUDA graphs are off unless fault_tolerance.enable is false, because they are untested with replicas"
+
 
 def check_intervals(facts: Facts) -> None:
     """Check the logging interval, the learning-rate schedule and the timeouts."""

@@ -130,6 +130,14 @@ def full_state(checkpoints: Any) -> dict[str, Any]:
     return checkpoints._flattened_model_states_sd()
 
 
+def forget_model_state(checkpoints: Any) -> None:
+    """Empty a checkpointer's cache of the model's state. It serves only TorchTitan's own asynchronous saves.
+
+    On TorchTitan 0.3 it has the whole attention weights, gathered on every GPU: 3 GiB for Llama 8B, 142 GiB for 405B.
+    """
+    checkpoints.states["model"].cached_state_dict = {}
+
+
 def save_model(checkpoints: Any, step: int) -> None:
     """Write the model alone to the checkpointer's folder, as TorchTitan does at the last step."""
     checkpoints._save_last_step(step)
@@ -141,6 +149,13 @@ def start_structured_log(config: Any) -> None:
 
     enable = config.debug.enable_structured_logging
     init_structured_logger(source="training", output_dir=config.dump_folder, enable=enable)
+
+
+def plain_trainer(config: Any) -> Any:
+    """Build TorchTitan's own trainer from one of our configurations, for comparisons."""
+    import torchtitan.trainer
+
+    return torchtitan.trainer.Trainer(config)
 
 
 def main() -> None:

@@ -70,8 +70,16 @@ def block(layer: nn.Module, *, sequence_parallel: bool) -> Block:
             attention += _attention(module) / tp
     residual = hidden / sequence
     everything = 2 * residual + norms + linears + attention + swiglu + experts
-    selected = residual + linears / 2 + attention + delivered
+    selected = residual + sum(map(output_size, _in_call_order(layer)[::2])) + attention + delivered
     return Block(everything=everything, selected=min(selected, everything), input=residual)
+
+
+def _in_call_order(layer: nn.Module) -> list[nn.Linear]:
+    """Return a block's linear layers as the forward pass calls them. SwiGLU defines ``w2`` before ``w3``."""
+    named = [(name, module) for name, module in layer.named_modules() if isinstance(module, nn.Linear)]
+    linears = dict(named)
+    swapped = {"w2": "w3", "w3": "w2"}
+    return [linears.get(name[:-2] + swapped.get(name[-2:], name[-2:]), module) for name, module in named]
 
 
 def hidden_size(layer: nn.Module) -> int:
@@ -144,8 +152,8 @@ Count = Callable[[nn.Module], float]
 """Returns the elements per token that a sharded block saves."""
 
 
-def peak_elements(part: Part, everything: Count, kept: Count | None, microbatches: int) -> float:
-    """Return a rank's peak of saved elements per token: its micro-batches in flight plus one recomputed block.
+def peak_elements(part: Part, everything: Count, kept: Count | None, microbatches: int) -> tuple[float, float]:
+    """Return a rank's peak of saved elements per token: of its micro-batches in flight, and of one recomputed block.
 
     Args:
         everything: counts a block without checkpointing.
@@ -153,7 +161,7 @@ def peak_elements(part: Part, everything: Count, kept: Count | None, microbatche
     """
     stages = [list(module.layers.values()) for module in part.modules]
     recomputed = max((everything(layer) for stage in stages for layer in stage), default=0.0) if kept else 0.0
-    return _in_flight(part, [sum(map(kept or everything, stage)) for stage in stages], microbatches) + recomputed
+    return _in_flight(part, [sum(map(kept or everything, stage)) for stage in stages], microbatches), recomputed
 
 
 def _in_flight(part: Part, kept: list[float], microbatches: int) -> float:

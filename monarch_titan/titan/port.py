@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from monarch_titan import upstream
+
 BuildShard: TypeAlias = Callable[[int], Any]
 """Builds this rank's dataloader for one of the ``monarch.shards`` shards of the data."""
 
@@ -86,9 +88,11 @@ class Facts:
     reshards: bool
     defers_reduction: bool = False  # FSDP reduces gradients only after the last micro-batch of a step
     offloads: bool
+    cuda_graphs: bool
     bf16_optimizer_states: bool
     recomputed: float  # share of the forward pass that the backward pass repeats
     quantized: bool
+    float8_experts: bool  # experts compute with a GPU's FP8 kernels
     compiled: bool
     async_tp: bool
     dispatches_per_host: bool  # a token is sent once to each host, not once to each expert
@@ -116,6 +120,12 @@ class Facts:
     @property
     def is_language_model(self) -> bool:
         return hasattr(self.model, "layers")
+
+    @property
+    def may_use_gpus(self) -> bool:
+        """Whether this host has GPUs for a local run, or a cluster's hosts may have some."""
+        monarch = self.config.monarch
+        return upstream.accelerator() is not None if monarch.scheduler == "local" else monarch.require_gpus is not False
 
     @property
     def dp_ranks(self) -> int:

@@ -11,6 +11,7 @@ from types import ModuleType
 from typing import Any
 
 from monarch_titan.errors import ConfigError, did_you_mean
+from monarch_titan.options.given import SourcedValue, leaves
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 
 BYTE_TOKENIZER = "byte_tokenizer"
@@ -130,3 +131,9 @@ def loss_for(loss: Any, model: Any) -> Any:
 def nearest(name: str, names: Iterable[str]) -> str:
     """Return the end of a message about an unknown name."""
     return f"; {did_you_mean(name, sorted(names), cutoff=0.5)}"
+
+
+def has_replicas(base: Any, given: SourcedValue) -> bool:
+    """Return the value that ``fault_tolerance.enable`` has once the options are applied to a base configuration."""
+    enable = dict(leaves(given)).get("fault_tolerance.enable")
+    return bool(base.fault_tolerance.enable if enable is None else enable.value)

@@ -49,6 +49,18 @@ def open_shard(build: BuildShard, context: ReplicaContext, shard: int) -> Any:
     return loader
 
 
+def first_batch(loader: Any, run: Path) -> Any:
+    """Return the first batch of a dataloader, or None, and close the dataloader.
+
+    All replicas and spares of the ``run`` share their record of the documents that crash this call.
+    """
+    if isinstance(loader, LocalTextDataLoader):
+        loader.texts.crash_marker_folder = run / "reading" / f"rank_{torch.distributed.get_rank()}"
+    batch = next(iter(loader), None)
+    getattr(loader, "close", lambda: None)()
+    return batch
+
+
 @dataclass(frozen=True, slots=True)
 class LockstepBatches:
     """Batches that end as soon as any rank runs out. A rank that continued alone would hang in a collective."""

@@ -91,7 +91,7 @@ class Membership:
             self.sync.make_room, manager.server.stand_ins = self._free_gradients, self.sync.parameters_to_discard
 
     def _free_gradients(self) -> None:
-        """On a CPU, free the gradients unless a user's code may read them. A GPU's CUDA graphs need their addresses."""
+        """On a CPU, free the gradients unless a user's code may read them."""
         if upstream.accelerator() is None and not self.trainer.has_user_code:
             self.trainer.optimizers.zero_grad(set_to_none=True)
             return_free_memory()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable, Iterable
+import itertools
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 import torch
@@ -132,6 +133,14 @@ def has_finite_norm(tensors: Iterable[torch.Tensor]) -> bool:
     """Return whether the norm of the local shards is finite, which implies that all of their elements are."""
     shards = [shard for shard in map(local, tensors) if shard.numel()]
     return not shards or bool(torch.nn.utils.get_total_norm(shards).isfinite())
+
+
+def all_equal(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> bool:
+    """Return whether each pair of tensors has the same bits. The host waits for a GPU once, not for each pair."""
+    bits = [(a.view(kind := INTEGERS[a.element_size()]), b.view(kind)) for a, b in pairs]
+    if all(a.is_cpu for a, _ in bits):
+        return all(itertools.starmap(torch.equal, bits))
+    return not torch.stack([(a != b).any() for a, b in bits]).any()
 
 
 def from_all_ranks(value: T) -> list[T]:

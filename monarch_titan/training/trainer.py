@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, fields
+from pathlib import Path
 from typing import Any, ClassVar, Self
 
-from monarch_titan import titan
+import torch
+
+from monarch_titan import titan, upstream
 from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import WriteFailed
 from monarch_titan.control.timeouts import FAILING_SAVE_SECONDS
@@ -17,13 +22,24 @@ from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Mon
 from monarch_titan.titan.port import BuildShard, Hooks
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.context import Assignment, ReplicaContext
-from monarch_titan.training.data_shards import LockstepBatches, LockstepConfig, QuorumShardedConfig, open_shard
+from monarch_titan.training.data_shards import (
+    LockstepBatches,
+    LockstepConfig,
+    QuorumShardedConfig,
+    first_batch,
+    open_shard,
+)
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.metrics import StepReporter, wandb_names
+from monarch_titan.training.progress import Phase
 from monarch_titan.training.roles import Member, Single, Standalone
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.tensors import on_all_ranks
+
+logger = logging.getLogger(__name__)
 
 
 class MonarchTrainer(titan.Trainer):
@@ -68,6 +84,8 @@ class MonarchTrainer(titan.Trainer):
         self._role = Standalone(self)
         self._facts = facts = titan.facts(config)
         self._stepped, wandb = False, facts.wandb
+        if place is not None and config.fault_tolerance.enable:
+            upstream.disable_nccl_monitor()
         hooks = Hooks(on_meet=self._connect_early, on_loaded=self._take_role, on_gradients=self._after_backward)
         super().__init__(config, hooks)
         if self.context is not None and config.monarch.tracker.replicas:
@@ -90,7 +108,7 @@ class MonarchTrainer(titan.Trainer):
     def _connect_early(self) -> None:
         """Connect to the lighthouse before the model is built, so that peers wait for a replica that has a state.
 
-        A replica that heals connects once its model is built. Until then, its peers take their outer steps without it.
+        A replica that heals connects once it can train. Until then, its peers take their outer steps without it.
         """
         if self.place is not None:
             self.build_as_replica(self._open_data, ReplicaCheckpoints)
@@ -112,9 +130,31 @@ class MonarchTrainer(titan.Trainer):
 
     def _open_data(self, build: BuildShard) -> Any:
         """Return the dataloader of the replica's shard. A spare waits here, with its model built."""
+        self._compile_kernels(build)
         context = self._connect()
         context.load_shard = functools.partial(open_shard, build, context)
         return context.load_shard(context.replica)
+
+    def _compile_kernels(self, build: BuildShard) -> None:
+        """Take the slow part of the first step before any peer waits for this replica.
+
+        A subclass is not built yet at this point, so its first step stays slow.
+        """
+        assert self.place is not None
+        compiles = upstream.accelerator() is not None or self._facts.compiled
+        if not (compiles and self.config.fault_tolerance.enable and type(self) is MonarchTrainer):
+            return
+        if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
+            return
+        random, began = random_state(), time.monotonic()
+        with self.place.progress.waiting(Phase.PAUSE):
+            batch = first_batch(build(0), Path(self.config.dump_folder).parent)
+            if on_all_ranks(batch is not None, self.device):
+                self.warm_up(batch)
+        set_random_state(random)
+        if self.config.monarch.callbacks:  # compiled code would ignore their hooks; the caches on disk stay
+            torch.compiler.reset()
+        logger.info("A pass without an update has compiled the kernels in %.1f s.", time.monotonic() - began)
 
     def _start_replica_trackers(self, context: ReplicaContext, *, wandb: bool) -> None:
         """Start the replica's TensorBoard and W&B. If they fail, training continues without them."""

@@ -8,5 +8,7 @@ monarch:
   save_inner_optimizer: auto  # once for all replicas, so a checkpoint takes 16 bytes per parameter
 fault_tolerance:
   process_group_timeout_ms: 600000  # a healing rank reads up to 20 bytes per parameter of its shard from a peer
+profiler:
+  enable_profiling: false  # some of TorchTitan's functions trace every rank every 100 steps
 comm:
   init_timeout_seconds: 1800  # the first step compiles, and ranks of a replica heal at different speeds

@@ -25,5 +25,5 @@ def autoload() -> None:
     torch.utils.rename_privateuse1_backend("sim")
     torch._register_device_module("sim", device)
     torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
-    torch.distributed.Backend.register_backend("sim", group.Group, devices=["sim"])
+    torch.distributed.Backend.register_backend("sim", group.chosen(), devices=["sim"])
     device.install()

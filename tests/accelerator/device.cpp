@@ -3,6 +3,9 @@
 // To torch they are an accelerator's. Their tensors mix neither with the CPU's nor with those of another device, each
 // thread has a device of its own that is the current one, streams finish later than the host goes on, and a process
 // that was forked cannot use them where its parent has. Whoever gets one of these wrong gets an error, as on a GPU.
+//
+// With SIM_HOLLOW, large tensors have addresses that are never touched, and operators only work out their shapes. So a
+// device holds hundreds of gigabytes, while counts, indices and flags keep their values.
 #define AT_PER_OPERATOR_HEADERS  // those of all operators add 10 s to compiling
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
@@ -11,6 +14,7 @@
 #include <ATen/native/CPUFallback.h>
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
+#include <ATen/ops/empty_strided.h>
 #include <ATen/ops/from_blob.h>
 #include <ATen/ops/resize_native.h>
 #include <ATen/ops/unfold_native.h>
@@ -24,6 +28,7 @@
 #include <malloc.h>
 #include <pthread.h>
 #include <sys/file.h>
+#include <sys/mman.h>
 #include <torch/library.h>
 
 #include <atomic>
@@ -65,6 +70,26 @@ void select(int64_t index) {
     TORCH_CHECK(index >= 0 && index < count(), "sim has ", int(count()), " devices and no number ", index);
     current = Index(index);
 }
+
+const bool kHollow = !variable("SIM_HOLLOW").empty();
+
+bool is_hollow(const at::Tensor& tensor) {
+    if (!kHollow || !tensor.defined() || tensor.is_cpu()) return false;
+    const bool routes = tensor.scalar_type() == at::kLong || tensor.scalar_type() == at::kBool;  // tokens to experts
+    return tensor.numel() > (routes ? 1 << 22 : 1 << 16);
+}
+
+// The times that the host has waited for a default stream, and the bytes that were copied to the host. What an operator
+// does in order to compute on the CPU is not counted.
+std::atomic<int64_t> waits{0}, to_host{0};
+thread_local int computing = 0;
+
+struct Computing {
+    Computing() { computing++; }
+    ~Computing() { computing--; }
+};
+
+void count_wait(int64_t stream) { waits += !computing && stream == 0; }
 
 // The driver ------------------------------------------------------------------------------------------------------
 
@@ -137,8 +162,12 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
         return before;
     }
     bool queryStream(const c10::Stream& of) const override { return end_of(of) <= Clock::now(); }
-    void synchronizeStream(const c10::Stream& of) const override { std::this_thread::sleep_until(end_of(of)); }
+    void synchronizeStream(const c10::Stream& of) const override {
+        count_wait(of.id());
+        std::this_thread::sleep_until(end_of(of));
+    }
     void synchronizeDevice(const Index device) const override {
+        count_wait(0);
         Clock::time_point last;
         {
             std::lock_guard<std::mutex> lock(mutex);
@@ -159,6 +188,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     }
     bool queryEvent(void* event) const override { return event == nullptr || time(event) <= Clock::now(); }
     void synchronizeEvent(void* event) const override {
+        count_wait(chosen[current]);
         if (event != nullptr) std::this_thread::sleep_until(time(event));
     }
     void destroyEvent(void* event, const Index) const noexcept override { delete static_cast<Clock::time_point*>(event); }
@@ -175,13 +205,38 @@ C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
 // Bytes in use on all devices of this process, and the most that there were.
 std::atomic<int64_t> used{0}, most{0};
 
+void count_memory(int64_t bytes) {
+    const int64_t now = used += bytes;
+    for (int64_t before = most; before < now && !most.compare_exchange_weak(before, now);) {}
+}
+
+// Zeros that take memory only where they are written.
+struct Untouched {
+    const size_t size;
+    const bool mapped = size > 1 << 16;
+    void* const data = mapped ? mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0)
+                              : calloc(size, 1);
+
+    explicit Untouched(size_t bytes) : size(bytes) {
+        TORCH_CHECK(data != MAP_FAILED, "sim cannot map ", size, " bytes");
+        count_memory(int64_t(size));
+    }
+    ~Untouched() {
+        count_memory(-int64_t(size));
+        mapped ? void(munmap(data, size)) : free(data);
+    }
+};
+
 struct Memory final : c10::Allocator {
     c10::DataPtr allocate(size_t size) override {
         touch();
         claim(current);
+        if (kHollow && size > 0) {
+            auto* block = new Untouched(size);
+            return {block->data, block, [](void* owner) { delete static_cast<Untouched*>(owner); }, {kType, current}};
+        }
         void* data = size == 0 ? nullptr : c10::GetCPUAllocator()->raw_allocate(size);
-        const int64_t now = used += int64_t(malloc_usable_size(data));
-        for (int64_t before = most; before < now && !most.compare_exchange_weak(before, now);) {}
+        count_memory(int64_t(malloc_usable_size(data)));
         return {data, data, raw_deleter(), {kType, current}};
     }
     c10::DeleterFnPtr raw_deleter() const override {
@@ -258,9 +313,74 @@ void provide_generator(const c10::OperatorHandle& op, torch::jit::Stack& stack) 
     }
 }
 
+// Returns a value with a function applied to each of its tensors.
+template <class Change>
+c10::IValue with_tensors(const c10::IValue& value, const Change& change) {
+    if (value.isTensor()) return value.toTensor().defined() ? c10::IValue(change(value.toTensor())) : value;
+    if (!value.isList()) return value;
+    c10::impl::GenericList list(value.toList().elementType());
+    for (const c10::IValue& each : value.toListRef()) list.push_back(with_tensors(each, change));
+    return list;
+}
+
+at::Tensor alike(const at::Tensor& tensor, c10::Device device) {
+    return at::empty_strided(tensor.sizes(), tensor.strides(), tensor.options().device(device));
+}
+
+// If an operator has a hollow argument, gives it results of the right shapes without running it, and returns true.
+bool pretend(const c10::OperatorHandle& op, torch::jit::Stack& stack) {
+    const auto& schema = op.schema();
+    const torch::jit::Stack given(stack.end() - ptrdiff_t(schema.arguments().size()), stack.end());
+    bool hollow = false, resizes = false;
+    torch::jit::Stack written;
+    for (size_t i = 0; i < given.size(); i++) {
+        const auto& argument = schema.arguments()[i];
+        with_tensors(given[i], [&](const at::Tensor& tensor) {
+            hollow |= is_hollow(tensor), resizes |= argument.is_out() && tensor.numel() == 0;
+            return tensor;
+        });
+        if (argument.alias_info() && argument.alias_info()->isWrite()) written.push_back(given[i]);
+    }
+    if (!hollow) return false;
+    stack.resize(stack.size() - given.size());
+    if (schema.name() == "aten::equal") return stack.emplace_back(true), true;
+    const bool in_place = schema.returns().empty() || schema.returns()[0].alias_info();
+    torch::jit::Stack shapes;
+    if (!in_place || resizes) {
+        const auto to_meta = [](const at::Tensor& tensor) { return tensor.is_cpu() ? tensor : alike(tensor, c10::kMeta); };
+        for (const auto& each : given) shapes.push_back(each.isDevice() ? c10::Device(c10::kMeta) : with_tensors(each, to_meta));
+        const c10::DispatchKeySet modes({c10::DispatchKey::Python, c10::DispatchKey::PythonTLSSnapshot});
+        const c10::impl::ExcludeDispatchKeyGuard no_modes(modes);
+        op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::Meta), &shapes);
+    }
+    for (size_t i = 0; i < schema.returns().size(); i++) {
+        if (in_place && resizes) written[i].toTensor().resize_(shapes[i].toTensor().sizes());
+        const auto to_device = [](const at::Tensor& tensor) { return alike(tensor, {kType, current}); };
+        stack.push_back(in_place ? written[i] : with_tensors(shapes[i], to_device));
+    }
+    return true;
+}
+
+// mm(a, b, dtype) or addmm(sum, a, b, dtype, beta, alpha[, out]), which the CPU lacks.
+at::Tensor wide_product(const torch::jit::Stack& given) {
+    const int first = given[2].isTensor();
+    const auto type = given[first + 2].toScalarType();
+    at::Tensor result = given[first].toTensor().to(type).matmul(given[first + 1].toTensor().to(type));
+    if (first) result.mul_(given[5].toScalar()).add_(given[0].toTensor(), given[4].toScalar());
+    return given.back().isTensor() ? given.back().toTensor().copy_(result) : result;
+}
+
 void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     touch();
     check_devices(op, *stack);
+    for (const char* name : {"aten::_local_scalar_dense", "aten::equal", "aten::nonzero"})
+        if (op.schema().name() == name) count_wait(chosen[current]);
+    const Computing uncounted;
+    if (kHollow && pretend(op, *stack)) return;
+    if (op.schema().overload_name().starts_with("dtype") && op.schema().name().ends_with("mm")) {
+        *stack = {wide_product(*stack)};
+        return;
+    }
     provide_generator(op, *stack);
     at::native::cpu_fallback(op, stack);
 }
@@ -273,6 +393,10 @@ at::Tensor product(const at::Tensor& left, const at::Tensor& right) {
     static const std::string wrong = variable("SIM_WRONG"), slow = variable("SIM_SLOW");
     touch();
     TORCH_CHECK(left.device() == right.device(), "matrices on ", left.device(), " and ", right.device());
+    const Computing uncounted;
+    auto shape = left.sizes().vec();
+    shape.back() = right.size(-1);
+    if (is_hollow(left) || is_hollow(right)) return left.new_empty(shape);
     const auto begin = Clock::now();
     const auto type = left.element_size() < 4 ? at::kFloat : left.scalar_type();
     at::Tensor result = on_host(left).to(type).matmul(on_host(right).to(type)).to(left.scalar_type());
@@ -307,12 +431,15 @@ at::Tensor empty_strided(c10::IntArrayRef size, c10::IntArrayRef stride, std::op
     return at::detail::empty_strided_generic(size, stride, &memory, keys, c10::dtype_or_default(type));
 }
 
-at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool) {
+at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_blocking) {
     touch();
+    if (from.is_cpu() != to.is_cpu() && !non_blocking) count_wait(chosen[current]);
+    if (to.is_cpu() && !computing) to_host += int64_t(to.nbytes());
+    const Computing uncounted;
     const Guard guard;
     for (const at::Tensor& each : {from, to})
         if (!each.is_cpu() && from.device() != to.device()) guard.synchronizeStream(guard.getStream(each.device()));
-    if (from.numel() > 0) on_host(to).copy_(on_host(from));
+    if (from.numel() > 0 && !is_hollow(from) && !is_hollow(to)) on_host(to).copy_(on_host(from));
     return to;
 }
 
@@ -389,6 +516,7 @@ TORCH_LIBRARY(sim, m) {
         seed = new_seed, drawn = new_drawn;
     });
     m.def("most_memory() -> int", [] { return int64_t(most); });
+    m.def("waits_and_bytes_to_host() -> int[]", [] { return std::vector<int64_t>{waits, to_host}; });
     m.def("forget_most_memory() -> ()", [] { most = int64_t(used); });
     m.def("busy(float seconds) -> ()", [](double seconds) {
         const Guard guard;

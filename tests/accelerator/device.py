@@ -155,7 +155,16 @@ def _adapt() -> None:
     from torchft import collectives, futures, manager, process_group, utils
 
     from monarch_titan.float8 import checks
-    from tests.accelerator.group import Group
+    from tests.accelerator.group import chosen
+
+    class Group(chosen()):
+        """Its own backend."""
+
+        def _get_backend(self, device: torch.device) -> Any:
+            return self
+
+        def set_timeout(self, timeout: Any) -> None:
+            return
 
     class ProcessGroupNCCL(process_group.ProcessGroupNCCL):
         def __init__(self, timeout: Any) -> None:
@@ -166,7 +175,14 @@ def _adapt() -> None:
             self._errored = None
             return Group(store, rank, world_size, self._timeout)
 
+    class ProcessGroupGloo(process_group.ProcessGroupGloo):
+        """Gloo, too, moves a GPU's tensors through the host."""
+
+        def _create_pg(self, store: Any, rank: int, world_size: int) -> Group:
+            return Group(store, rank, world_size, self._timeout)
+
     torchft.ProcessGroupNCCL = process_group.ProcessGroupNCCL = ProcessGroupNCCL
+    torchft.ProcessGroupGloo = ProcessGroupGloo
     for module in (utils, collectives, futures, manager, process_group):
         for name, function in (("get_stream_context", stream), ("synchronize", synchronize)):
             if hasattr(module, name):

@@ -6,10 +6,13 @@ runs, at once.
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -65,6 +68,10 @@ class Work(dist.Work):
 class Group(dist.ProcessGroup):
     """Made as torch makes backends."""
 
+    device = "sim"
+    error = SimpleNamespace(name="SUCCESS")
+    """What NCCL's watchdog has found."""
+
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         super().__init__(rank, size)
         self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
@@ -77,7 +84,7 @@ class Group(dist.ProcessGroup):
     @property
     def _device_types(self) -> list[torch.device]:
         """Where torch puts objects that it sends as tensors."""
-        return [torch.device("sim")]
+        return [torch.device(self.device)]
 
     @property
     def group_name(self) -> str:
@@ -88,6 +95,12 @@ class Group(dist.ProcessGroup):
         self._aborted = True
         for work in self._running:
             work.end(RuntimeError("the process group was aborted"))
+
+    def get_backend(self, device: torch.device) -> Group:
+        return self
+
+    def get_error(self) -> Any:
+        return self.error
 
     def _start(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], call: Callable[..., Any]) -> Work:
         """Call gloo with copies of both, and give outputs what is in theirs at the end."""
@@ -104,7 +117,7 @@ class Group(dist.ProcessGroup):
             work.wait()
             with torch.no_grad():  # of which memory knows nothing
                 for tensor, result in zip(outputs, taken, strict=True):
-                    tensor.copy_(result)
+                    tensor.data.copy_(result)  # as in NCCL, the version of the tensor stays
 
         self._running = [other for other in self._running if not other.is_completed()]
         self._running.append(started := Work(run, outputs))
@@ -167,6 +180,16 @@ class Group(dist.ProcessGroup):
 
         return self._start([output], [tensor], call)
 
+    def alltoall(self, outputs: list[torch.Tensor], tensors: list[torch.Tensor], opts: Any = None) -> Work:
+        def call(to: list[torch.Tensor], given: list[torch.Tensor]) -> Any:
+            whole, sizes = torch.cat([each.flatten() for each in to]), [each.numel() for each in to]
+            for each, part in zip(to, whole.split(sizes), strict=True):  # gloo's own takes only equal sizes
+                each.set_(part.view_as(each))
+            sent = torch.cat([each.flatten() for each in given]), sizes, [each.numel() for each in given]
+            return self._gloo.alltoall_base(whole, *sent, opts or dist.AllToAllOptions())
+
+        return self._start(outputs, tensors, call)
+
     def barrier(self, opts: Any = None) -> Work:
         return self._start([], [], lambda *_: self._gloo.barrier(opts or dist.BarrierOptions()))
 
@@ -175,3 +198,37 @@ class Group(dist.ProcessGroup):
 
     def recv(self, tensors: list[torch.Tensor], source: int, tag: int) -> Work:
         return self._start(tensors, [], lambda to, _: self._gloo.recv(to, source, tag))
+
+
+class HollowGroup(Group):
+    """A group whose other ranks do not exist. They send what this rank sends, and add nothing to a sum."""
+
+    totals: ClassVar[dict[str, float]] = {"collectives": 0, "sent": 0}
+    """Of all groups that count. The bytes are those that a ring or an all-to-all sends from one rank."""
+    monitors: ClassVar[list[str | None]] = []
+    """The variable for NCCL's monitor as each group has found it. The first is the default group."""
+
+    def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
+        dist.ProcessGroup.__init__(self, rank, size)
+        self.monitors.append(os.environ.get("TORCH_NCCL_ENABLE_MONITORING"))
+        self.counts, self._running = size > 1, []
+
+    def _start(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], call: Callable[..., Any]) -> Work:
+        if self.counts:
+            passes = 2 if sys._getframe(1).f_code.co_name == "allreduce" else 1
+            whole = max(sum(tensor.nbytes for tensor in tensors) for tensors in (outputs, inputs))
+            self.totals["collectives"] += 1
+            self.totals["sent"] += passes * whole * (self.size() - 1) / self.size()
+        with torch.no_grad():
+            for output in outputs if inputs else ():
+                if 0 < output.numel() <= 2**16:
+                    given = inputs[0].flatten()
+                    output.copy_(given.repeat(-(-output.numel() // len(given)))[: output.numel()].view_as(output))
+        work = Work(lambda: None, outputs)
+        work.wait()
+        return work
+
+
+def chosen() -> type[Group]:
+    """Return the class of this process's groups."""
+    return HollowGroup if os.environ.get("SIM_HOLLOW") else Group

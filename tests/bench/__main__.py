@@ -21,6 +21,7 @@ BENCHES = [
     "healing",
     "copies",
     "state",
+    "pauses",
     "control_plane",
     "growth",
     "compare",

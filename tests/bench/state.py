@@ -31,12 +31,15 @@ def used_bytes() -> int:
     return 1024 * (int(sizes["AnonPages:"]) + int(sizes["Shmem:"]))
 
 
-def train(checkout: Path, width: int, replicas: int, *options: str, rate: float = 0) -> dict[str, float]:
+def train(
+    checkout: Path, width: int, replicas: int, *options: str, rate: float = 0, watch: bool = False
+) -> dict[str, float]:
     """Train 3 windows of 4 steps, and return the peak memory and what ``state_model`` has noted."""
     with tempfile.TemporaryDirectory() as folder:
         shutil.copy(Path(__file__).with_name("state_model.py"), folder)  # the other checkout does not have it
         Path(folder, "run.toml").write_text(JOB, encoding="utf-8")
         variables = {"PYTHONPATH": f"{checkout}{os.pathsep}{folder}", "WIDTH": str(width), "DISK_RATE": str(rate)}
+        variables["WATCH"] = "1" * watch
         command = [sys.executable, "-m", "monarch_titan", "train", "run.toml", "dump_folder=run"]
         before = peak = used_bytes()
         with Path(folder, "terminal").open("w", encoding="utf-8") as terminal:
@@ -52,7 +55,7 @@ def train(checkout: Path, width: int, replicas: int, *options: str, rate: float 
         assert run.wait() == 0, Path(folder, "terminal").read_text(encoding="utf-8")
         files = (path.stat() for path in Path(folder).glob("run/replica_*/checkpoint/step-8/*"))
         found = {"peak": peak - before, "disk": sum({each.st_ino: each.st_size for each in files}.values())}
-        for name in ("parameters", "pause"):
+        for name in {"parameters", "pause", *(path.name.partition("_")[0] for path in Path(folder).glob("* *_*"))}:
             found[name] = max((float(path.read_text() or 0) for path in Path(folder).glob(f"{name}_*")), default=0)
         return found
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
+import threading
 import time
 from pathlib import Path
 
@@ -37,6 +38,8 @@ def instrumented(text):
         from monarch_titan.training.trainer import MonarchTrainer
 
         MonarchTrainer.train = _noting(MonarchTrainer.train)
+        if os.environ["WATCH"]:
+            _watch()
         if rate := float(os.environ["DISK_RATE"]):
             os.fsync = _slow(os.fsync, rate)
     return text
@@ -67,6 +70,55 @@ def _noting(train):
         train(trainer)
 
     return noting
+
+
+def _watch():
+    """Note the longest call of each kind, and the longest gap of another thread while it is the innermost one."""
+    from monarch_titan import titan
+    from monarch_titan.training.checkpoints.background import BackgroundSaves
+    from monarch_titan.training.state.copies import Copies
+    from monarch_titan.training.state.server import StateServer
+    from monarch_titan.training.state.sources import StateSources
+    from monarch_titan.training.state.writer import SnapshotWriter
+    from monarch_titan.training.sync.diloco import OuterSync
+
+    longest, running = {}, []
+
+    def keep(name, seconds):
+        if seconds > longest.get(name, 0):
+            longest[name] = seconds
+            _note(name, seconds)
+
+    def timed(owner, method, name):
+        call = getattr(owner, method)
+
+        def run(*arguments, **keywords):
+            running.append(name)
+            begin = time.monotonic()
+            try:
+                return call(*arguments, **keywords)
+            finally:
+                keep(f"call {name}", time.monotonic() - begin)
+                running.remove(name)
+
+        setattr(owner, method, run)
+
+    def tick():
+        while True:
+            begin, during = time.monotonic(), running[-1:]
+            time.sleep(0.005)
+            for name in during:
+                keep(f"gap {name}", time.monotonic() - begin - 0.005)
+
+    timed(titan.Trainer, "train_step", "a step, with the writing behind it")
+    timed(Copies, "between_steps", "the start of a copy")
+    timed(SnapshotWriter, "before_update", "the optimizer's wait for a snapshot")
+    timed(BackgroundSaves, "start", "the start of a checkpoint")
+    timed(OuterSync, "_commit", "an outer step, with the wait for the peer")
+    timed(StateServer, "send_checkpoint", "serving a healer in a quorum")
+    timed(StateServer, "recv_checkpoint", "receiving in a quorum")
+    timed(StateSources, "load", "a return")
+    threading.Thread(target=tick, daemon=True).start()
 
 
 def _slow(fsync, rate):

@@ -21,12 +21,11 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
-from tests.accelerator.__main__ import build
-from tests.integration import warm
+from tests.accelerator.__main__ import environment
+from tests.integration import as_on_gpus, warm
 from tests.integration.harness import PEER_WAITS, TrainingRun
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_rejoin import rejoin_and_stop
-from tests.integration.warm import ROOT
 
 pytestmark = pytest.mark.integration
 
@@ -106,9 +105,7 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
 @pytest.fixture(scope="module")
 def device() -> Generator[dict[str, str]]:
     """What has torch find it, in the environment of a process."""
-    site = ROOT / "build" / "sim"
-    build(site)
-    found = {"PYTHONPATH": f"{site}{os.pathsep}{ROOT}", "SIM_DEVICES": "6"}
+    found = environment(6)
     with warm.another(found):
         yield found
 
@@ -161,6 +158,40 @@ def test_ranks_that_die_at_any_moment_heal_on_devices_of_their_own(tmp_path: Pat
     assert sorted(taken.name for taken in locks.iterdir()) == ["0", "1", "2", "3", "4", "5"]
     run.assert_healed_like_peers()
     assert run.verdict().sound
+
+
+def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path: Path, device: dict[str, str]) -> None:
+    as_on_gpus.peer_trains_on_while_a_returning_replica_compiles(tmp_path, device)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ["parallelism.expert_parallel_degree=2"],
+        [
+            "parallelism.pipeline_parallel_degree=2",
+            "parallelism.pipeline_parallel_schedule=1F1B",
+            "training.local_batch_size=2",
+        ],
+    ],
+    ids=["experts", "pipeline"],
+)
+def test_pass_before_joining_leaves_no_trace(tmp_path: Path, device: dict[str, str], options: list[str]) -> None:
+    as_on_gpus.pass_before_joining_leaves_no_trace(tmp_path, device, *options)
+
+
+def test_pass_before_joining_skips_a_fatal_document(tmp_path: Path, device: dict[str, str]) -> None:
+    as_on_gpus.pass_before_joining_skips_a_fatal_document(tmp_path, device)
+
+
+def test_gloo_divides_a_sum_among_its_connections(tmp_path: Path, device: dict[str, str]) -> None:
+    """The debug model's 25 MB, with a kill."""
+    options = "replicas=2x1", "fault_tolerance.process_group=gloo", "fault_tolerance.sync_steps=2", "training.steps=6"
+    options += ("training.seq_len=32", "monarch.compare_replicas=outer_step", PEER_WAITS)
+    kill = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 3']"
+    with TrainingRun(tmp_path, *options, kill, config=Path("llama3_debug"), environment=device) as run:
+        run.assert_ended_well(survivors=(0,))
+    assert "gloo sends 0.02" in run.terminal()
 
 
 def test_replica_rejoins_within_a_window(tmp_path: Path, device: dict[str, str]) -> None:

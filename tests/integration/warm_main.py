@@ -20,7 +20,7 @@ import monarch_titan.monitor.terminal
 import monarch_titan.run  # noqa: F401
 from monarch_titan import upstream
 from monarch_titan.actors import forkserver, watchdog
-from monarch_titan.gpu_check import check, devices
+from monarch_titan.gpu_check import devices, runs
 from monarch_titan.launch import job_queue
 from monarch_titan.launch.local import LocalLauncher
 from tests.integration.network import address, enter
@@ -43,7 +43,7 @@ def main() -> None:
     watchdog.FROZEN_SECONDS = float(os.environ.get(FROZEN_SECONDS, watchdog.FROZEN_SECONDS))
     warm = [sys.executable, "-I", "-S", str(CLIENT), socket]
     forkserver.SERVER, job_queue.AGENT = [*warm, forkserver.SERVER[-1]], [*warm, job_queue.AGENT[-1]]
-    check.TRAIN = [*warm, *check.TRAIN[2:]]
+    runs.RUN_MODULE = warm
     devices.SLOW = 0.4  # simulated GPUs share busy cores; a slow one runs at a tenth of the rate
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 

@@ -30,6 +30,11 @@ LAYOUTS = {
 }
 ROWS = torch.tensor([16, 32, 16, 16, 48, 16, 16, 16])
 """Per expert."""
+CAPABILITY = {
+    "v3": "torchtitan.components.quantization.float8.has_cuda_capability",
+    "v4": "monarch_titan.titan.v4.quantization.has_cuda_capability",
+}
+"""The function with which the converters ask for a GPU."""
 
 
 def scaled_mm(a, b, *, scale_a, scale_b, out_dtype, **_):
@@ -88,8 +93,7 @@ def converted(*options, recipe="deepseek_v3_debug_float8"):
     """Return the configuration of a model that was converted as on an H100."""
     config = load(recipe, *options)
     ours = importlib.import_module(f"monarch_titan.titan.{titan.version()}.quantization")
-    home = "torchtitan.components.quantization.float8" if titan.version() == "v3" else ours.__name__
-    with mock.patch(f"{home}.has_cuda_capability", return_value=True):
+    with mock.patch(CAPABILITY[titan.version()], return_value=True):
         ours.convert_model(config)
     return titan.facts(config).model
 
@@ -111,7 +115,7 @@ def swiglu(module, forward):
         named = {name.split(".")[0].split("_")[0]: pick(each) for name, each in module.named_parameters()}
         if "w13" in named:
             named["w1"], named["w3"] = named.pop("w13").unbind(-3)
-        return {name: getattr(each, "_data", each) for name, each in sorted(named.items())}
+        return dict(sorted(named.items()))
 
     for seed, weight in enumerate(matrices(torch.detach).values(), 1):
         weight.copy_(values(seed, *weight.shape) / (7 * seed))

@@ -18,7 +18,7 @@ from torchtitan.config.transform import AsyncTensorParallelTransform
 from torchtitan.distributed.activation_remat import DefaultActivationRematConfig
 from torchtitan.distributed.local_compile import apply_local_compile
 
-from monarch_titan import titan
+from monarch_titan import titan, upstream
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.errors import ConfigError
@@ -143,7 +143,7 @@ def test_triton_kernels_of_torchao_compile_and_are_not_tuned_for_each_number_of_
     monkeypatch.setattr(kernels, "jagged_float8_scales", loaded("jagged_float8_scales", sys.meta_path))
     kernel = kernels.jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual_kernel
     assert "K" in kernel.keys
-    compat.float8_grouped_mm()
+    upstream.float8_grouped_mm()
     assert set(kernel.keys) <= set(kernel.arg_names) - {"K"}
 
 

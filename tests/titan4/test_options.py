@@ -267,21 +267,24 @@ def test_convert_writes_the_names_of_0_4(file, name):
 def test_each_key_has_an_outcome(file):
     text = "[optimizer]\nlr = 0.1\n[training]\nseq_len = 64\nlocal_batch_size = 2\nmax_norm = 2\n"
     text += "disable_cuda_graphs = false"
-    loaded = load_given(find(file(text), ["optim.max_norm=3"]))
+    loaded = load_given(find(file(text), ["optim.max_norm=3", "fault_tolerance.enable=true"]))
     assert {row.old: (row.new, row.value) for row in loaded.rows if row.status == "applied"} == {
         "optimizer.lr": (f"{OPTIMIZERS}.0.lr", 0.1),
         "training.seq_len": (CONTEXT, 64),
         "training.local_batch_size": (MICROBATCH, 128),
         "optim.max_norm": ("optim.max_norm", 3),
+        "fault_tolerance.enable": ("fault_tolerance.enable", True),
     }
     dropped = {row.old for row in loaded.rows if row.status == "not applied"}
     assert dropped == {"training.max_norm", "training.disable_cuda_graphs"}
 
 
-def test_cuda_graphs_are_off_and_one_note_says_so(file):
-    loaded = load_given(find(file(NEW), ["training.disable_cuda_graphs=false"]))
-    assert loaded.config.training.disable_cuda_graphs
-    assert sum("CUDA graphs" in note for note in loaded.notes) == 1
+@pytest.mark.parametrize("replicas", [True, False])
+def test_cuda_graphs_are_off_with_replicas_and_one_note_says_so(file, replicas):
+    options = ["training.disable_cuda_graphs=false", f"fault_tolerance.enable={replicas}"]
+    loaded = load_given(find(file(NEW), options))
+    assert loaded.config.training.disable_cuda_graphs == replicas
+    assert sum("CUDA graphs" in note for note in loaded.notes) == replicas
 
 
 def test_loading_logs_no_warning_about_a_default(file, caplog):

@@ -400,7 +400,7 @@ def test_recipes_are_listed_shown_and_copied(tmp_path, capsys):
     assert "num_replicas = 2" in shown
     file = tmp_path / "mine.toml"
     assert main(["recipes", "copy", "llama3_debug", str(file), "replicas=2x2"]) == 0
-    assert file.read_text() == shown
+    assert "num_replicas = 2 # edit first" in file.read_text()
     assert main(["validate", str(file)]) == 0
     assert main(["recipes", "copy", "llama3_debug", str(file)]) == 2
     assert "must be a new file that can be written: File exists." in capsys.readouterr().err

@@ -364,7 +364,7 @@ def test_elements_of_a_llama_block_by_hand():
     kept = count(LLAMA, 0)
     linears = 3 * d + 2 * f
     assert kept.everything == 4 * d + linears + d + 2 * heads + 2 * f
-    assert kept.selected == d + linears / 2 + d + 2 * heads
+    assert kept.selected == d + (3 * d + f + d) + d + 2 * heads, "every second product: wqkv, w1 and w2"
     assert kept.input == d
 
 

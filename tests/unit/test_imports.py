@@ -25,7 +25,7 @@ PACKAGE = Path(__file__).parents[2] / "monarch_titan"
 LAYERS = [
     ["__init__"],
     ["__main__", "train", "config_registry"],
-    ["cli"],
+    ["cli", "trial"],
     ["run", "validate", "arguments", "recipe_commands", "run_commands"],
     ["gpu_check"],
     ["monitor"],

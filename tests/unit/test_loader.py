@@ -84,8 +84,10 @@ def test_base_may_be_shared_and_is_not_changed(write, package):
     text = "from torchtitan.models.llama3.config_registry import llama3_debugmodel\n"
     file = write(package("shared_conf", text + "SHARED = llama3_debugmodel()\ndef mine():\n    return SHARED\n"))
     load(file, "training.steps=7", "optimizer.param_groups.0.optimizer_kwargs.lr=7", "override.imports=[a.b]")
-    assert load(file, "fault_tolerance.enable=true").to_dict() == as_monarch(
-        sys.modules["shared_conf"].SHARED
+    shared = sys.modules["shared_conf"].SHARED
+    assert not shared.training.disable_cuda_graphs  # replicas switch them off in a copy
+    assert load(file, "fault_tolerance.enable=true", "training.disable_cuda_graphs=false").to_dict() == as_monarch(
+        shared
     ).to_dict() | {"torchtitan": dataclasses.asdict(Base(module="shared_conf", config="mine"))}
 
 

@@ -155,7 +155,7 @@ def test_collective_ends_when_a_peer_is_gone_that_never_came(pair):
     alone = torch.ones(1)
     assert ours.allreduce(alone).wait() and alone.item() == 1.0
     peer.allreduce(torch.ones(8)).wait()
-    work._work.wait()
+    work._parts[0].wait()
     ours.configure(quorum_id=3, world_size=1)
     assert ours.group._abandoned == []
 
@@ -250,8 +250,12 @@ class Nccl:
 
         of_torchft = torchft.ProcessGroupNCCL
         monkeypatch.setattr(of_torchft, "_create_pg", create)
+        self.timeouts, self.state = [], torch._C._distributed_c10d.ErrorType.SUCCESS
+        backend = SimpleNamespace(set_timeout=self.timeouts.append, get_error=lambda: self.state)
+        monkeypatch.setattr(upstream, "device_backend", lambda _: backend)
         work = SimpleNamespace(is_completed=lambda: self.work_is_over)
-        monkeypatch.setattr(of_torchft, "allreduce", lambda *_: work)
+        wrap = torchft.process_group._WorkAcceleratorTimeout
+        monkeypatch.setattr(of_torchft, "allreduce", lambda group, *_: wrap(group, work, group._timeout))
         monkeypatch.setattr(of_torchft, "abort", lambda *_, **__: self.aborted.set())
         monkeypatch.setattr(of_torchft, "errored", lambda _: self.error)
         self.group = process_groups.AbortableNCCL.__new__(process_groups.AbortableNCCL)
@@ -290,6 +294,16 @@ def test_errors_across_replicas_do_not_end_the_process(nccl, store):
     nccl.connected.set()
     nccl.group.configure(f"127.0.0.1:{store.port}/1", "us", 0, 2, 1)
     assert nccl.handling == ["0"] and os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "3"
+    assert nccl.timeouts == [timedelta(seconds=2 * TIMEOUT)], "our abort comes before the watchdog's"
+
+
+@pytest.mark.parametrize("state", ["TIMEOUT", "COMM_ERROR", "REMOTE_ERROR"])
+def test_collective_that_the_watchdog_has_cancelled_is_an_error_although_torchft_knows_of_none(nccl, store, state):
+    nccl.connected.set()
+    nccl.group.configure(f"127.0.0.1:{store.port}/1", "us", 0, 2, 1)
+    assert nccl.group.errored() is None
+    nccl.state = getattr(type(nccl.state), state)
+    assert str(nccl.group.errored()) == f"NCCL has cancelled a collective: {state}"
 
 
 @pytest.mark.parametrize("over", [True, False])
@@ -319,7 +333,8 @@ def test_what_is_wrong_with_an_aborted_group_is_the_lost_member(nccl):
         ("2.14.1", "gloo", "cuda", False, "gloo"),
         ("2.14.1", "nccl", None, False, "nccl"),
         ("2.15.0", "auto", "cuda", False, "gloo"),
-        ("2.16.0+cu132", "nccl", "cuda", False, "nccl"),
+        ("2.15.1+rocm7.2", "nccl", "cuda", False, "nccl"),
+        ("2.16.0+cu132", "auto", "cuda", False, "nccl"),
     ],
 )
 def test_process_group(monkeypatch, torch_version, option, accelerator, offloaded, chosen):

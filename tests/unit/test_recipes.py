@@ -93,7 +93,7 @@ def test_every_option_composes_and_says_something_of_its_own(group):
 
 def test_every_model_is_used_by_a_recipe():
     texts = [(ROOT / "recipes" / f"{name}.yaml").read_text() for name in PUBLISHED]
-    used = {re.search(r"^  - model: (\w+)$", text, re.M)[1] for text in texts}
+    used = {model for text in texts for model in re.findall(r"^  - model: (\w+)$", text, re.M)}
     assert used == {path.stem for path in (ROOT / "recipes/model").glob("*.yaml")}
 
 

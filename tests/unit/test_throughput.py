@@ -10,7 +10,9 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.config.loader import base_config
-from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, exchange, sensitivity, step
+from monarch_titan.estimate.overheads import count_exchange
+from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, sensitivity, step
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.port import Costs
 from monarch_titan.titan.v3.meta_model import MetaModel
@@ -180,10 +182,13 @@ def test_time_of_a_step_is_in_its_parts():
 
 
 def test_exchange_of_replicas_takes_what_its_bytes_take():
-    layout, narrow = Layout(ranks=8, sequences=1, seq_len=8192), replace(H100, network=0.125e9)
+    def seconds(float8):
+        exchange = count_exchange("nccl", int(8.03e9 / 8), replicas=2, float8=float8)
+        return exchange.seconds(H100, 0.1125e9, Rates())
+
     # 8.03e9 parameters on 8 ranks, 4 bytes each, at 0.9 Gbit/s; half of them twice with two replicas.
-    assert exchange(LLAMA_8B, narrow, layout, 2) == pytest.approx(8.03e9 / 8 * 4 / 0.1125e9, rel=0.01)
-    assert exchange(LLAMA_8B, narrow, layout, 2, 1) == pytest.approx(8.03e9 / 8 / 0.1125e9, rel=0.01)
+    assert seconds(False) == pytest.approx(8.03e9 / 8 * 4 / 0.1125e9, rel=0.01)
+    assert seconds(True) == pytest.approx(8.03e9 / 8 * 33 / 32 / 0.1125e9, rel=0.01)
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,14 @@ load TorchTitan.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import types
 from collections.abc import Callable, Generator
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from monarch_titan import upstream
 from monarch_titan.titan.compat import (
     fake_ranks,
     install_cpu_device,
@@ -83,6 +86,14 @@ def take_microbatches(schedule: Any) -> None:
     schedule.step = step_microbatches
 
 
+def pass_attributes(trainer: Any) -> dict[str, Any]:
+    """Return the attributes that a forward and backward pass needs, and that a trainer gets after its dataloader."""
+    from torchtitan.distributed.utils import get_spmd_context
+
+    context = get_spmd_context(parallel_dims=trainer.parallel_dims, spmd_typechecking=False)
+    return {"train_context": context, "fwd_bwd_fn": trainer._forward_backward_body}
+
+
 def check_pipeline(config: Trainer.Config, dims: ParallelDims) -> None:
     """Raise ValueError for a pipeline that the first pipeline rank could not build; nothing is built.
 
@@ -116,6 +127,39 @@ def dispatch_with(dispatcher: Any, exchange: Callable[..., torch.Tensor]) -> Non
     TorchTitan 0.3 does this exchange in a private method, between two permutations of the tokens.
     """
     dispatcher._dispatch_token_exchange = exchange
+
+
+def unwrap_float8_experts(model: Any) -> None:
+    """Give the FP8 experts in a model's configuration plain parameters, and let the layer call torchao's kernel.
+
+    TorchTitan 0.3 wraps them in a tensor subclass of torchao's, with which it can neither save nor load a checkpoint.
+    """
+    from torchtitan.components.quantization.float8 import _float8_experts_cache
+    from torchtitan.config.override import derive
+    from torchtitan.models.common.moe import GroupedExperts
+
+    for _, experts, parent, key in list(model.traverse(GroupedExperts.Config)):
+        if (wrapping := owner(type(experts))) in _float8_experts_cache.values():
+            setattr(parent, key, derive(experts, _plain_float8_experts(wrapping).Config))
+
+
+@functools.cache
+def _plain_float8_experts(wrapping: Any) -> Any:
+    """Return a subclass, by which TorchTitan still knows that the model is quantized."""
+
+    class PlainFloat8Experts(wrapping):
+        @dataclass(kw_only=True, slots=True)
+        class Config(wrapping.Config):
+            pass
+
+        def __init__(self, config: Config) -> None:
+            super(wrapping, self).__init__(config)
+            self.multiply = upstream.float8_grouped_mm()
+
+        def _grouped_mm(self, *, A: torch.Tensor, B_t: torch.Tensor, offs: torch.Tensor) -> torch.Tensor:  # noqa: N803
+            return self.multiply(A, B_t, offs=offs)
+
+    return PlainFloat8Experts
 
 
 def start_logging(config: Trainer.Config | None = None) -> None:

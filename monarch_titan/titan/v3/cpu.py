@@ -136,9 +136,10 @@ def adapt_to_device(config: Trainer.Config) -> None:
     if compat.spmd_backend_needs_dtensor():
         config.parallelism.spmd_backend = "partial_dtensor"
     device = upstream.accelerator()
+    if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):
+        config.training.disable_cuda_graphs = True
     if device == "cuda":  # includes ROCm
         return
-    config.training.disable_cuda_graphs = True
     if device is None:
         config.training.mixed_precision_param = "float32"
     compat.build_block_masks_with(block_mask)

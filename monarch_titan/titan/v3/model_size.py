@@ -28,11 +28,11 @@ from monarch_titan.titan.v3.facts import facts
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
-__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts"]
+__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts", "saving_bytes"]
 
 
-def activation_bytes(config: MonarchTrainer.Config, part: Part) -> int:
-    """Return a rank's peak activation bytes: its micro-batches in flight plus one recomputed block."""
+def activation_bytes(config: MonarchTrainer.Config, part: Part) -> tuple[int, int]:
+    """Return a rank's peak activation bytes: of its micro-batches in flight, and of one recomputed block."""
     tokens = tokens_per_microbatch(config)
     size = 2 if config.training.mixed_precision_param == "bfloat16" else 4
     sequence_parallel = config.parallelism.enable_sequence_parallel
@@ -45,7 +45,14 @@ def activation_bytes(config: MonarchTrainer.Config, part: Part) -> int:
         return _kept(block(layer, sequence_parallel=sequence_parallel), config.activation_checkpoint)
 
     policy = None if config.activation_checkpoint is None else kept
-    return int(peak_elements(part, everything, policy, microbatches) * tokens * size)
+    saved, recomputed = peak_elements(part, everything, policy, microbatches)
+    return int(saved * tokens * size), int(recomputed * tokens * size)
+
+
+def saving_bytes(part: Part) -> int:
+    """Return the bytes that a checkpoint gathers on each GPU for a moment: all fused attention weights, whole."""
+    named = (pair for module in part.modules for pair in module.named_parameters())
+    return sum(each.numel() * each.element_size() for name, each in named if ".wqkv." in name)
 
 
 def tokens_per_microbatch(config: MonarchTrainer.Config) -> int:

@@ -9,6 +9,7 @@ generated from the installed TorchTitan, and it never rejects an option that cou
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import hashlib
@@ -24,7 +25,7 @@ from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
 from monarch_titan.titan.names import refuse_names_of_0_4
-from monarch_titan.titan.registry import BYTE_TOKENIZER, LOCAL_TEXT
+from monarch_titan.titan.registry import BYTE_TOKENIZER, LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v3 import schema
 from monarch_titan.titan.v3.base_config import base_config
 from monarch_titan.titan.v3.quantization import check_converters
@@ -79,6 +80,9 @@ def check_keys(base: Base, given: SourcedValue) -> bool:
 
 def apply_options(config: Any, given: SourcedValue) -> Any:
     """Return the configuration with the user's options. Raises ConfigError for a wrong key, type or value."""
+    if has_replicas(config, given):  # or TorchTitan would refuse experts and pipelines for graphs that stay off
+        config = copy.copy(config)
+        config.training = dataclasses.replace(config.training, disable_cuda_graphs=True)
     config = _apply(config, given, torchtitan_classes(), None)
     config.override.imports = [entry for entry in config.override.imports if not str(entry).startswith(STALE_OVERRIDES)]
     return config

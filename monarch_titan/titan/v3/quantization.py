@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan.options.given import SourcedValue
 from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
+from monarch_titan.titan.v3 import compat
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -73,8 +74,7 @@ def convert_model(config: MonarchTrainer.Config) -> None:
     """
     from torchtitan.models.utils import validate_converter_order
 
-    if not (converters := enabled_converters(config)):
-        return
-    validate_converter_order(converters)
+    validate_converter_order(converters := enabled_converters(config))
     for converter in converters:
         config.model_spec.model = converter.build().convert(config.model_spec.model)
+    compat.unwrap_float8_experts(config.model_spec.model)  # also those that a configuration function has converted

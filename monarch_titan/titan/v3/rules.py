@@ -11,6 +11,7 @@ import torch
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan.common_rules import (
+    NO_GRAPHS,
     check_buildable,
     check_checkpointer,
     check_dispatch,
@@ -87,4 +88,7 @@ def check_tokenizer(config: MonarchTrainer.Config) -> None:
 
 def notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    return [*unmatched_filter_notes(config), *schedule_notes(facts(config)), *tokenizer_notes(config)]
+    view = facts(config)
+    loses_graphs = view.may_use_gpus and config.fault_tolerance.enable and not config.training.disable_cuda_graphs
+    graphs = [f"training.disable_cuda_graphs = true: {NO_GRAPHS}"] if loses_graphs else []
+    return [*graphs, *unmatched_filter_notes(config), *schedule_notes(view), *tokenizer_notes(config)]

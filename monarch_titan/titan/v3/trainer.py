@@ -6,6 +6,7 @@ loop.
 
 from __future__ import annotations
 
+import functools
 from datetime import timedelta
 from typing import Any
 
@@ -37,6 +38,7 @@ from monarch_titan.titan.v3.facts import facts
 from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
+from monarch_titan.titan.warm_up import replaced, run_pass
 
 __all__ = ["Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
 
@@ -101,6 +103,13 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
     def diverged(self, error: BaseException) -> bool:
         """Also recognize TorchTitan's error for the loss, which has no class of its own."""
         return super().diverged(error) or str(error).startswith("Loss is not finite")
+
+    def warm_up(self, batch: Any) -> None:
+        """Compile and tune the kernels of a step, which changes no state. Call it in ``open_data``."""
+        if self.parallel_dims.pp_enabled:
+            compat.take_microbatches(self.pp_schedule)
+        with replaced(self, **compat.pass_attributes(self)):
+            run_pass(self, self._port_hooks, functools.partial(Trainer.train_step, self), batch)
 
     def use_training_timeouts(self) -> None:
         """Replace the long startup timeout of the replica's process groups."""

@@ -95,7 +95,7 @@ def extend_config(config: Any, extend: Callable[[type, type], Any]) -> Any:
 
 
 def disable_cuda_graphs(config: Any) -> None:
-    """Switch CUDA graphs off in place. Healing, outer steps and FP8 collectives are untested with captured steps."""
+    """Switch CUDA graphs off in place. They are off by default, and always with replicas."""
     config.training = copy.copy(config.training)
     config.training.disable_cuda_graphs, config.training.cuda_graph_per_microbatch_group = True, False
     config.optim = dataclasses.replace(config.optim, enable_cuda_graph=False)

@@ -62,6 +62,24 @@ def before_checkpointer(engine: Any, prepare: Callable[[], dict[str, Any]]) -> N
     engine._initialize_checkpointer = prepare_and_build
 
 
+def prepare_passes(engine: Any) -> None:
+    """Let an engine run forward and backward passes before it has a checkpointer. It does this again afterwards."""
+    engine._initialize_forward_backward()
+
+
+@contextlib.contextmanager
+def without_device_assertions() -> Generator[None]:
+    """Skip the assertion with which ``Optim.step`` checks the loss and the gradient norm. It has no option for that."""
+    import torch
+
+    module: Any = torch
+    original, module._assert_async = module._assert_async, lambda *_: None
+    try:
+        yield
+    finally:
+        module._assert_async = original
+
+
 @contextlib.contextmanager
 def fake_world(rank: int, world_size: int) -> Generator[None]:
     """Act as a rank of a fake job. TorchTitan 0.4 would keep its meshes, and check the next model against them."""
@@ -101,25 +119,6 @@ def gains_from_float8(layer: Any) -> bool:
 
     module = torch.nn.Linear(layer.in_features, layer.num_linears * layer.out_features, device="meta")
     return _auto_filter_for_recipe("rowwise", filter_fqns=[])(module, "")
-
-
-def float8_grouped_mm() -> Callable[..., Any]:
-    """Return torchao's differentiable FP8 version of ``torch._grouped_mm(rows, weights, offs=...)``.
-
-    torchao's public way is a tensor subclass, which would end up in checkpoints and outer steps. TorchTitan's MXFP8
-    experts call the same function.
-
-    torchao 0.18 benchmarks 36 variants of one kernel for each new number of rows, which takes seconds. With expert
-    parallelism that number changes in every layer and step, so the kernel is tuned per shape of the weights instead.
-    """
-    from torchao.prototype.moe_training.config import Float8TrainingOpConfig
-    from torchao.prototype.moe_training.kernels import jagged_float8_scales
-    from torchao.prototype.moe_training.utils import _quantize_then_scaled_grouped_mm
-
-    kernel: Any = getattr(jagged_float8_scales, "_triton_fp8_per_group_colwise_scales_dual_kernel", None)
-    if getattr(kernel, "keys", None) == ["K", "N_GROUPS"]:
-        kernel.keys = ["N1", "N2", "N_GROUPS"]
-    return functools.partial(_quantize_then_scaled_grouped_mm, config=Float8TrainingOpConfig())
 
 
 @contextlib.contextmanager

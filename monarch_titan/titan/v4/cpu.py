@@ -117,9 +117,10 @@ def grouped_product(
 
 
 def adapt_to_device(config: Any) -> None:
-    """Adapt a configuration in place to the device, and disable CUDA graphs. A second call changes nothing."""
-    disable_cuda_graphs(config)
+    """Adapt a configuration in place to the device. A second call changes nothing."""
     device = upstream.accelerator()
+    if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):
+        disable_cuda_graphs(config)
     if device is None:
         config.training.mixed_precision_param = "float32"
     if device != "cuda":  # which includes ROCm

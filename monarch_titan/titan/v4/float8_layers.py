@@ -24,7 +24,7 @@ from torchao.float8.float8_utils import tensor_to_scale, to_fp8_saturated
 from torchtitan.distributed.local_compile import local_compile
 from torchtitan.models.common.linear import Linear
 
-from monarch_titan.titan.v4 import compat
+from monarch_titan import upstream
 
 REGION = "float8_linear"
 """The entry of ``model.local_compile_regions`` that fuses the casts of a linear layer."""
@@ -79,7 +79,7 @@ def float8_experts(base: Any) -> Any:
 
         def __init__(self, config: Config) -> None:
             super().__init__(config)
-            self.multiply = _emulated_grouped_mm if config.emulate else compat.float8_grouped_mm()
+            self.multiply = _emulated_grouped_mm if config.emulate else upstream.float8_grouped_mm()
 
         def _grouped_mm(
             self,

@@ -14,18 +14,24 @@ from monarch_titan.titan.model_size import OPTIMIZER_STATES, costs, loss_bytes, 
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
-__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts"]
+__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts", "saving_bytes"]
 
 
-def activation_bytes(config: Any, part: Part) -> int:
-    """Return a rank's peak activation bytes under ``activation_remat``."""
+def activation_bytes(config: Any, part: Part) -> tuple[int, int]:
+    """Return a rank's peak activation bytes under ``activation_remat``: the saved ones, and one recomputed block."""
     policy, parallelism = config.activation_remat, config.parallelism
     sharded = parallelism.enable_sequence_parallel
     kept = None if policy is None else functools.partial(saved_elements, policy=policy, sequence_parallel=sharded)
     fused = "fused_binary_activation" in config.model.local_compile_regions
     everything = functools.partial(all_elements, sequence_parallel=sharded, fused=fused)
-    elements = peak_elements(part, everything, kept, parallelism.num_pp_microbatches)
-    return int(elements * _tokens(config) * TORCH_DTYPE_MAP[config.training.mixed_precision_param].itemsize)
+    saved, recomputed = peak_elements(part, everything, kept, parallelism.num_pp_microbatches)
+    size = _tokens(config) * TORCH_DTYPE_MAP[config.training.mixed_precision_param].itemsize
+    return int(saved * size), int(recomputed * size)
+
+
+def saving_bytes(part: Part) -> int:
+    """Return the bytes that a checkpoint gathers on each GPU: none, unlike on TorchTitan 0.3."""
+    return 0
 
 
 def logit_bytes(config: Any, part: Part) -> int:

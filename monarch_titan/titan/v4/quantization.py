@@ -22,6 +22,7 @@ from torchtitan.models.common.moe.token_dispatcher import AllToAllTokenDispatche
 from torchtitan.quantization.utils import get_quantized_linear, swap_token_dispatcher
 from torchtitan.tools.utils import has_cuda_capability, has_rocm_capability
 
+from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, require
 from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
@@ -94,7 +95,7 @@ class Float8GroupedExpertsConverter(titan.QuantizationConverter):
     def __init__(self, config: Config) -> None:
         _require_support("float8_grouped_experts", (9, 0), config.emulate)
         if not config.emulate:
-            compat.float8_grouped_mm()  # raises ImportError if torchao is too old
+            upstream.float8_grouped_mm()  # raises ImportError if torchao is too old
         self.config = config
 
     def convert(self, model_config: Any) -> Any:

@@ -15,7 +15,7 @@ from monarch_titan.titan.v4 import compat, datasets, param_groups
 from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.quantization import check_convertible, enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v4.text_loader import samples_per_microbatch
-from monarch_titan.titan.v4.translation import NO_GRAPHS, PIPELINE_BATCH
+from monarch_titan.titan.v4.translation import PIPELINE_BATCH
 
 
 def check_training(config: Any) -> None:
@@ -86,7 +86,9 @@ def check_tokenizer(config: Any) -> None:
 
 def notes(config: Any) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    lines, view = [f"training.disable_cuda_graphs = true: {NO_GRAPHS}"], facts(config)
+    lines, view = [], facts(config)
+    if config.fault_tolerance.enable:
+        lines.append(f"training.disable_cuda_graphs = true: {common_rules.NO_GRAPHS}")
     if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:
         lines.append(f"{MICROBATCHES} = {count} has no effect without a pipeline: the local batch is one micro-batch")
     elif count == 1 and view.pp > 1:

@@ -6,10 +6,11 @@ under the names of 0.3. As in 0.3, ``step`` includes the step in progress, which
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, fields, replace
+from dataclasses import fields, replace
 from datetime import timedelta
 from operator import attrgetter
 from typing import Any
@@ -39,9 +40,11 @@ from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v4 import compat, cpu
 from monarch_titan.titan.v4.checkpointer import Checkpointer
+from monarch_titan.titan.v4.finite import FiniteClipper
 from monarch_titan.titan.v4.migration import names_in_0_3
 from monarch_titan.titan.v4.quantization import convert_model, enabled_converters
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
+from monarch_titan.titan.warm_up import run_pass
 
 __all__ = ["Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
 
@@ -100,6 +103,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 
     def __init__(self, config: Any, hooks: Hooks) -> None:
         self._port_hooks, self._joined = hooks, False
+        self._finite: FiniteClipper | None = None
         self._uncounted = 0
         """1 from the start of a step until the engine has counted it."""
         self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
@@ -138,7 +142,9 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         config, engine, checkpointer = self.config, self.engine, Checkpointer
         for model in self.model_parts:
             install_collectives(model, config, aliases=names_in_0_3)
-        engine.optim.gradient_clipper = _FiniteClipper(engine.optim.gradient_clipper, self)
+        if not config.optim.enable_cuda_graph:  # a captured update runs no Python
+            self._finite = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
+            engine.optim.gradient_clipper = self._finite
         if self.replica_parts is not None:
             open_data, checkpointer = self.replica_parts
             self.dataloader = open_data(self.dataloader)
@@ -171,6 +177,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and healing peers. A subclass may add to it."""
+        self._require_finite(wait=True)
         return self.engine.state_dict() | {"step": self.step}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -208,6 +215,12 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         """Return the moving averages of the weights, if they are configured."""
         return {} if (ema := self.engine.optim.ema) is None else {EMA: ema}
 
+    def warm_up(self, batch: Any) -> None:
+        """Compile and tune the kernels of a step, which changes no state. Call it in ``open_data``."""
+        if self.config.dist_moe_runtime is None and self.config.sdc_replayer is None:  # neither can be built twice
+            compat.prepare_passes(self.engine)
+            run_pass(self, self._port_hooks, functools.partial(torchtitan.trainer.Trainer.train_step, self), batch)
+
     def use_training_timeouts(self) -> None:
         """Replace the long startup timeout of the replica's process groups."""
         set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
@@ -221,7 +234,13 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
                 follow_schedules(self.lr_schedulers.schedulers)
             self._port_hooks.on_loaded()
             self._logged_at = time.perf_counter()
-        return super().should_continue_training()
+        continues = super().should_continue_training()
+        self._require_finite(wait=not continues)
+        return continues
+
+    def _require_finite(self, *, wait: bool) -> None:
+        if self._finite is not None:
+            self._finite.check(wait=wait)
 
     def _counted_step(self, train_step: Any, data_iterator: Iterator[Any]) -> Any:
         self._uncounted = 1
@@ -232,28 +251,11 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 
     def _update_parameters(self, optim_step: Any) -> torch.Tensor:
         self._port_hooks.on_gradients()
-        norm, self._uncounted = optim_step(), 0
+        with contextlib.nullcontext() if self._finite is None else compat.without_device_assertions():
+            norm, self._uncounted = optim_step(), 0
         dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
         micro_batches = self.engine.num_accumulation_steps * self.num_pp_microbatches
         self._unlogged_tokens += tokens * micro_batches * dims.dp_replicate * dims.dp_shard
-        return norm
-
-
-@dataclass(frozen=True, slots=True)
-class _FiniteClipper:
-    """A gradient clipper that raises FloatingPointError for a loss or a gradient norm that is not finite.
-
-    TorchTitan's own check comes next. On a GPU it is a device-side assertion, which names neither cause nor step.
-    """
-
-    clipper: Any
-    trainer: Trainer
-
-    def clip_grad_norm_(self, *arguments: Any, **keywords: Any) -> torch.Tensor:
-        norm, loss = self.clipper.clip_grad_norm_(*arguments, **keywords), self.trainer.engine.loss
-        if not (norm.isfinite().all() and loss.isfinite().all()):
-            subject = "gradient norm" if loss.isfinite().all() else "loss"
-            raise FloatingPointError(f"the {subject} is not finite at step {self.trainer.step}")
         return norm
 
 

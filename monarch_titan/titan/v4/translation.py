@@ -12,6 +12,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import ASKS_NOTHING, SourcedValue, leaves
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.titan import names
+from monarch_titan.titan.common_rules import NO_GRAPHS
 from monarch_titan.titan.names import (
     ASYNC_TP,
     BALANCED,
@@ -22,7 +23,7 @@ from monarch_titan.titan.names import (
     REGIONS,
     STEP_BATCH,
 )
-from monarch_titan.titan.registry import LOCAL_TEXT
+from monarch_titan.titan.registry import LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v4 import datasets, models, param_groups
 from monarch_titan.titan.v4.functions import defaults_of_0_3, function_of_0_3
 from monarch_titan.titan.v4.settings import Settings, with_value
@@ -30,8 +31,6 @@ from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
 LOCAL_BATCH, GLOBAL_BATCH = "training.local_batch_size", "training.global_batch_size"
 PIPELINE_BATCH = "parallelism.pipeline_parallel_microbatch_size"
-
-NO_GRAPHS = "CUDA graphs are off on TorchTitan 0.4, because they are untested with replicas"
 
 GRAPHS_OFF = {
     "training.disable_cuda_graphs": True,
@@ -54,7 +53,7 @@ def translate(base: Any, given: SourcedValue) -> Settings:
     _loader(base.dataloader, settings, "dataloader")
     _loader(getattr(base.validator, "dataloader", None), settings, "validator.dataloader")
     for path, off in GRAPHS_OFF.items():
-        if settings.value(path, off, bool) != off:
+        if settings.value(path, off, bool) != off and has_replicas(base, given):
             settings.drop(path, NO_GRAPHS)
     return settings
 

@@ -42,7 +42,7 @@ from monarch_titan.control.checkpoint_files import (
 from monarch_titan.control.events import ExportRefused, WriteFailed
 from monarch_titan.control.retention import retire
 from monarch_titan.control.timeouts import FINAL_SAVE_SECONDS
-from monarch_titan.titan.compat import full_state, save_model
+from monarch_titan.titan.compat import forget_model_state, full_state, save_model
 from monarch_titan.titan.export import Export
 from monarch_titan.training.checkpoints.background import BackgroundSaves, failure_reason
 from monarch_titan.training.checkpoints.extra_state import REPLICA, ExtraState, random_state, set_random_state
@@ -87,6 +87,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         self._saves = BackgroundSaves(self.trainer, self._context, copies, contents, self._retire)
         if step and step == titan.facts(self.trainer.config).steps and not self.load_only:
             self._save_model(step)  # the run that trained this step may not have saved the model
+        forget_model_state(self)
 
     def resume_data(self) -> int:
         """Return the number of batches of our shard before the dataloader position that TorchTitan has restored."""
@@ -181,6 +182,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         )
         if not last_step:
             saves.start(curr_step, folder, state)
+            forget_model_state(self)
             return True
         write = functools.partial(saves.write_now, curr_step, folder, state)
         self._write_last(curr_step, write, folder)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Hashable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from torch.distributed.checkpoint.metadata import Metadata, MetadataIndex
 from torch.distributed.checkpoint.planner import SavePlan, SavePlanner, WriteItemType
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.checkpoint.storage import WriteResult
+from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
 from monarch_titan.control.checkpoint_files import manifest_path
@@ -55,7 +56,8 @@ class CapturedState(dcp.DefaultSavePlanner):
         super().__init__()
         plain = {name: part.state_dict() if isinstance(part, Stateful) else part for name, part in state.items()}
         super().set_up_planner(plain, is_coordinator=dist.get_rank() == 0)
-        self._local_plan = super().create_local_plan()
+        plan, others = super().create_local_plan(), self._left_to_other_ranks()
+        self._local_plan = replace(plan, items=[item for item in plan.items if item.index.fqn not in others])
         self.items: dict[MetadataIndex, tuple[Item, Sharing]] = {}
         """Equal tensors have the same Item."""
         known: dict[Hashable, tuple[Item, Sharing]] = {}
@@ -75,6 +77,19 @@ class CapturedState(dcp.DefaultSavePlanner):
                     )
                 self.items[request.index] = known[key]
         self.state_dict = {}
+
+    def _left_to_other_ranks(self) -> set[str]:
+        """Divide the model's replicated tensors among the ranks that have them, so that only one captures each.
+
+        TorchTitan 0.3 gathers all attention weights on every rank for a checkpoint: 27 GB for Llama 70B.
+        """
+        model = sorted((name, each) for name, each in self.state_dict.items() if len(self.mappings[name]) == 1)
+        holders = [
+            (name, each.device_mesh.mesh.flatten().tolist())
+            for name, each in model
+            if isinstance(each, DTensor) and all(placement.is_replicate() for placement in each.placements)
+        ]
+        return {name for index, (name, ranks) in enumerate(holders) if ranks[index % len(ranks)] != dist.get_rank()}
 
     def set_up_planner(self, state_dict: Any, storage_meta: Any = None, is_coordinator: bool = False) -> None:
         """Do nothing: that is done."""

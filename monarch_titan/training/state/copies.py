@@ -96,6 +96,8 @@ class Copies:
             reserved = self._location is not None and self._slots.lasting
             if not reserved and self._lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
                 return None
+            # New memory is touched and pinned at about 1 GB/s, for which the next optimizer step would wait each time.
+            self._slots.keeps_memory = upstream.accelerator() is not None
             staged = snapshot, self._writer.start(snapshot)
         if changes:
             self._writer.wait()
@@ -248,7 +250,7 @@ class Copies:
             self._turn_off(reason)
 
     def _turn_off(self, reason: str) -> None:
-        self._slots.lasting = False
+        self._slots.lasting = self._slots.keeps_memory = False
         self._slots.release()
         if self._context.rank == 0:
             self._context.report(CopiesOff(replica=self._context.replica, reason=reason))

@@ -88,6 +88,8 @@ class RankSlots:
         """The slot of the newest copy."""
         self.lasting = False
         """Whether the slots hold copies. If not, their memory is freed when no snapshot is in use."""
+        self.keeps_memory = False
+        """Whether the memory stays even so, for the next snapshot."""
         self._memory: Memory | None = None
         self._last: Label | None = None
         self._unchanged: dict[Hashable, int] = {}
@@ -141,7 +143,7 @@ class RankSlots:
         """End the use of a snapshot that was written with ``hold``, and free the memory if nothing needs it."""
         if label is not None:
             self._held.pop(label, None)
-        if self.lasting:
+        if self.lasting or self.keeps_memory:
             return
         with self._lock:
             if not self._held:
@@ -284,7 +286,7 @@ class RankSlots:
     def _release_received(self, label: Label) -> None:
         with self._lock:
             # The targets of a failed RDMA read keep the whole file alive, so dropping it would free nothing.
-            if not self.lasting and self._memory is not None and self._memory.retired:
+            if not (self.lasting or self.keeps_memory) and self._memory is not None and self._memory.retired:
                 for block in self._held.get(label, ()):
                     self._memory.discard(block)
             self.release(label)

@@ -9,7 +9,15 @@ from typing import Any
 import torch
 
 from monarch_titan.training.state.snapshot import VERSION, is_plain
-from monarch_titan.training.tensors import digest, has_finite_norm, host_copy, local, quick_checksum, shard_like
+from monarch_titan.training.tensors import (
+    all_equal,
+    digest,
+    has_finite_norm,
+    host_copy,
+    local,
+    quick_checksum,
+    shard_like,
+)
 
 MOMENTUM = "momentum_buffer"
 """Key of the momentum in SGD's state."""
@@ -108,9 +116,10 @@ class Fragment:
 
     def equal_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]] | None:
         """Return each parameter's shard with its global value if all are equal bit for bit, as after an outer step."""
-        pairs = [] if self.steps else self.float32_parameters()
-        equal = (torch.equal(*(each.view(torch.int32) for each in pair)) for pair in pairs)
-        return pairs if not self.steps and len(pairs) == len(self.globals) and all(equal) else None
+        if self.steps:
+            return None
+        pairs = self.float32_parameters()
+        return pairs if len(pairs) == len(self.globals) and all_equal(pairs) else None
 
     def float32_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return the shards that are plain float32 tensors, each with its global value."""

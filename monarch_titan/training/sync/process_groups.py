@@ -26,6 +26,12 @@ from monarch_titan.options.sections import FaultTolerance
 
 T = TypeVar("T")
 
+GLOO_CONNECTIONS = 4
+"""Gloo groups of a rank with a GPU. A group has one TCP connection to each peer, which cannot fill a fast link."""
+
+SPLIT_BYTES = 2**20
+"""Size from which a tensor is divided among them."""
+
 
 class MemberLost(RuntimeError):
     """A replica of the quorum failed before or during a collective with it."""
@@ -74,38 +80,52 @@ class AbortableGloo(ProcessGroup):
     def __init__(self, timeout: timedelta, members: QuorumPeers, replicas_per_region: int = 0) -> None:
         super().__init__(0, 1)
         self._timeout, self._members, self._replicas_per_region = timeout, members, replicas_per_region
-        self._group: ProcessGroup | None = None
+        self._groups: list[ProcessGroup] = []
         self._running: list[_Collective] = []
         self._abandoned: list[tuple[Any, list[_Collective]]] = []
 
-    def configure(self, *args: Any, **kwargs: Any) -> None:
+    def configure(self, store_addr: str, *args: Any, **kwargs: Any) -> None:
         """Connect to the members of the current quorum. Raises MemberLost if one fails meanwhile."""
         self.abort()
         select_gloo_interface()
-        group = torchft.ProcessGroupGloo(self._timeout)
-        _connect_unless_lost(self._members, lambda: group.configure(*args, **kwargs))
-        self._group = group
+        count = 1 if upstream.accelerator() is None else GLOO_CONNECTIONS
+        groups: list[ProcessGroup] = [torchft.ProcessGroupGloo(self._timeout) for _ in range(count)]
+
+        def connect() -> None:
+            for index, group in enumerate(groups):
+                group.configure(f"{store_addr}/{index}", *args, **kwargs)
+
+        _connect_unless_lost(self._members, connect)
+        self._groups = groups
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> _Collective:
         """Reduce in place. The returned work raises MemberLost if a member fails before it completes."""
-        return self._watched(lambda group: group.allreduce(tensors, opts))
+        (tensor,) = tensors
+
+        def start(groups: list[Any]) -> list[Any]:
+            divided = tensor.nbytes >= SPLIT_BYTES and tensor.is_contiguous()
+            parts = tensor.view(-1).chunk(len(groups)) if divided else [tensor]
+            return [group.allreduce([part], opts) for group, part in zip(groups, parts, strict=False)]
+
+        return self._watched(start)
 
     def run(self, exchange: Callable[[Wire | Regions], None]) -> _Collective:
         """Run a multi-message collective on a separate thread, which is abandoned if a member fails."""
-        return self._watched(lambda group: _Exchange(exchange, self._wire(group, group.parent.rank(), group.size())))
+        return self._watched(lambda groups: [_Exchange(exchange, self._wire(*groups))])
 
-    def _wire(self, group: Any, rank: int, size: int) -> Wire | Regions:
+    def _wire(self, group: Any, *more: Any) -> Wire | Regions:
+        rank, size = group.parent.rank(), group.size()
         if self._replicas_per_region:
             regions = self._members.regions(self._replicas_per_region)
             if 1 < len(regions) < size:
                 return Regions(group, rank, regions)
         # Gloo's point-to-point messages support only CPU tensors.
-        return PairWire(group, rank, size) if upstream.accelerator() is None else GroupWire(group, rank, size)
+        return PairWire(group, rank, size) if upstream.accelerator() is None else GroupWire(group, rank, size, more)
 
-    def _watched(self, start: Callable[[Any], Any]) -> _Collective:
-        if self._members.lost or self._group is None:
+    def _watched(self, start: Callable[[list[Any]], list[Any]]) -> _Collective:
+        if self._members.lost or not self._groups:
             raise MemberLost
-        collective = _Collective(start(self._group), self._members)
+        collective = _Collective(start(self._groups), self._members)
         self._running = [*(other for other in self._running if not other.over()), collective]
         self._members.watch(collective.settled.set)
         return collective
@@ -115,36 +135,43 @@ class AbortableGloo(ProcessGroup):
         self._abandoned = [(group, works) for group, works in self._abandoned if not all(w.over() for w in works)]
         running = [collective for collective in self._running if not collective.over()]
         if running:
-            self._abandoned.append((self._group, running))
-        self._group, self._running = None, []
+            self._abandoned.append((self._groups, running))
+        self._groups, self._running = [], []
 
     def size(self) -> int:
-        return self._group.size() if self._group is not None else 1
+        return self._groups[0].size() if self._groups else 1
 
     def getBackendName(self) -> str:  # noqa: N802
         return "monarch-titan-gloo"
 
 
 class _Collective(dist.Work):
-    """A collective that ends when it is done or its quorum has lost a member, whichever is first."""
+    """A collective that ends when all its parts are done or its quorum has lost a member, whichever is first."""
 
-    def __init__(self, work: Any, members: QuorumPeers) -> None:
+    def __init__(self, parts: list[Any], members: QuorumPeers) -> None:
         super().__init__()
-        self._work, self._members = work, members
-        self.settled = threading.Event()
-        work.get_future().add_done_callback(lambda _: self.settled.set())
+        self._parts, self._members = parts, members
+        self.settled, self._running = threading.Event(), set(range(len(parts)))
+        for index, part in enumerate(parts):
+            part.get_future().add_done_callback(lambda _, index=index: self._end(index))
+
+    def _end(self, index: int) -> None:
+        self._running.discard(index)
+        if not self._running:
+            self.settled.set()
 
     def over(self) -> bool:
-        return self._work.is_completed()
+        return all(part.is_completed() for part in self._parts)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         self.settled.wait()
         if self._members.lost and not self.over():
             raise MemberLost
-        return self._work.wait()
+        return all(part.wait() for part in self._parts)
 
     def get_future(self) -> Any:
-        return self._work.get_future()
+        futures = [part.get_future() for part in self._parts]
+        return futures[0] if len(futures) == 1 else torch.futures.collect_all(futures)
 
 
 class _Exchange:
@@ -198,15 +225,21 @@ class AbortableNCCL(torchft.ProcessGroupNCCL):
         _connect_unless_lost(self._members, register_and_connect)
 
     def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
+        self._require_current_thread()
         with upstream.nonfatal_nccl_errors():
             group = super()._create_pg(store, rank, world_size)
-        if self._connecting_thread is not threading.current_thread():
-            raise MemberLost  # an abandoned thread must not replace its successor's group
+        self._require_current_thread()
+        upstream.device_backend(group).set_timeout(2 * self._timeout)  # so that our abort comes before the watchdog
         return group
+
+    def _require_current_thread(self) -> None:
+        """Keep an abandoned thread from clearing its successor's error, and from replacing its group."""
+        if self._connecting_thread is not threading.current_thread():
+            raise MemberLost
 
     def allreduce(self, tensors: list[Any], opts: Any) -> Any:
         works: list[Any] = []
-        self._members.watch(lambda: None if works and works[0].is_completed() else self.abort())
+        self._members.watch(lambda: None if works and upstream.is_completed(works[0]) else self.abort())
         works.append(super().allreduce(tensors, opts))
         return works[0]
 
@@ -220,9 +253,23 @@ class AbortableNCCL(torchft.ProcessGroupNCCL):
         over.append(end)
 
     def errored(self) -> Exception | None:
-        """Return the group's error, which is MemberLost if it was aborted because a member failed."""
-        error = super().errored()
+        """Return the group's error, which is MemberLost if it was aborted because a member failed.
+
+        NCCL's watchdog cancels collectives without telling TorchFT, and their results are then undefined.
+        """
+        group = upstream.wrapped_group(self)
+        error = super().errored()  # waits for the device
+        if error is None and group is not None:
+            state = upstream.device_backend(group).get_error().name
+            error = None if state == "SUCCESS" else RuntimeError(f"NCCL has cancelled a collective: {state}")
         return MemberLost() if error is not None and self._members.lost else error
+
+
+def backend_of(config: FaultTolerance, *, on_gpus: bool) -> str:
+    """Return the backend between replicas, given whether the exchanged buffers are in the memory of GPUs."""
+    if config.process_group != "auto":
+        return config.process_group
+    return "nccl" if on_gpus and not config.replicas_per_region and not upstream.nccl_abort_may_exit() else "gloo"
 
 
 def process_group(
@@ -233,11 +280,8 @@ def process_group(
     Args:
         offloaded: whether the parameters, and thus the exchanged buffers, are in CPU memory.
     """
-    backend, timeout = config.process_group, timedelta(milliseconds=config.process_group_timeout_ms)
-    if backend == "auto":
-        through_host = upstream.accelerator() is None or offloaded or config.replicas_per_region > 0
-        backend = "gloo" if through_host or upstream.nccl_is_rewritten() else "nccl"
-    if backend == "gloo":
+    timeout = timedelta(milliseconds=config.process_group_timeout_ms)
+    if backend_of(config, on_gpus=upstream.accelerator() is not None and not offloaded) == "gloo":
         return AbortableGloo(timeout, members, config.replicas_per_region)
     return AbortableNCCL(timeout, members)
 

@@ -1,0 +1,86 @@
+"""A recipe as a TOML file to edit: with its reasons, and with the options that people change first."""
+
+from __future__ import annotations
+
+import functools
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.config import recipes
+from monarch_titan.config.loader import find, load_given
+from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
+from monarch_titan.options.given import OptionStatus, give, leaves, merge
+from monarch_titan.titan import names
+from monarch_titan.titan.registry import BYTE_TOKENIZER
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+RATE = "optimizer.param_groups.0.optimizer_kwargs.lr"
+
+EDIT_FIRST = {
+    "dump_folder": "the run continues from the checkpoints in this folder",
+    "hf_assets_path": "the folder of the tokenizer",
+    "training.steps": "also the length of the learning-rate schedule",
+    "training.local_batch_size": "sequences per rank and step",
+    "training.seq_len": "tokens per sequence",
+    RATE: "the peak learning rate",
+    "dataloader.dataset": 'for your own files, "local_text" with dataset_path',
+    "monarch.num_replicas": "the number of replicas",
+}
+
+OTHER_NAMES = {"training.local_batch_size": names.MICROBATCH, "training.seq_len": names.CONTEXT, RATE: "optim"}
+"""Option -> the beginning of other names under which a recipe may have set it."""
+
+
+def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
+    """Return the TOML text for ``file``, which trains as the recipe does with these overrides. Raises ConfigError."""
+    config = load_given(given := find(name, overrides)).config
+    (choices, rest), changes = recipes.split(overrides), give({}, COMMAND_LINE)
+    for override in rest:  # references to environment variables stay as they are
+        change, path = parse_override(override), override.partition("=")[0]
+        if isinstance(text := _lookup(config, path), str) and text == override.partition("=")[2]:
+            change = give(_nested(path, text), COMMAND_LINE)  # such as a folder named 1.10
+        changes = merge(changes, with_new_names(change))
+    tree = merge(give(recipes.compose(name, choices), f"recipe {name}"), changes)
+    if "compile" not in given.value:  # the run in dump_folder began without it
+        tree.value.pop("compile", None)
+    for path, value in _present_values(config):
+        if not any(other.startswith((path, OTHER_NAMES.get(path, path))) for other, _ in leaves(tree)):
+            tree = merge(tree, give(_nested(path, value), "defaults"))
+    rows = [
+        OptionStatus.applied(path, path, item, f"edit first: {EDIT_FIRST[path]}")
+        for path, item in leaves(tree)
+        if path in EDIT_FIRST
+    ]
+    heading = [f"A copy of the recipe {name}.", "", f"    monarch-titan train {shlex.quote(str(file))}"]
+    text = recipes.as_toml(tree.plain(), heading, rows, first=("training", "optimizer", "dataloader"))
+    changed = dict(leaves(changes))
+    reasons = {path: origin for path, origin in recipes.origins(name, choices).items() if path not in changed}
+    return recipes.with_reasons(text, reasons)
+
+
+def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
+    """Yield the options of ``EDIT_FIRST`` that a recipe usually leaves to TorchTitan's configuration function."""
+    from monarch_titan.titan.checkpoint_checks import recorded
+
+    facts, groups = titan.facts(config), recorded(config)["optimizer"].get("param_groups", [])
+    yield "hf_assets_path", facts.tokenizer_folder or BYTE_TOKENIZER
+    yield "training.steps", facts.steps
+    if facts.is_language_model and facts.microbatch * facts.seq_len == facts.microbatch_tokens:
+        yield "training.local_batch_size", facts.local_batch
+        yield "training.seq_len", facts.seq_len
+    if len(groups) == 1 and "lr" in groups[0].get("optimizer_kwargs", {}):
+        yield RATE, groups[0]["optimizer_kwargs"]["lr"]
+
+
+def _lookup(config: Any, path: str) -> Any:
+    return functools.reduce(lambda owner, name: getattr(owner, name, None), path.split("."), config)
+
+
+def _nested(path: str, value: Any) -> dict[str, Any]:
+    name, _, rest = path.partition(".")
+    return {name: _nested(rest, value) if rest else value}

@@ -1,0 +1,56 @@
+"""The YAML files behind a recipe: which of them sets each option, and the comment that gives its reason."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+
+class Origin(NamedTuple):
+    file: Path
+    reason: list[str]
+    """The lines of its comment, if it has one."""
+
+
+def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:
+    """Return the origin of each option and table, by its dotted path.
+
+    Args:
+        files: in the order in which they are merged, each with the table that it is merged into.
+    """
+    import yaml
+
+    found: dict[str, Origin] = {}
+    for file, table in files:
+        text = file.read_text(encoding="utf-8-sig")
+        if isinstance(root := yaml.compose(text, yaml.SafeLoader), yaml.MappingNode):
+            heading: list[str] | None = []
+            for path, is_table, reason in _reasons(root, text.splitlines(), f"{table}." if table else ""):
+                if is_table and heading is not None:  # the file's first comment is about its first value
+                    heading += reason
+                elif not is_table:
+                    found[path], heading = Origin(file, [*(heading or ()), *reason]), None
+                elif reason:  # a later file adds to a table, but replaces a value and thus its reason
+                    found[path] = Origin(file, reason)
+    return found
+
+
+def _reasons(table: Any, lines: list[str], prefix: str) -> Iterator[tuple[str, bool, list[str]]]:
+    """Yield each key's path, whether it is a table, and its comment: the lines above it, and the end of its line."""
+    for key, value in table.value:
+        path, start = f"{prefix}{key.value}", key.start_mark
+        if path == "defaults":
+            continue
+        above: list[str] = []
+        for line in reversed(lines[: start.line] if not lines[start.line][: start.column].strip() else []):
+            if not line.lstrip().startswith("#"):
+                break
+            above.insert(0, line)
+        last = value.end_mark if value.end_mark.line == start.line else key.end_mark
+        rest = lines[last.line][last.column :].lstrip(": ")
+        comments = [each.lstrip("# ").rstrip() for each in (*above, *([rest] if rest.startswith("#") else []))]
+        is_table = value.id == "mapping" and bool(value.value)
+        yield path, is_table, [each for each in comments if not each.startswith("@package")]
+        if is_table:
+            yield from _reasons(value, lines, f"{path}.")

@@ -1,0 +1,153 @@
+"""The output of ``monarch-titan plan``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from monarch_titan.estimate.plan import DAY, Plan
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+    from rich.table import Table
+
+SYNC_STEPS = (5, 20, 50, 100, 200, 500)
+"""The values of ``sync_steps`` to compare. DiLoCo was published with 100 to 500."""
+
+BAR_WIDTH = 24
+"""Characters of the longest bar."""
+
+
+def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
+    """Render the speed, the breakdown of a step, the cost of synchronization and failures, and the sensitivities.
+
+    Args:
+        alternatives: plans with the same hosts in different numbers of replicas.
+    """
+    from rich.console import Group
+    from rich.text import Text
+
+    estimate, replicas = job.estimate, job.estimate.num_replicas
+    total_speed = job.speed * replicas * job.layout.ranks
+    parts = [
+        *map(Text, estimate.layout.split("; ")),
+        Text(f"{estimate.gpu}, {job.network * 8 / 1e9:,.0f} Gbit/s from each to other replicas"),
+        Text(_rates_line(job)),
+        *([Text(shortage, style="red")] if (shortage := estimate.shortage()) else []),
+        Text(),
+        Text(f"{job.speed:,.0f} tokens/s per GPU, {total_speed:,.0f} in total; MFU {job.mfu:.0%}", style="bold"),
+    ]
+    if job.assumed.speed is None:
+        parts += [Text(), _step_table(job)]
+    parts += [Text(), *map(Text, _overhead_lines(job))]
+    if replicas > 1:
+        parts += [Text(), *map(Text, _failure_lines(job))]
+    if job.waiting and job.sync_steps > 1:
+        parts += [Text(), _sync_steps_table(job)]
+    if len(alternatives) > 1:
+        parts += [Text(), _alternatives_table(alternatives, job)]
+    if job.assumed.speed is None:
+        parts += [Text(), _sensitivity_table(job)]
+    return Group(*parts)
+
+
+def _table(*heads: str) -> Table:
+    """Return a table with a left-aligned first column and right-aligned other columns."""
+    from rich.table import Table
+
+    table = Table(box=None, pad_edge=False)
+    for index, head in enumerate(heads):
+        table.add_column(head, justify="right" if index else "left")
+    return table
+
+
+def _step_table(job: Plan) -> RenderableType:
+    table = _table("a step", f"{job.step:.2f} s", "")
+    for name, seconds in sorted(job.times.items(), key=lambda pair: -pair[1]):
+        table.add_row(name, f"{seconds:.2f} s", f"{seconds / job.step:.0%}")
+    return table
+
+
+def _rates_line(job: Plan) -> str:
+    """Name the rates outside the GPUs that this plan depends on."""
+    rates, gloo = job.assumed.rates, job.exchange.backend == "gloo" and job.estimate.num_replicas > 1
+    used = {"pinned": "from a GPU to its host", "disk": "from a host to the disk"} | (
+        {"gloo": "from a rank over gloo"} if gloo else {}
+    )
+    texts = (f"{getattr(rates, name) / 1e9:.3g} GB/s {text}" for name, text in used.items())
+    return ", ".join(texts) + (
+        f"; measured: {', '.join(sorted(rates.measured))}" if rates.measured else "; all assumed"
+    )
+
+
+def _overhead_lines(job: Plan) -> Iterator[str]:
+    estimate, shares, replicas = job.estimate, job.shares, job.estimate.num_replicas
+    yield f"{job.efficiency:.2%} of the speed of a single replica without copies and checkpoints:"
+    if replicas > 1:
+        averaged = "gradients at every step" if job.sync_steps == 1 else f"models every {job.sync_steps} steps"
+        sent = f"{_size(job.exchange.sent)} per GPU over {job.exchange.backend}"
+        yield (
+            f"- {replicas} replicas average their {averaged}, and wait {job.waiting:.2f} s for that ({sent}): "
+            f"{shares['outer steps']:.2%} of the time"
+        )
+    if interval := job.copies.interval:
+        cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
+        yield f"- {estimate.copies_line}; one every {'step' if interval == 1 else f'{interval} steps'}{cost}"
+    elif estimate.host_bytes:
+        yield f"- {estimate.copies_line}"
+    if interval := job.checkpoints.interval:
+        yield (
+            f"- a checkpoint of {_size(job.checkpoint_bytes)} every {interval} steps takes {job.writing:,.0f} s, "
+            f"and training waits {job.checkpoints.seconds:.1f} s for it: {shares['checkpoints']:.2%} of the time"
+        )
+
+
+def _size(size: float) -> str:
+    unit, scale = next((each for each in (("TB", 1e12), ("GB", 1e9)) if size >= each[1]), ("MB", 1e6))
+    return f"{size / scale:,.1f} {unit}"
+
+
+def _failure_lines(job: Plan) -> Iterator[str]:
+    replicas, assumed = job.estimate.num_replicas, job.assumed
+    days = 1 / (DAY * job.failures * replicas)
+    window = "a step" if job.sync_steps == 1 else f"{job.lost_steps(job.sync_steps):.0f} steps"
+    waiting = "" if job.heals_at_once else "all replicas "
+    waits = f"all replicas {assumed.recovery:g} s" if job.others_wait else f"{assumed.recovery:g} s"
+    yield (
+        f"expected failures: one every {days:.1f} days ({assumed.days:g} days per host). Each costs the failed "
+        f"replica {window} and {waits}, and {waiting}{job.copying:.1f} s for the state copy: "
+        f"{1 - job.kept:.2%} of all work"
+    )
+    saved = job.failures * assumed.recovery * (replicas if job.others_wait else 1)
+    yield f"a hot spare would need {1 / replicas:.0%} more GPUs, and save at most {saved:.2%} of the work"
+
+
+def _sync_steps_table(job: Plan) -> RenderableType:
+    """Tabulate the work lost with different values of ``sync_steps``."""
+    losses = {steps: job.lost(steps) for steps in sorted({*SYNC_STEPS, job.sync_steps})}
+    best, worst = min(losses, key=lambda steps: sum(losses[steps])), max(map(sum, losses.values()))
+    table = _table("sync_steps", "lost to averages █", "to failures ░", "")
+    table.columns[-1].justify = "left"
+    for steps, (averages, failures) in losses.items():
+        name = f"{steps}, lowest total" if steps == best else str(steps)
+        bar = "█" * round(BAR_WIDTH * averages / worst) + "░" * round(BAR_WIDTH * failures / worst)
+        table.add_row(name, f"{averages:.2%}", f"{failures:.2%}", bar)
+    return table
+
+
+def _alternatives_table(plans: Sequence[Plan], job: Plan) -> RenderableType:
+    table = _table("replicas x hosts", "tokens/s per GPU, after failures", "memory of a GPU")
+    for each in plans:
+        estimate = each.estimate
+        name = f"{estimate.num_replicas} x {estimate.hosts_per_replica}{', current' if each is job else ''}"
+        size = f"{estimate.worst.memory.total / 2**30:,.0f} GiB"
+        table.add_row(name, f"{each.speed * each.kept:,.0f}", size)
+    return table
+
+
+def _sensitivity_table(job: Plan) -> RenderableType:
+    table = _table("10% more of", "adds to the speed", "")
+    table.columns[-1].justify = "left"
+    for name, gain in sorted(job.sensitivities.items(), key=lambda pair: -pair[1]):
+        table.add_row(name, f"{10 * gain:.1f}%", "█" * round(BAR_WIDTH * gain))
+    return table

@@ -1,0 +1,234 @@
+"""The tests of this host's GPUs that need no training: each GPU, their links, the FP8 kernels and the exchange."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+
+from monarch_titan import upstream
+from monarch_titan.estimate import overheads
+from monarch_titan.estimate.job import GIB
+from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.throughput import COPY_EFFICIENCY, GPUS, gpu_model
+from monarch_titan.gpu_check import devices, float8_kernels, nccl, transfers
+from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
+from monarch_titan.gpu_check.report import Finding, Row
+from monarch_titan.gpu_check.runs import Runner
+from monarch_titan.launch.local import Devices
+from monarch_titan.options.sections import FaultTolerance
+from monarch_titan.training.sync.process_groups import backend_of
+
+T = TypeVar("T")
+
+SLOW_LINK = 0.5
+"""Fraction of the fastest link's rate that each GPU's best link must reach. Other links may be slower by design."""
+
+PROBE_SECONDS = 180.0
+
+OUTER_STEP_BYTES = 4 * 10**9
+"""The pseudo-gradient of one of 8 ranks of Llama 8B."""
+
+
+class HostCheck:
+    """Tests each GPU, then the healthy ones together. Leaving the ``with`` block frees the GPUs for training.
+
+    Args:
+        gpus: this host's GPUs.
+        folder: folder for logs and the training run.
+    """
+
+    def __init__(self, gpus: Devices, folder: Path) -> None:
+        self._gpus, self._folder = gpus, folder
+        # One process per GPU, which sees only that GPU: a broken GPU can keep a process from using any.
+        self._probers = [self._prober(index) for index in range(len(gpus.names))]
+        self.healthy: list[int] = []
+        self._measurements: dict[int, devices.Measurement] = {}
+
+    @property
+    def gpu(self) -> devices.Measurement:
+        """The healthy GPU with the least memory."""
+        return min((self._measurements[index] for index in self.healthy), key=lambda each: each.memory)
+
+    def __enter__(self) -> HostCheck:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for prober in self._probers:
+            prober.stop()
+
+    def _prober(self, *indices: int) -> Prober:
+        return Prober(self._folder / f"{'_'.join(map(str, indices))}.log", self._environment(indices))
+
+    def _environment(self, indices: Sequence[int]) -> dict[str, str]:
+        return self._gpus.environment(tuple(self._gpus.names[index] for index in indices), "check")
+
+    def each_gpu(self, expected: int) -> Iterator[Finding]:
+        measurements, errors = devices.measure_all(len(self._probers), self._measure, devices.SLOW)
+        for index, error in errors.items():
+            yield Finding(subject=f"GPU {index}", wrong=True, message=f"cannot be used: {error}")
+        still_slow = devices.slow(measurements, devices.SLOW)
+        for index, gpu in measurements.items():
+            message = (
+                f"{gpu.name}, {gpu.memory / GIB:.0f} GiB: {gpu.teraflops:.3g} TFLOP/s, copies {gpu.gigabytes:,.0f} GB/s"
+            )
+            if gpu.wrong:
+                message = f"computes wrong results: {gpu.wrong:,} elements of {devices.PRODUCTS} products; {message}"
+            if index in still_slow:
+                message = f"is slow, at {still_slow[index]:.0%} of the others' rate; {message}"
+            if not (wrong := bool(gpu.wrong) or index in still_slow):
+                self.healthy.append(index)
+            rates = {"products": gpu.teraflops * 1e12, "memory": gpu.gigabytes * 1e9}
+            yield Finding(subject=f"GPU {index}", wrong=wrong, message=message, figures=asdict(gpu), rates=rates)
+        for index in range(len(self._gpus.names), expected):
+            message = f"is missing: expected {expected} GPUs, torch finds {len(self._gpus.names)}"
+            yield Finding(subject=f"GPU {index}", wrong=True, message=message)
+        self._measurements = measurements
+
+    def against_plan(self, rates: Rates) -> Finding:
+        """Put the rates of the slowest GPU beside those that ``plan`` has for its model."""
+        known = GPUS.get(gpu_model(self.gpu.name, self.gpu.memory) or "")
+        products, memory = (known.bf16 / 1e12, COPY_EFFICIENCY * known.bandwidth / 1e9) if known else (None, None)
+        rows = [
+            Row("matrix products", (rates.products or math.nan) / 1e12, "TFLOP/s", products),
+            Row("memory", (rates.memory or math.nan) / 1e9, "GB/s", memory),
+        ]
+        message = "the slowest GPU" if known else f"the slowest GPU; plan does not know {self.gpu.name}"
+        return Finding(subject="rates", message=message, rows=rows)
+
+    def _measure(self, index: int) -> devices.Measurement:
+        return self._probers[index].call(PROBE_SECONDS, devices.measure, 0)
+
+    def links(self) -> Iterator[Finding]:
+        rates: dict[tuple[int, int], float] = {}
+        with self._prober(*self.healthy) as prober:
+            for source, gpu in enumerate(self.healthy):
+                for target, other in enumerate(self.healthy):
+                    if source == target:
+                        continue
+                    try:
+                        rates[gpu, other] = prober.call(PROBE_SECONDS, devices.send, source, target)
+                    except ProbeFailed as error:
+                        yield Finding(subject=f"GPU {gpu} to {other}", wrong=True, message=str(error))
+        best = {
+            index: max((rate for pair, rate in rates.items() if index in pair), default=0) for index in self.healthy
+        }
+        for index, rate in best.items():
+            if rate < SLOW_LINK * max(best.values()):
+                message = f"has no link faster than {rate:.3g} GB/s, while others reach {max(best.values()):.3g}"
+                yield Finding(subject=f"GPU {index}", wrong=True, message=message)
+        if rates:
+            message = f"{min(rates.values()):.3g} to {max(rates.values()):.3g} GB/s between GPUs"
+            figures = {f"{a} to {b}": rate for (a, b), rate in rates.items()}
+            # A switch gives one pair the whole rate. AMD's GPUs have a link for each pair, and a collective uses all.
+            link = 1e9 * min(rates.values()) * (len(self.healthy) - 1 if torch.version.hip else 1)
+            yield Finding(subject="links", message=message, figures=figures, rates={"link": link})
+
+    def operations(self) -> Finding:
+        prober = self._probers[self.healthy[0]]
+        try:
+            if wrong := prober.call(PROBE_SECONDS, float8_kernels.wrong, 0):
+                return Finding(
+                    subject="FP8", wrong=True, message=f"results differ from the reference: {'; '.join(wrong)}"
+                )
+            rates = prober.call(PROBE_SECONDS, float8_kernels.rates, 0)
+        except ProbeFailed as error:
+            return Finding(subject="FP8", wrong=True, message=str(error))
+        slowest = min(rates, key=rates.__getitem__)
+        message = f"all operations match the reference, at {rates[slowest]:.0%} of a copy's rate ({slowest}) or more"
+        return Finding(subject="FP8", message=message, figures=rates)
+
+    def transfers(self) -> Finding:
+        """Copy from all GPUs to host memory at once."""
+        probers, assumed = [self._probers[index] for index in self.healthy], Rates()
+        size = min(_on_all(probers, transfers.prepare, [(0,)] * len(probers)))
+        rates = {
+            kind: size / max(_on_all(probers, transfers.seconds, [(kind,)] * len(probers))) for kind in transfers.KINDS
+        }
+        rows = [
+            Row(kind, rate / 1e9, "GB/s", assumed.pinned / 1e9 if kind == "pinned" else None)
+            for kind, rate in rates.items()
+        ]
+        message = "the slowest GPU, while all copy"
+        return Finding(subject="to the host", message=message, rows=rows, rates={"pinned": rates["pinned"]})
+
+    def sums(self, backend: str, rates: Rates) -> Finding:
+        """Time the exchange of an outer step between two GPUs."""
+        store, size = nccl.new_store(), self._exchanged_bytes(table=True)
+        arguments = [(0, f"{store.host}:{store.port}", backend, rank, size) for rank in range(2)]
+        seconds = _on_all([self._probers[index] for index in self.healthy[:2]], nccl.time_sums, arguments)[0]
+        rate = rates.gloo if backend == "gloo" else rates.link or math.nan
+        rows = [
+            Row(name, taken, "s", exchange.transfer_seconds(rate, rates))
+            for name, taken, float8 in zip(("float32", "FP8"), seconds, (False, True), strict=True)
+            for exchange in [overheads.count_exchange(backend, size // 4, replicas=2, float8=float8)]
+        ]
+        on_wire = max(seconds[0] - 2 * size / rates.pinned, seconds[0] / 10)
+        message, measured = (
+            f"the sum of {size / 1e9:.2g} GB of two GPUs",
+            {"gloo": size / on_wire} if backend == "gloo" else {},
+        )
+        return Finding(subject=_library(backend), message=message, rows=rows, rates=measured)
+
+    def _exchanged_bytes(self, *, table: bool) -> int:
+        return min(OUTER_STEP_BYTES, self.gpu.memory // 16) if table else min(2**28, self.gpu.memory // 64)
+
+    def lost_peer(self, *, table: bool) -> Finding:
+        """Kill one of two processes during a sum, with the backend that replicas use by default."""
+        store, backend = nccl.new_store(), backend_of(FaultTolerance(), on_gpus=True)
+        arguments, library = (
+            (0, f"{store.host}:{store.port}", backend, self._exchanged_bytes(table=table)),
+            _library(backend),
+        )
+        survivor, other = (self._probers[index] for index in self.healthy[:2])
+        survivor.submit(nccl.run_survivor, *arguments)
+        peer_status = "alive"
+        try:
+            other.call(PROBE_SECONDS, nccl.run_victim, *arguments)
+        except ProbeFailed as error:
+            peer_status = str(error)
+        other.submit(nccl.run_successor, *arguments)
+        try:
+            recovery: nccl.Recovery = survivor.result(PROBE_SECONDS)
+            if table and upstream.accelerator() == "cuda":
+                survivor.call(PROBE_SECONDS, time.sleep, nccl.WATCH_SECONDS)
+        except ProbeFailed as error:
+            message = f"{library} between two processes: {error}; the peer: {peer_status}."
+            remedy = " To avoid it between replicas, set fault_tolerance.process_group=gloo."
+            return Finding(subject="exchange", wrong=True, message=message + remedy * (backend == "nccl"))
+        message = f"{library} sums {recovery.gigabytes:.3g} GB/s, drops a process that fails in a sum in "
+        message += f"{recovery.let_go:.1f} s and joins its replacement in {recovery.reconnected:.1f} s"
+        return Finding(subject="exchange", message=message, figures=asdict(recovery))
+
+    def experts_fault(self) -> str:
+        """Return the reason why the GPUs cannot compute FP8 experts, or ""."""
+        try:
+            return self._probers[self.healthy[0]].call(PROBE_SECONDS, devices.experts_fault, 0)
+        except ProbeFailed as error:
+            return str(error)
+
+    def runner(self) -> Runner:
+        """Return the means to train on all healthy GPUs."""
+        return Runner(self._folder, {**os.environ, **self._environment(self.healthy)})
+
+
+def _library(backend: str) -> str:
+    return "gloo" if backend == "gloo" else "RCCL" if torch.version.hip else "NCCL"
+
+
+def _on_all(probers: Sequence[Prober], function: Callable[..., T], arguments: Sequence[tuple[Any, ...]]) -> list[T]:
+    """Call a function in several processes at once. If one fails, all are stopped, because the others may hang."""
+    try:
+        for prober, each in zip(probers, arguments, strict=True):
+            prober.submit(function, *each)
+        return [prober.result(PROBE_SECONDS) for prober in probers]
+    except ProbeFailed:
+        for prober in probers:
+            prober.stop()
+        raise

@@ -1,0 +1,144 @@
+"""The training runs of ``check``: choosing a model that fits, running it with a time limit, and reading its events."""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+import psutil
+
+from monarch_titan import titan, upstream
+from monarch_titan.config.loader import load
+from monarch_titan.control.events import Event, Step, from_json
+from monarch_titan.estimate.job import measure
+from monarch_titan.gpu_check.probe_process import ProbeFailed
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+E = TypeVar("E", bound=Event)
+
+RUN_SECONDS = 420.0
+STOP_SECONDS = 20.0
+"""Time for a run to end its processes, once it has exceeded its limit."""
+
+HERE = (
+    *("cluster=local", "data=local_text", "hf_assets_path=byte_tokenizer", "monarch.target_gpu=null", "debug.seed=0"),
+    *("checkpoint.enable=false", "metrics.log_freq=1", "metrics.enable_tensorboard=false"),
+)
+"""The options with which any recipe runs on this host, without downloads."""
+
+USABLE_MEMORY = 0.9
+
+RUN_MODULE = [sys.executable, "-m"]
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A recipe with the first ``layers`` of its model."""
+
+    layers: int
+    recipe: str
+    options: tuple[str, ...]
+
+    def config(self, *options: str) -> MonarchTrainer.Config:
+        config = load(self.recipe, *self.options, *options)
+        model = titan.facts(config).model
+        model.layers = model.layers[: self.layers]
+        return config
+
+    @property
+    def name(self) -> str:
+        return f"{titan.facts(self.config()).model_name} with {self.layers} layers"
+
+    def fits(self, memory: int) -> bool:
+        return measure(self.config()).worst.memory.total < USABLE_MEMORY * memory
+
+
+def local_job(layers: int, recipe: str, replicas: int, ranks: int, *options: str) -> Job:
+    """Return a job for this host. Only CUDA and ROCm compile."""
+    layout = f"monarch.num_replicas={replicas}", "monarch.hosts_per_replica=1", f"monarch.procs_per_host={ranks}"
+    eager = () if upstream.accelerator() == "cuda" else ("compile.enable=false",)
+    return Job(layers, recipe, (*HERE, *layout, *eager, *options))
+
+
+def llama(gpus: int, memory: int) -> Job:
+    """Return Llama 3 8B on two replicas with as many layers as fit, or else the debug model."""
+    replicas = min(2, gpus)
+    large = (local_job(layers, "llama3_8b_diloco", replicas, gpus // replicas) for layers in (32, 16, 8, 4, 2))
+    return next((job for job in large if job.fits(memory)), local_job(2, "llama3_debug", replicas, gpus // replicas))
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """A run that has succeeded."""
+
+    folder: Path
+    events: list[Event]
+    host_bytes: int
+    """The peak of the host memory that was in use beyond that before the run."""
+
+    def of(self, kind: type[E], replica: int | None = None) -> list[E]:
+        return [
+            each for each in self.events if isinstance(each, kind) and replica in (None, getattr(each, "replica", None))
+        ]
+
+    def step_seconds(self, replica: int = 0) -> float:
+        """Return the median time of a step, without the first."""
+        return statistics.median(each.seconds for each in self.of(Step, replica)[1:])
+
+
+class Runner:
+    """Runs jobs in subfolders of ``folder``, with the variables that select the GPUs."""
+
+    def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
+        self._folder, self._environment = folder, environment
+
+    def run(self, name: str, job: Job, *options: str, torchrun: int = 0) -> Result:
+        """Run a job, with ``torchrun`` ranks of TorchTitan's trainer if that is given. Raises ProbeFailed."""
+        folder, log = self._folder / name, self._folder / f"{name}.log"
+        local = f"--rdzv-endpoint={upstream.LOOPBACK}:0", f"--local-addr={upstream.LOOPBACK}", "--rdzv-backend=c10d"
+        launcher = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={torchrun}", *local, "-m"]
+        arguments = [str(job.layers), job.recipe, *job.options, f"dump_folder={folder}", *options]
+        host_bytes = self._execute([*(launcher if torchrun else RUN_MODULE), "monarch_titan.trial", *arguments], log)
+        lines = (folder / "events.jsonl").read_text(encoding="utf-8").splitlines()
+        return Result(folder, [from_json(line) for line in lines], host_bytes)
+
+    def _execute(self, command: Sequence[str], log: Path) -> int:
+        deadline, least = time.monotonic() + RUN_SECONDS, psutil.virtual_memory().available
+        free = least
+        with log.open("a", encoding="utf-8") as file:
+            process = psutil.Popen(command, env=self._environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
+        try:
+            while process.poll() is None:
+                if time.monotonic() > deadline:
+                    raise ProbeFailed(f"the run did not finish within {RUN_SECONDS:g} s")
+                least = min(least, psutil.virtual_memory().available)
+                time.sleep(0.2)
+        finally:
+            _end(process)
+        if process.returncode:
+            lines = log.read_text(encoding="utf-8", errors="replace").splitlines()
+            errors = [line for line in lines if "Error: " in line and "ChildFailedError" not in line]
+            reason = errors[-1:] if "torch.distributed.run" in command else []
+            raise ProbeFailed([f"exit code {process.returncode}", *lines[-1:], *reason][-1].strip())
+        return free - least
+
+
+def _end(process: psutil.Popen) -> None:
+    """End a run and its processes, so that the next test finds the GPUs free."""
+    if process.poll() is not None:
+        return
+    with contextlib.suppress(psutil.NoSuchProcess):
+        family = [process, *process.children(recursive=True)]
+        process.terminate()
+        for each in psutil.wait_procs(family, STOP_SECONDS)[1]:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                each.kill()

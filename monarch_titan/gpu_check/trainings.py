@@ -1,0 +1,213 @@
+"""The tests of ``check`` that train: one short run with a kill, or the runs of ``--table``."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import math
+import re
+import shutil
+import statistics
+import tempfile
+from collections.abc import Iterator
+
+from monarch_titan.control.events import (
+    CheckpointSaved,
+    CopiesOff,
+    FaultInjected,
+    OuterStep,
+    ReplicaFailed,
+    ReplicaStarted,
+    Resumed,
+    SourceUsed,
+    Step,
+)
+from monarch_titan.estimate.job import GIB, measure
+from monarch_titan.estimate.plan import Assumptions, Plan, plan
+from monarch_titan.estimate.rates import Rates
+from monarch_titan.estimate.throughput import gpu_model
+from monarch_titan.gpu_check.devices import Measurement
+from monarch_titan.gpu_check.probe_process import ProbeFailed
+from monarch_titan.gpu_check.report import Finding, Row, guarded
+from monarch_titan.gpu_check.runs import Job, Result, Runner, llama, local_job
+from monarch_titan.monitor.summary import RunSummary
+
+LOSS_DIFFERENCE = 0.02
+"""The largest difference between the losses of two equal runs. A GPU's kernels add in varying order."""
+
+KILLED_AT = 8
+
+SOURCES = {
+    "kill, own copy": (),
+    "kill, peer": ("monarch.recovery.copy_interval=0", "monarch.state_transport=tcp"),
+}
+"""Test -> the options with which a killed replica returns from that source. TCP is the way between two hosts."""
+
+DEEPSEEK_BYTES = 100e9
+"""Free disk space for two checkpoints of 3 layers of DeepSeek 16B."""
+
+
+class Trainings:
+    """Trains on ``count`` GPUs like ``gpu``.
+
+    Args:
+        rates: those that were measured on this host, for the predictions.
+        has_float8: whether the GPUs can compute FP8 experts.
+    """
+
+    def __init__(self, runner: Runner, count: int, gpu: Measurement, rates: Rates, *, has_float8: bool) -> None:
+        self._runner, self._count, self._gpu, self._rates, self._has_float8 = runner, count, gpu, rates, has_float8
+        self._ranks = max(1, count // 2)
+        self._alone: float | None = None
+        """Seconds of a step under torchrun."""
+        self._window = 100
+        """Steps of a window in which a killed replica has the time to return."""
+
+    @functools.cached_property
+    def _job(self) -> Job:
+        return llama(self._count, self._gpu.memory)
+
+    def _plan(self, job: Job, *options: str) -> Plan:
+        """Predict a run. For an unknown GPU, the measured rates replace all those of the MI325X that matter here."""
+        assumed = Assumptions(network=self._rates.link, rates=self._rates)
+        return plan(
+            job.config(*options),
+            gpu=gpu_model(self._gpu.name, self._gpu.memory) or "MI325X",
+            hosts=None,
+            assumed=assumed,
+        )
+
+    def short(self) -> Finding:
+        """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
+        job, kill = self._job, ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] * (self._count > 1)
+        run = self._runner.run("run", job, "training.steps=10", "fault_tolerance.sync_steps=5", *kill)
+        steps, expected = run.of(Step), measure(job.config()).worst.memory.total / GIB
+        figures = {"memory": max(step.memory for step in steps), "expected": expected}
+        figures["tokens"] = steps[0].tokens / run.step_seconds()
+        message = "{}: {memory:.2f} GiB per rank, {expected:.2f} by validate; {tokens:,.0f} tokens/s per replica"
+        message = message.format(job.name, **figures)
+        if kill:
+            failure = RunSummary.read(run.folder / "events.jsonl").replicas[1].failures[0]
+            figures["recovery"] = failure.recovery_seconds or math.nan
+            message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
+        return Finding(subject="training", message=message, figures=figures)
+
+    def table(self) -> Iterator[Finding]:
+        """Yield the findings of ``--table``."""
+        yield guarded("one replica", self._against_torchrun)
+        if self._count > 1:
+            yield guarded("two replicas", self._two_replicas)
+            for subject, options in SOURCES.items():
+                yield guarded(subject, functools.partial(self._kill, subject, options))
+        yield guarded("DeepSeek", self._deepseek)
+
+    def _against_torchrun(self) -> Finding:
+        options = "training.steps=25", "monarch.num_replicas=1", "fault_tolerance.enable=false"
+        options += ("training.disable_cuda_graphs=true",)
+        plain = self._runner.run("torchrun", self._job, *options, torchrun=self._ranks)
+        self._alone, tokens = plain.step_seconds(), plain.of(Step)[0].tokens / self._ranks
+        ours, predicted = self._runner.run("one", self._job, *options), self._plan(self._job, *options)
+        difference = max(abs(a.loss - b.loss) for a, b in zip(plain.of(Step), ours.of(Step), strict=True))
+        rows = [
+            Row("torchrun, median", tokens / self._alone, "tokens/s per GPU", predicted.speed / predicted.efficiency),
+            Row("monarch-titan, median", tokens / ours.step_seconds(), "tokens/s per GPU", predicted.speed),
+            Row("largest difference of the losses", difference, "", 0.0),
+        ]
+        message = f"25 steps of {self._job.name} on {_gpus(self._ranks)}"
+        return Finding(subject="one replica", message=message, rows=rows, wrong=not difference <= LOSS_DIFFERENCE)
+
+    def _two_replicas(self) -> Finding:
+        options = "training.steps=60", "fault_tolerance.sync_steps=20"
+        run, predicted = self._runner.run("two", self._job, *options), self._plan(self._job, *options)
+        steps, alone = run.of(Step, 0), self._alone or math.nan
+        self._window = KILLED_AT + round(
+            (2 * (steps[0].time - run.of(ReplicaStarted, 0)[0].time) + 10) / run.step_seconds()
+        )
+        log = (run.folder / "replica_0" / "rank_0.log").read_text(encoding="utf-8", errors="replace")
+        reserved = max(map(float, re.findall(r"memory: +([\d.]+)GiB", log)), default=math.nan)
+        estimate, off = predicted.estimate, run.of(CopiesOff)
+        copy = statistics.median(step.seconds for step in steps[3:6]) - alone  # the first 6 steps each have one
+        rows = [
+            Row(
+                "speed of steps 21 to 60",
+                100 * 40 * alone / (steps[59].time - steps[19].time),
+                "% of torchrun's",
+                100 * predicted.efficiency,
+            ),
+            Row("outer step", statistics.median(each.seconds for each in run.of(OuterStep)), "s", predicted.waiting),
+            *([] if off else [Row("delay of a step by a copy", copy, "s", predicted.copies.seconds)]),
+            Row("GPU memory in use", max(step.memory for step in steps), "GiB", estimate.worst.memory.total / GIB),
+            Row("GPU memory reserved", reserved, "GiB"),
+            Row(
+                "host memory, with the processes",
+                run.host_bytes / GIB,
+                "GiB",
+                2 * self._ranks * estimate.host_bytes / GIB,
+            ),
+        ]
+        message = f"60 steps in windows of 20; {f'copies were off: {off[0].reason}' if off else 'with copies'}"
+        return Finding(subject="two replicas", message=message, rows=rows)
+
+    def _kill(self, subject: str, options: tuple[str, ...]) -> Finding:
+        """The run succeeds only if the replicas end equal bit for bit."""
+        options += (f"training.steps={self._window}", f"fault_tolerance.sync_steps={self._window}")
+        fault = f"monarch.faults.schedule=['SIGKILL replica 1 at step {KILLED_AT}']"
+        run = self._runner.run(subject.replace(", ", "_").replace(" ", "_"), self._job, *options, fault)
+        killed, failed = run.of(FaultInjected)[0].time, run.of(ReplicaFailed, 1)[0].time
+        started, source = run.of(ReplicaStarted, 1)[-1].time, run.of(SourceUsed, 1)[-1]
+        stepped = next((step.time for step in run.of(Step, 1) if step.time > source.time), math.nan)
+        longest = max(step.seconds for step in run.of(Step, 0) if step.time > killed)
+        transfer = self._plan(self._job, *options).copying if source.source == "peer" else None
+        rows = [
+            Row("noticed", failed - killed, "s"),
+            Row("processes started", started - failed, "s"),
+            Row(
+                "model built, kernels compiled, state loaded (plan: only the last)",
+                source.time - started,
+                "s",
+                transfer,
+            ),
+            Row("first step", stepped - source.time, "s"),
+            Row("longest delay of a peer's step", longest - run.step_seconds(), "s"),
+        ]
+        return Finding(subject=subject, message=f"returned from: {source.source}; the replicas ended equal", rows=rows)
+
+    def _deepseek(self) -> Finding:
+        float8 = "on" if self._has_float8 else "emulated" if importlib.util.find_spec("torchao") else "off"
+        experts = math.gcd(8, self._ranks)
+        options = f"float8={float8}", f"parallelism.expert_parallel_degree={experts}", "fault_tolerance.sync_steps=5"
+        options += (
+            "checkpoint.enable=true",
+            "checkpoint.interval=10",
+            "lr_scheduler.total_steps=20",
+            "lr_scheduler.warmup_steps=2",
+        )
+        make = functools.partial(local_job, 3, "deepseek_v3_671b_float8", min(2, self._count), self._ranks, *options)
+        job = make("model=deepseek_v3_16b")
+        if not job.fits(self._gpu.memory) or shutil.disk_usage(tempfile.gettempdir()).free < DEEPSEEK_BYTES:
+            job = make("model=deepseek_v3_debug", "training.seq_len=128", "training.local_batch_size=1")
+        self._runner.run("deepseek", job, "training.steps=10")
+        run, predicted = self._runner.run("deepseek", job, "training.steps=20"), self._plan(job)
+        steps, saved = run.of(Step, 0), run.of(CheckpointSaved, 0)[0]
+        if [each.step for each in run.of(Resumed)] != [10] or len(steps) != 20:
+            raise ProbeFailed("the second run did not continue from step 10")
+        rows = [
+            Row("speed, median", _speed(run) / self._ranks, "tokens/s per GPU", predicted.speed / predicted.efficiency),
+            *(Row(f"loss at step {step}", steps[step - 1].loss, "") for step in (1, 10, 11, 20)),
+            Row("checkpoint to the temporary folder", saved.seconds, "s", predicted.writing),
+        ]
+        layers = {
+            "on": "FP8 layers and experts",
+            "emulated": "emulated FP8 layers, no FP8 experts",
+            "off": "no torchao",
+        }
+        message = f"{job.name}, FP8 communication, {layers[float8]}: saved at step 10 and continued"
+        return Finding(subject="DeepSeek", message=message, rows=rows, wrong=not steps[-1].loss < steps[0].loss)
+
+
+def _speed(run: Result) -> float:
+    return run.of(Step, 0)[0].tokens / run.step_seconds()
+
+
+def _gpus(count: int) -> str:
+    return f"{count} GPU{'s' * (count > 1)}"

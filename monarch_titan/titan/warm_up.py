@@ -1,0 +1,56 @@
+"""A forward and backward pass that leaves no trace, so that a trainer's kernels are compiled before it is needed."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from monarch_titan.titan.model_parts import local
+from monarch_titan.titan.port import Hooks
+
+
+class _PassEnded(Exception):
+    """Ends a step before its optimizer."""
+
+
+def _end_pass() -> None:
+    raise _PassEnded
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, **values: Any) -> Generator[None]:
+    """Set attributes of an object for a block. Those that it did not have are removed afterwards."""
+    before = {name: vars(owner)[name] for name in values if name in vars(owner)}
+    vars(owner).update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            del vars(owner)[name]
+        vars(owner).update(before)
+
+
+def run_pass(trainer: Any, hooks: Hooks, train_step: Callable[[Iterator[Any]], object], batch: Any) -> None:
+    """Run TorchTitan's step on a batch until its gradients are complete, and undo its effects.
+
+    The caller restores the random state.
+    """
+    buffers = [local(buffer) for model in trainer.model_parts for buffer in model.buffers()]
+    values, tokens = [buffer.clone() for buffer in buffers], trainer.ntokens_seen
+    ending, metrics = replace(hooks, on_gradients=_end_pass), copy.copy(trainer.metrics_processor)
+    with (
+        replaced(trainer, _port_hooks=ending, metrics_processor=metrics, gradient_accumulation_steps=1),
+        contextlib.suppress(_PassEnded),
+    ):
+        train_step(itertools.repeat(batch))
+    trainer.optimizers.zero_grad(set_to_none=True)
+    trainer.ntokens_seen = tokens
+    with torch.no_grad():
+        for buffer, value in zip(buffers, values, strict=True):
+            buffer.copy_(value)

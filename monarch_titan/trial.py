@@ -1,0 +1,62 @@
+"""A short training for ``check``: ``python -m monarch_titan.trial LAYERS RECIPE ...``.
+
+Under torchrun it runs TorchTitan's trainer alone, and writes the events of its steps as a run would.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.control.events import Step, to_json
+from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.gpu_check.runs import Job
+from monarch_titan.run import train
+from monarch_titan.titan.compat import plain_trainer
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+
+class _StepEvents:
+    """Takes the place of TorchTitan's logger."""
+
+    def __init__(self, path: Path, tokens: int) -> None:
+        self._file, self._tokens, self._last = path.open("w", encoding="utf-8"), tokens, time.perf_counter()
+
+    def log(self, metrics: dict[str, Any], step: int) -> None:
+        since, self._last = self._last, time.perf_counter()
+        loss = float(metrics["loss_metrics/global_avg_loss"])
+        event = Step(replica=0, step=step, loss=loss, tokens=self._tokens, seconds=self._last - since)
+        print(to_json(event), file=self._file, flush=True)
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def _train_alone(config: MonarchTrainer.Config) -> None:
+    facts, folder = titan.facts(config), Path(config.dump_folder)
+    titan.prepare(config)
+    trainer = plain_trainer(config)
+    if os.environ["RANK"] == "0":
+        folder.mkdir(parents=True, exist_ok=True)
+        trainer.metrics_processor.logger = _StepEvents(folder / "events.jsonl", facts.step_batch * facts.seq_len)
+    trainer.train()
+    trainer.close()
+
+
+def main(layers: str, recipe: str, *options: str) -> None:
+    titan.install_cpu_device()
+    config = Job(int(layers), recipe, options).config()
+    (_train_alone if "RANK" in os.environ else train)(config)
+
+
+if __name__ == "__main__":
+    try:
+        main(*sys.argv[1:])
+    except (ConfigError, RunFailed) as error:
+        sys.exit(str(error))

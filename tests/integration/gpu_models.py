@@ -1,0 +1,92 @@
+"""Small models that behave as on a GPU, for either TorchTitan. Only runs import this module, which patches torch."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from pathlib import Path
+from unittest import mock
+
+import torch
+
+from monarch_titan import config_registry, titan
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+
+_patches = contextlib.ExitStack()
+
+
+class Patching(str):
+    """A text that calls a function of this module in each process that unpickles it."""
+
+    def __new__(cls, text, patch=None):
+        self = super().__new__(cls, text)
+        self.patch = patch
+        return self
+
+    def __reduce__(self):
+        return _patched, (str(self), self.patch)
+
+
+def _patched(text, patch):
+    patch()
+    return Patching(text, patch)
+
+
+def _config(config, name, patch):
+    config.torchtitan.module, config.torchtitan.config = __name__, name
+    model = titan.facts(config).model
+    model.layers = model.layers[:2]
+    config.hf_assets_path = _patched(config.hf_assets_path, patch)
+    return config
+
+
+def _replace_gpu_kernels():
+    from torchao.prototype.moe_training.ep import kernels
+
+    from tests.titan4.float8_numbers import CAPABILITY, gpu_kernels
+
+    _patches.enter_context(gpu_kernels())
+    _patches.enter_context(mock.patch(CAPABILITY[titan.version()], lambda *_: True))
+    _patches.enter_context(mock.patch.object(kernels, "fill_indices_wrapper", kernels.fill_indices_cpu))
+
+
+def deepseek_v3():
+    """A dense layer and one of experts, whose FP8 path is torchao's down to the kernels."""
+    return _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3", _replace_gpu_kernels)
+
+
+def _compile_on_cue():
+    attention = torch.nn.functional.scaled_dot_product_attention
+
+    def first_attention(*arguments, **keywords):
+        deadline = time.monotonic() + 120
+        while Path("slow").exists() and time.monotonic() < deadline:
+            Path("compiling").touch()
+            time.sleep(0.05)
+        torch.nn.functional.scaled_dot_product_attention = attention
+        return attention(*arguments, **keywords)
+
+    torch.nn.functional.scaled_dot_product_attention = first_attention
+
+
+def slow_to_compile():
+    """The same layers. The first pass of a process lasts as long as a file ``slow`` exists."""
+    return _config(config_registry.deepseek_v3_debug_diloco(), "slow_to_compile", _compile_on_cue)
+
+
+def _crash_on_poison():
+    encode = ByteTokenizer.encode
+
+    def crashing(self, text, *arguments, **keywords):
+        if "poison" in text and "RANK" in os.environ:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return encode(self, text, *arguments, **keywords)
+
+    ByteTokenizer.encode = crashing
+
+
+def fragile_tokenizer():
+    """Its process dies of a document with the word poison."""
+    return _config(config_registry.llama3_debug_diloco(), "fragile_tokenizer", _crash_on_poison)

@@ -1,0 +1,40 @@
+"""``monarch-titan check --table`` on two simulated devices."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from monarch_titan.cli import main
+from tests.accelerator.__main__ import environment
+from tests.integration import warm
+
+pytestmark = pytest.mark.integration
+
+TESTS = [
+    *("GPU 0", "GPU 1", "links", "FP8", "FP8 experts", "rates", "to the host", "NCCL", "gloo", "exchange"),
+    *("one replica", "two replicas", "kill, own copy", "kill, peer", "DeepSeek"),
+]
+
+
+@pytest.mark.timeout(1500)
+def test_table_is_markdown_and_plan_reads_its_report(tmp_path, capsys):
+    command = [sys.executable, "-m", "monarch_titan", "check", "--table", "-o", str(report := tmp_path / "report.json")]
+    with warm.another(devices := environment(2)):
+        variables = os.environ | devices | {"OMP_NUM_THREADS": "1"}
+        done = subprocess.run(
+            warm.warmed(command), env=variables, capture_output=True, text=True, timeout=1400, check=False
+        )
+    assert done.returncode == 0, done.stdout + done.stderr
+    _, table, _ = done.stdout.strip().split("\n\n")
+    rows = [line.strip("|").split("|") for line in table.splitlines()]
+    assert {len(row) for row in rows} == {4} and "unknown" not in table
+    assert re.findall(r"^\| \*\*(.*?)\*\*", table, re.M) == TESTS
+    assert re.findall(r"returned from: (.*?);", table) == ["own copy", "peer"]
+    assert "| largest difference of the losses | 0 | 0 |" in table
+    assert json.loads(report.read_text())["rates"].keys() == {"products", "memory", "link", "pinned", "gloo"}
+    assert main(["plan", "llama3_8b_diloco", "--rates", str(report)]) == 0
+    assert "measured: gloo, link, memory, pinned, products" in capsys.readouterr().out

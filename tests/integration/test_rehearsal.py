@@ -1,0 +1,20 @@
+"""One rank of each published run at its full size: see ``tests/rehearsal``."""
+
+import pytest
+
+from tests.rehearsal import expected
+
+pytestmark = pytest.mark.integration
+
+
+def test_llama_8b_on_4_replicas_of_8_gpus():
+    expected.llama_8b()
+
+
+def test_checkpoints_without_copies():
+    expected.checkpoints_without_copies()
+
+
+@pytest.mark.timeout(1200)
+def test_deepseek_671b_on_1024_gpus():
+    expected.deepseek_671b()

@@ -1,0 +1,51 @@
+"""What the rehearsals of the two published runs must find, on either TorchTitan."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.rehearsal import rehearse
+
+WAITS = {"outer step": 80, "copy": 6, "checkpoint": 120}
+"""The most times that the host may wait for the device. A router's bias or a split attention weight takes one."""
+
+
+def agrees_with_the_estimates(counts):
+    parts, estimate, parameters = counts["parts"], counts["estimate"], counts["parameters"]
+    outer = parts["outer step"]
+    assert max(part["peak"] for part in parts.values()) == pytest.approx(estimate["peak"], rel=0.05)
+    assert outer["collectives"] == estimate["collectives"] + 1, "one more merges the requests of the replica's ranks"
+    assert outer["sent"] == pytest.approx(estimate["sent"], rel=0.001)
+    assert parts["copy"]["to_host"] == pytest.approx(estimate["changing"], rel=0.001)
+    assert counts["written"] == pytest.approx(estimate["written"], rel=0.05)
+    assert counts["slots"] <= 1.15 * estimate["slots"]
+    assert estimate["changing"] == pytest.approx(12 * parameters, rel=0.01)
+    assert counts["monitor"] == "0"
+    assert parts["checkpoint"]["to_host"] == pytest.approx(estimate["snapshot"], rel=0.03)
+    assert outer["to_host"] + parts["step"]["to_host"] < 1e6
+    assert {name: max(parts[name]["waits"], limit) for name, limit in WAITS.items()} == WAITS
+
+
+def llama_8b():
+    counts, plain = rehearse("llama3_8b_diloco"), rehearse("llama3_8b_diloco", plain=True)
+    agrees_with_the_estimates(counts)
+    assert counts["parameters"] == pytest.approx(8.03e9 / 8, rel=0.001)
+    assert counts["parts"]["outer step"]["sent"] == pytest.approx(6.02e9, rel=0.001)
+    outer_state = counts["estimate"]["items"]["outer state"]
+    assert counts["parts"]["step"]["peak"] - plain["parts"]["step"]["peak"] == pytest.approx(outer_state, rel=0.01)
+    for name in ("collectives", "sent", "waits"):
+        assert counts["parts"]["step"][name] == plain["parts"]["step"][name], name
+
+
+def checkpoints_without_copies():
+    """The memory of the snapshot stays pinned for the next checkpoint."""
+    counts = rehearse("llama3_8b_diloco", "monarch.recovery.copy_interval=0", layers=2)
+    assert counts["slots"] == pytest.approx(counts["estimate"]["snapshot"], rel=0.01)
+    assert counts["parts"]["copy"]["waits"] == counts["parts"]["copy"]["collectives"] == 0
+
+
+def deepseek_671b(layers=0):
+    counts = rehearse("deepseek_v3_671b_float8_1024", layers=layers)
+    agrees_with_the_estimates(counts)
+    assert counts["parts"]["outer step"]["collectives"] < 300
+    assert layers or counts["parameters"] == pytest.approx(671e9 / 128, rel=0.005)
