@@ -12,7 +12,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import upstream
+from monarch_titan import titan_flags, upstream
 from monarch_titan.released import VERSION, MovedModules
 
 if TYPE_CHECKING:
@@ -53,7 +53,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if (home := _HOMES.get(name)) is None:
+    # TorchTitan 0.4 looks for --config in the module itself, and 0.3 in its config_registry.
+    registry = "monarch_titan.config_registry" if titan_flags.names_configuration(name) else None
+    if (home := registry or _HOMES.get(name)) is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     with upstream.quiet_libraries():
         return getattr(importlib.import_module(home), name)

@@ -100,6 +100,20 @@ def run_and_report(config: MonarchTrainer.Config) -> int:
     return guarded(_run_and_report, config)
 
 
+def load_or_exit(name: str) -> MonarchTrainer.Config:
+    """Load a file or a recipe with the messages of ``monarch-titan train``, or exit as it would."""
+    found = []
+
+    def load(options: argparse.Namespace) -> int:
+        with _described(options, notes=False) as config:
+            found.append(config)
+        return 0
+
+    if code := guarded(load, argparse.Namespace(config=name, overrides=[])):
+        sys.exit(code)
+    return found[0]
+
+
 # Commands: each docstring is the help text -------------------------------------------------------------------------
 
 

@@ -1,14 +1,16 @@
-"""Base configurations for TorchTitan's ``--module monarch_titan --config NAME``.
+"""The plugin's side of TorchTitan's entry point: ``--module monarch_titan --config NAME``.
 
-These debug models train on a CPU in seconds, on real text, with a tokenizer that needs no download.
+``NAME`` is a TOML file, a recipe, or a function of this module. These debug models train on a CPU in seconds, on real
+text, with a tokenizer that needs no download.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 
-from monarch_titan import titan
-from monarch_titan.cli import run_and_report
+from monarch_titan import titan, titan_flags
+from monarch_titan.cli import load_or_exit, run_and_report
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
@@ -33,11 +35,21 @@ def _debug(module: str) -> MonarchTrainer.Config:
     return config
 
 
+def __getattr__(name: str) -> Callable[[], MonarchTrainer.Config]:
+    """Offer a TOML file or a recipe to TorchTitan as a configuration function."""
+    if not titan_flags.names_configuration(name):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return lambda: load_or_exit(name)
+
+
 class TitanRun:
     """A whole run with a trainer's interface, which ``Config.build()`` returns to TorchTitan's main."""
 
     def __init__(self, config: MonarchTrainer.Config) -> None:
         self.config = config
+        base, module = config.torchtitan, titan_flags.flag("module")
+        if module and not (base.module or base.model):  # a user's function, which the run's config.toml must name
+            base.module, base.config = module, titan_flags.flag("config")
 
     def train(self) -> None:
         """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""

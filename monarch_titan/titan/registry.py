@@ -13,6 +13,7 @@ from typing import Any
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import SourcedValue, leaves
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.versions import running
 
 BYTE_TOKENIZER = "byte_tokenizer"
 """The value of ``hf_assets_path`` that selects the byte tokenizer."""
@@ -32,9 +33,11 @@ def find_module(module: str, prefixes: Iterable[str]) -> ModuleType:
             return importlib.import_module(candidate)
         except ModuleNotFoundError as error:
             if error.name is None or not f"{candidate}.".startswith(f"{error.name}."):
-                raise ConfigError(f"torchtitan.module: {module} needs {error.name}, which is not installed.") from error
+                reason = _other_version(error) or ", which is not installed"
+                raise ConfigError(f"torchtitan.module: {module} needs {error.name}{reason}.") from error
         except ImportError as error:
-            raise ConfigError(f"torchtitan.module: {module} cannot be imported: {error}") from error
+            reason = f"{error}{_other_version(error)}"
+            raise ConfigError(f"torchtitan.module: {module} cannot be imported: {reason}") from error
     import torchtitan.models
 
     models = [member.name for member in pkgutil.iter_modules(torchtitan.models.__path__)]
@@ -51,7 +54,23 @@ def call_function(registry: ModuleType, name: str, **offered: Any) -> Any:
     try:
         return functions[name](**{key: value for key, value in offered.items() if key in accepted})
     except (ImportError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {' '.join(str(error).split())}") from error
+        reason = f"{' '.join(str(error).split())}{_other_version(error)}"
+        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {reason}") from error
+    except AttributeError as error:
+        if not _other_version(error):
+            raise
+        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {error}{_other_version(error)}") from error
+
+
+def _other_version(error: Exception) -> str:
+    """Return the end of a message if an error is about a name that the installed TorchTitan lacks, or else ""."""
+    if isinstance(error, AttributeError):
+        home = error.obj.__name__ if isinstance(error.obj, ModuleType) else type(error.obj).__module__
+    else:
+        home = getattr(error, "name", None) or ""
+    if not home.startswith("torchtitan."):
+        return ""
+    return f"; TorchTitan {running('torchtitan')} is installed, and this code may be written for another version"
 
 
 def makes_config(member: Any) -> bool:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, fields
@@ -41,6 +43,11 @@ from monarch_titan.training.tensors import on_all_ranks
 
 logger = logging.getLogger(__name__)
 
+ONE_REPLICA = (
+    "monarch-titan: monarch.num_replicas = {} is ignored under torchrun, which trains one replica without fault "
+    "tolerance; for replicas, type python in place of torchrun and its flags"
+)
+
 
 class MonarchTrainer(titan.Trainer):
     """One rank's training loop, in quorum with the same rank of the other replicas.
@@ -66,9 +73,13 @@ class MonarchTrainer(titan.Trainer):
 
         def build(self, **kwargs: Any) -> Any:
             """Return a trainer in a trainer process, otherwise a whole run. TorchTitan's main can train either."""
+            if not (kwargs or {"RANK", "LOCAL_RANK"} & os.environ.keys()):
+                importlib.import_module("monarch_titan.config_registry")  # a user's function need not import it
             launcher = MonarchTrainer.Config.launcher
             if launcher is not None and not kwargs and "RANK" not in os.environ:
                 return launcher(self)
+            if not kwargs and os.environ.get("RANK") == "0" and self.monarch.num_replicas > 1:
+                print(ONE_REPLICA.format(self.monarch.num_replicas), file=sys.stderr)
             titan.prepare(self)
             return titan.Trainer.Config.build(self, **kwargs)
 

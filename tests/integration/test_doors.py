@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, RunFinished, RunStarted, Step, Validation
+from tests.integration import entry_point
 from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun
 from tests.integration.warm import ROOT
 
@@ -81,6 +82,11 @@ def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
     assert len(losses["toml"]) == 16
 
 
+@pytest.mark.parametrize("form", entry_point.FORMS)
+def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path: Path, form: str, monkeypatch) -> None:
+    entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)
+
+
 def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
     command = [
         *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"),
@@ -89,6 +95,7 @@ def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, command=command, warm=False) as run:
         assert run.finish() == 0, run.terminal()
         assert "Training completed" in run.terminal()
+        assert run.terminal().count("monarch.num_replicas = 2 is ignored under torchrun") == 1
         assert not (run.folder / "events.jsonl").exists()
         assert run.left_over() == []
 

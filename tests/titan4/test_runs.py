@@ -28,6 +28,7 @@ from monarch_titan.control.events import (
     Validation,
 )
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from tests.integration import entry_point
 from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_elasticity import scale
@@ -243,15 +244,6 @@ def test_torchrun_trains_a_file_until_its_data_ends(tmp_path):
     assert run.events() == []
 
 
-def test_main_of_torchtitan_starts_replicas(tmp_path):
-    (tmp_path / "mine.py").write_text(
-        "from monarch_titan.config_registry import llama3_debug_diloco\n"
-        "def short():\n"
-        "    config = llama3_debug_diloco()\n"
-        "    config.training.steps, config.monarch.num_replicas, config.monarch.procs_per_host = 1, 2, 1\n"
-        "    return config\n"
-    )
-    command = [sys.executable, "-m", "torchtitan.train", "--module", "mine", "--config", "short", "--output-dir", "run"]
-    with TrainingRun(tmp_path, command=command) as run:
-        assert run.finish() == 0, run.terminal()
-    assert run.committed() == {0: [1], 1: [1]}
+@pytest.mark.parametrize("form", entry_point.FORMS)
+def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path, form, monkeypatch):
+    entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)

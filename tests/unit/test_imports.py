@@ -39,7 +39,7 @@ LAYERS = [
     ["float8"],
     ["options"],
     ["control"],
-    ["upstream", "versions", "kernels", "errors", "released"],
+    ["upstream", "versions", "kernels", "errors", "released", "titan_flags"],
 ]
 RANK = {room: rank for rank, rooms in enumerate(LAYERS) for room in rooms}
 
