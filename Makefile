@@ -30,7 +30,7 @@ PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 READY := $(VENV)/.ready
 
 .PHONY: demo test test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
-	picture test-titan4 types bench case-study soak venv clean
+	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean
 
 demo: $(READY)
 	$(BIN)/monarch-titan demo
@@ -61,6 +61,13 @@ test-installed: $(if $(SOURCE),$(READY),wheel)
 # Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.
 test-titan4: $(READY) $(VENV4)/.ready
 	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest --numprocesses 2 $(FILES) tests/titan4
+
+# A real cluster in namespaces. It needs root, cgroup v1, micromamba and apt-get, and says so where it lacks them.
+test-kubernetes: kubernetes-programs
+	$(PYTEST) -rs tests/integration/test_kubernetes.py
+
+kubernetes-programs: $(READY)
+	$(BIN)/python -m tests.integration.kubernetes
 
 test-parallelism: $(READY)
 	MONARCH_TITAN_ALL_PARALLELISM=1 $(PYTEST) tests/integration/test_parallelism.py

@@ -17,9 +17,10 @@ from rich.console import Console
 
 from monarch_titan import titan, upstream, versions
 from monarch_titan.actors.forkserver_early import discard_server
-from monarch_titan.config.checks import check, check_here, check_kubernetes
+from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
 from monarch_titan.config.data import RunData, list_data
 from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
+from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
 from monarch_titan.config.writer import to_toml
@@ -59,7 +60,7 @@ TIME_LIMIT, STOP_COMMAND = "the job's time limit", "monarch-titan stop"
 
 @upstream.quiet_libraries()
 def train(
-    config: MonarchTrainer.Config,
+    config: MonarchTrainer.Config | str | os.PathLike[str],
     *,
     observers: Iterable[Callable[[Event], None]] = (),
     quiet: bool = False,
@@ -69,7 +70,7 @@ def train(
     Without observers, ``sys.stderr`` shows the same output as ``monarch-titan train``.
 
     Args:
-        config: from ``load()`` or a configuration function; it is checked first.
+        config: the result of ``load()`` or of a configuration function, the path of a TOML file, or a recipe's name.
         observers: called with every event, in order, each on its own thread. An observer that raises or falls behind is
             dropped and named in an event, and training continues.
         quiet: show nothing, even without observers.
@@ -79,6 +80,11 @@ def train(
         RunFailed: the run could not continue.
         Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless a second signal came.
     """
+    if isinstance(config, str | os.PathLike):
+        config = load(config)
+    if not isinstance(config, MonarchTrainer.Config):
+        rule = "be a MonarchTrainer.Config (see Config.based_on), the path of a TOML file or a recipe's name"
+        raise ConfigError(f"config must {rule}, got {type(config).__qualname__}.")
     observers = list(observers)
     if observers or quiet:
         return _train(config, observers)
@@ -180,6 +186,7 @@ def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False
     config.monarch.scheduler = "kubernetes"
     check(config, files=False)
     check_kubernetes(options)
+    check_folder_on_volume(config.dump_folder, options)
     if options.storage:
         print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
     port = parse_address(metrics)[1] if metrics else None

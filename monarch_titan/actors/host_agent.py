@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import io
 import os
 import secrets
 import signal
@@ -20,7 +22,7 @@ import sys
 import time
 from collections.abc import Generator
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import psutil
 
@@ -29,20 +31,22 @@ from monarch_titan.actors.forkserver import SOCKET_VARIABLE, ForkServer, ForkSer
 from monarch_titan.actors.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
 from monarch_titan.actors.orphans import LocalRanks
 from monarch_titan.actors.probe_server import ProbeServer
-from monarch_titan.actors.process_exit import watched
+from monarch_titan.actors.process_exit import container_memory_kills, watched
 from monarch_titan.actors.watchdog import HUNG, Watchdog
 from monarch_titan.control import sigterm
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.files import lossy
-from monarch_titan.control.timeouts import CONTROLLER_WAIT_SECONDS
+from monarch_titan.control.timeouts import CONTROLLER_WAIT_SECONDS, RUN_OVER_SECONDS
 from monarch_titan.float8 import compiled
-from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
-from monarch_titan.launch.contracts import ADDRESS, job_owner, reserved_port
+from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint, NotOurController
+from monarch_titan.launch.contracts import ADDRESS, job_log, job_owner, reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.interfaces import NoInterface
 from monarch_titan.launch.leases import Lease, starting_stamp
 from monarch_titan.launch.session import AgentSession, Session, monarch_timeouts
 from monarch_titan.training.state.store import Store
+
+TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
 
 
 async def serve(folder: Path, job: str | None) -> int:
@@ -79,6 +83,8 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
                 last_connected = time.monotonic()
             elif last_reason and ControllerEndpoint.is_removed(folder):
                 return 0  # the run has ended, and this host missed its release
+            elif job and time.monotonic() - last_connected > RUN_OVER_SECONDS and ControllerEndpoint.is_removed(folder):
+                return 0  # the run was stopped while this host started
             elif (stamp := starting_stamp(folder)) != starting:
                 starting, last_connected = stamp, time.monotonic()
             elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
@@ -97,8 +103,16 @@ async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] |
         return None
     try:
         return await endpoint.connect(), endpoint
+    except NotOurController as error:
+        _print_once(str(error))
+        return None
     except OSError:
         return None
+
+
+@functools.cache
+def _print_once(line: str) -> None:
+    print(time.strftime("%X"), line, flush=True)
 
 
 class HostAgent:
@@ -121,14 +135,18 @@ class HostAgent:
     async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
         try:
-            connection.send(word=endpoint.token, previous=self._session, **identity(self._job))
+            connection.send(previous=self._session, **identity(self._job))
             request = await connection.receive()
             if "release" in request:
                 return None
             if (missing := unmet_requirement(**request["needs"])) is not None:
                 connection.send(unfit=missing)
                 return missing
+            kills = container_memory_kills()
             environment, start = await self._prepare(connection.local_address, **request["start"])
+            if container_memory_kills() > kills:
+                connection.send(unfit=TOO_SMALL)
+                return TOO_SMALL
             devices, fault = await self._gpus.check(request, environment, start)
             if fault is not None:
                 self.faulty = True
@@ -204,7 +222,7 @@ class HostAgent:
     async def _follow_orders(self, connection: AgentSession, worker: subprocess.Popen[bytes]) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
         with contextlib.ExitStack() as stack:
-            stop = _Stop(self._stop, connection)
+            stop, kills = _Stop(self._stop, connection), container_memory_kills()
             stack.callback(asyncio.create_task(stop.follow()).cancel)
             ends = {
                 "its Monarch worker exited": stack.enter_context(watched(worker.pid)),
@@ -221,6 +239,7 @@ class HostAgent:
                     if receiving not in done:
                         receiving.cancel()
                         reason = next(reason for wait, reason in waits.items() if wait in done)
+                        reason += " (OOMKilled: its container's memory is full)" * (container_memory_kills() > kills)
                         connection.send(leaves=reason)
                         return reason
                     order = receiving.result()
@@ -301,6 +320,23 @@ def _kill_session(leader: int) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
+class _Both(io.TextIOBase):
+    """Writes to a pod's log, which ends with the pod, and to the job's log in the run's folder."""
+
+    def __init__(self, *files: TextIO) -> None:
+        self._files = files
+
+    def write(self, text: str) -> int:
+        for file in self._files:
+            file.write(text)
+            file.flush()
+        return len(text)
+
+
 if __name__ == "__main__":
     sys.stdout = lossy(1)  # the agent outlives a full disk or a closed connection
+    if "JOB_COMPLETION_INDEX" in os.environ and len(sys.argv) > 2:
+        with contextlib.suppress(OSError):
+            log = os.open(Path(sys.argv[1], job_log(sys.argv[2])), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+            sys.stdout = _Both(sys.stdout, lossy(log))
     sys.exit(asyncio.run(serve(Path(sys.argv[1]), sys.argv[2] if len(sys.argv) > 2 else None)))

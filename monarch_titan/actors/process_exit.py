@@ -254,6 +254,15 @@ def out_of_memory_kills() -> int:
     return int(counters.get("oom_kill", 0))
 
 
+def container_memory_kills() -> int:
+    """Return how many processes the kernel has killed for this container's memory limit; 0 outside a container."""
+    for file in ("memory.events", "memory/memory.oom_control"):  # cgroups version 2 and 1
+        with contextlib.suppress(OSError, KeyError, ValueError):
+            lines = Path("/sys/fs/cgroup", file).read_text(encoding="utf-8").splitlines()
+            return int(dict(line.split() for line in lines)["oom_kill"])
+    return 0
+
+
 async def awaited(call: Awaitable[T]) -> T:
     """Wrap one of Monarch's futures in a coroutine, as asyncio's tasks require."""
     return await call

@@ -23,8 +23,9 @@ from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.interfaces import is_network
 from monarch_titan.launch.kubernetes import pod_template
 from monarch_titan.launch.local import local_devices
-from monarch_titan.launch.skypilot import user_task
+from monarch_titan.launch.skypilot import check_task
 from monarch_titan.options.given import at_least, positive, require
+from monarch_titan.options.variables import expand_variables
 from monarch_titan.training import callbacks
 from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer
 
@@ -73,7 +74,11 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
     if scheduler == "kubernetes":
         check_kubernetes(config.monarch.kubernetes)
     if scheduler == "skypilot":
-        user_task(config.monarch.skypilot)
+        check_task(config.monarch.skypilot)
+    if scheduler == "slurm":
+        expand_variables(config.monarch.slurm.setup, "monarch.slurm.setup")
+    if scheduler == "monarch":
+        _check_factory(config.monarch.job.factory)
     try:
         os.close(os.pidfd_open(os.getpid()))
     except OSError as error:
@@ -96,6 +101,16 @@ def _check_client(scheduler: str) -> None:
         raise ConfigError(f'monarch.scheduler "{scheduler}" needs its client: pip install {package}')
 
 
+def _check_factory(path: str) -> None:
+    """Check that the factory's module exists. Only a job's keeper imports it."""
+    module, rule = path.rpartition(".")[0], "be the import path of a function make(name, hosts), such as my_jobs.make"
+    try:
+        found = importlib.util.find_spec(module.partition(".")[0]) is not None
+    except ValueError:
+        found = False
+    require(found, "monarch.job.factory", rule, path)
+
+
 def check_kubernetes(options: Kubernetes) -> None:
     """Check the limits of the controller's Job, and that the pods have an image or a template."""
     for name in ("grace_seconds", "backoff_limit"):
@@ -105,6 +120,18 @@ def check_kubernetes(options: Kubernetes) -> None:
     else:
         rule = "name the image of the pods, unless template is set"
         require(bool(options.image), "monarch.kubernetes.image", rule, options.image)
+
+
+def check_folder_on_volume(folder: str, options: Kubernetes) -> None:
+    """Without this check, the pods would get their GPUs and then not find the run's folder."""
+    container = pod_template(options)["spec"]["containers"][0]
+    mounts = [mount.get("mountPath", "") for mount in container.get("volumeMounts", [])]
+    rule = f"be below {' or '.join(mounts)}" if mounts else "be on a volume, such as monarch.kubernetes.pvc"
+    on_volume = any(
+        Path(os.path.normpath(os.path.join(container.get("workingDir", "/"), folder))).is_relative_to(mount)
+        for mount in mounts
+    )
+    require(on_volume, "dump_folder", f"{rule}, which all pods share", folder)
 
 
 def _check_devices(config: MonarchTrainer.Config) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -72,8 +73,10 @@ def loss_notes(config: MonarchTrainer.Config) -> list[str]:
 
 
 def scheduler_notes(config: MonarchTrainer.Config) -> list[str]:
-    """Return a note if pods reserve no CPUs or memory, or if SkyPilot may put replicas in different networks."""
+    """Return a note for a repeated ssh host, pods that reserve no CPUs or memory, or SkyPilot in several networks."""
     monarch = config.monarch
+    if monarch.scheduler == "ssh" and (twice := [name for name, n in Counter(monarch.ssh.names).items() if n > 1]):
+        return [f"monarch.ssh.names has {twice[0]} more than once, so replicas share that host and its GPUs"]
     with contextlib.suppress(ConfigError):  # check_here reports an unreadable template or task
         if monarch.scheduler == "kubernetes" and not {"cpu", "memory"} <= kubernetes.pod_resources(monarch.kubernetes):
             return ["monarch.kubernetes.resources: set cpu and memory, or the pods are the first to be evicted"]

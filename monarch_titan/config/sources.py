@@ -5,6 +5,7 @@ Precedence: the files that ``extends`` names, in their order < the file itself <
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import os
@@ -19,6 +20,7 @@ import tomli
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import with_dataloader_sources
 from monarch_titan.options.given import SourcedValue, give, stack
+from monarch_titan.options.variables import REFERENCE, SHELL_OPTIONS, expand_variables
 from monarch_titan.released import meant_value, new_value, renamed_keys
 
 COMMAND_LINE = "command line"
@@ -166,6 +168,8 @@ def _parse_value(key: str, text: str, context: str) -> Any:
             parsed = parser.parse_override(f"{key}={escaped.text}")
         except HydraException:
             hint = f"""quote text with special characters, as in '{key}="{text}"'"""
+            if text.lstrip().startswith("{"):
+                hint = f"write a table with colons and without quotes around its keys, as in '{key}={{a:1,b:x}}'"
             raise ConfigError(f"{context} cannot be read ({error}); {hint}.") from error
     if parsed.type is not OverrideType.CHANGE or parsed.is_sweep_override():
         hint = f"""for a list write {key}=[a,b], for text with commas '{key}="a, b"'"""
@@ -197,31 +201,22 @@ class _Escaped:
         return value
 
 
-def _with_environment(given: SourcedValue) -> SourcedValue:
+def _with_environment(given: SourcedValue, path: str = "") -> SourcedValue:
     """Expand each ``${oc.env:NAME}``. A value that is a single reference is parsed like a command-line value."""
     match given.value:
         case dict():
-            return dataclasses.replace(given, value={key: _with_environment(item) for key, item in given.value.items()})
+            table = {key: _with_environment(item, f"{path}.{key}".lstrip(".")) for key, item in given.value.items()}
+            return dataclasses.replace(given, value=table)
         case list():
-            return dataclasses.replace(given, value=[_with_environment(item) for item in given.value])
-        case str() if "${" in given.value:
-            text = re.sub(r"\$\{([^}]*)\}", lambda match: _variable(match[1], given), given.value)
-            whole = re.fullmatch(r"\$\{[^}]*\}", given.value)
-            value = _parse_value("value", text, f"{given.where}: {text!r}") if whole and text else text
+            return dataclasses.replace(given, value=[_with_environment(item, path) for item in given.value])
+        case str() if "${" in given.value and path not in SHELL_OPTIONS:
+            if other := re.search(r"\$\{[^}]*\}", REFERENCE.sub("", given.value)):
+                rule = "a reference must be ${oc.env:NAME}, an environment variable"
+                raise ConfigError(f"{given.where}: {rule}; got {other[0]}.")
+            value = text = expand_variables(given.value, given.where)
+            if text and REFERENCE.fullmatch(given.value):
+                with contextlib.suppress(ConfigError):  # such as gpu,preempt: only an option for text takes it
+                    value = _parse_value("value", text, "")
             typed = give(value, given.source, layer=given.layer).value if isinstance(value, list | dict) else value
-            return dataclasses.replace(given, value=typed, text=text)
+            return dataclasses.replace(given, value=typed, text=text, verbatim=True)
     return given
-
-
-def _variable(reference: str, given: SourcedValue) -> str:
-    """Look up ``oc.env:NAME`` or ``oc.env:NAME,default``."""
-    kind, _, name = reference.partition(":")
-    name, comma, default = name.partition(",")
-    if kind.strip() != "oc.env" or not name.strip():
-        raise ConfigError(
-            f"{given.where}: a reference must be ${{oc.env:NAME}}, an environment variable; got ${{{reference}}}."
-        )
-    value = os.environ.get(name.strip(), default.strip() if comma else None)
-    if value is None:
-        raise ConfigError(f"{given.where}: ${{oc.env:{name.strip()}}}: this environment variable is not set.")
-    return value

@@ -83,7 +83,7 @@ def _acquire(lock: int, folder: Path, wait: float) -> None:
 def is_running(folder: Path) -> bool:
     """Whether a run holds the folder's lock."""
     try:
-        lock = os.open(folder / LOCK, os.O_RDWR)
+        lock = os.open(folder / LOCK, os.O_RDONLY)  # enough for a shared lock, and allowed to a colleague
     except FileNotFoundError:
         return False
     try:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from monarch_titan.control.contracts import Allocation, Cluster, Failure, Launch, LaunchError, Pool, Replica
+from monarch_titan.control.contracts import Allocation, Cluster, Failure, HostsLost, Launch, LaunchError, Pool, Replica
 from monarch_titan.control.events import Event, SpareFailed
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
@@ -116,8 +116,8 @@ class Spares:
         """Run one spare until it is assigned or cleaned up. Returns its failure, if any, and whether it was ready."""
         try:
             hosts = await self._hosts.take(f"spare{number}")
-        except LaunchError as error:
-            return Failure(cause=str(error), hopeless=True), False
+        except (LaunchError, HostsLost) as error:
+            return Failure(cause=str(error), hopeless=isinstance(error, LaunchError)), False
         except Exception as error:
             return Failure(cause=one_line(error)), False
         try:

@@ -49,6 +49,12 @@ SSH_RECONNECT_SECONDS = 20.0
 RECONNECT_SECONDS = 30.0
 """Time that lost hosts get to reconnect before their job is cancelled. New hosts can take hours."""
 
+PROOF_SECONDS = 30.0
+"""Time in which a host and the controller must prove to each other that they know the run's secret."""
+
+RUN_OVER_SECONDS = 60.0
+"""Time after which a job's host that has never met a controller leaves, if the run's folder names none."""
+
 CONTROLLER_WAIT_SECONDS = 900.0
 """Time that an idle host waits for a controller before it is released. Verifying checkpoints does not count."""
 
@@ -109,7 +115,7 @@ CONTAINER_RETRY_SECONDS = 600.0
 """Time for which Kubernetes may fail to pull an image or to create a container."""
 
 DEAD_NODE_SECONDS = 30
-"""Time after which Kubernetes replaces the controller's pod on a node that it has marked as unreachable."""
+"""Time after which Kubernetes evicts a pod of the run from a node that it has marked as unreachable."""
 
 LOCK_SECONDS = 300.0
 """Time, beyond ``monarch.kubernetes.grace_seconds``, for which a controller's pod waits for the lock of its

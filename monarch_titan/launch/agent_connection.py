@@ -3,22 +3,26 @@
 An agent finds the controller in ``hosts.json`` in the run's folder. Each message is a JSON object on one line, and an
 empty object is a heartbeat. The keys are released, because a job can outlive its controller:
 
-1. Agent: ``word`` (the token), ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
+0. Agent: ``challenge``. Controller: its own ``challenge``, and a ``proof`` that it knows the token. Agent: ``proof``.
+   An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message.
+1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
 2. Controller: ``start``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
 4. Controller, at any time: ``watch``, ``signal``, ``stay`` (whether to serve on after SIGTERM) or ``release``.
    Agent: ``pid`` with ``code``, ``stopping`` (it has had SIGTERM and stays), or ``leaves``.
 
 Message 2 also has ``session`` and ``timeout``, and message 1 the ``previous`` session, if any. To continue a session,
-the agent opens with ``word``, ``resume`` and ``received``, and the controller answers ``received``: None if it is over.
+the agent opens with ``resume`` and ``received``, and the controller answers ``received``: None if it is over.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 import json
 import math
+import secrets
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -30,6 +34,7 @@ from monarch_titan.control.timeouts import (
     EXIT_CODE_SECONDS,
     HEARTBEAT_SECONDS,
     PROBE_AFTER_SECONDS,
+    PROOF_SECONDS,
     SILENCE_SECONDS,
 )
 from monarch_titan.launch.probe import Probe
@@ -46,6 +51,10 @@ class ConnectionLost(Exception):
 
 class ConnectionClosed(ConnectionLost):
     """The other end has closed the connection, or its process has died."""
+
+
+class NotOurController(ConnectionError):
+    """The program at the controller's port has not proved that it knows the run's secret."""
 
 
 class AgentConnection:
@@ -128,9 +137,37 @@ class ControllerEndpoint:
             return None
 
     async def connect(self) -> AgentConnection:
-        """Connect to the controller. Raises OSError."""
+        """Connect to the controller, which must prove that it knows the token before we do. Raises OSError."""
         async with asyncio.timeout(CONNECT_SECONDS):
-            return AgentConnection(*await asyncio.open_connection(self.address, self.port))
+            connection = AgentConnection(*await asyncio.open_connection(self.address, self.port))
+        with contextlib.ExitStack() as unless_proved:
+            unless_proved.callback(connection.close)
+            connection.send(challenge=(ours := secrets.token_hex(16)))
+            with contextlib.suppress(ConnectionLost, ValueError, TypeError, KeyError):
+                async with asyncio.timeout(PROOF_SECONDS):
+                    answer = await connection.receive()
+                if hmac.compare_digest(answer["proof"], self._proof("controller", ours, answer["challenge"])):
+                    connection.send(proof=self._proof("agent", ours, answer["challenge"]))
+                    unless_proved.pop_all()
+                    return connection
+        raise NotOurController(f"{self.address} port {self.port} has not answered with a proof of the run's secret")
+
+    async def admit(self, connection: AgentConnection) -> dict[str, Any] | None:
+        """Return an agent's first message, or None if it does not know the token. Raises as ``receive`` does."""
+        async with asyncio.timeout(PROOF_SECONDS):
+            first = await connection.receive()
+            if "word" in first:
+                return first if hmac.compare_digest(first["word"], self.token) else None
+            theirs, ours = first["challenge"], secrets.token_hex(16)
+            connection.send(challenge=ours, proof=self._proof("controller", theirs, ours))
+            if not hmac.compare_digest((await connection.receive())["proof"], self._proof("agent", theirs, ours)):
+                return None
+        return await connection.receive()
+
+    def _proof(self, role: str, *challenges: str) -> str:
+        """Sign both challenges. With the port in it, a program at an earlier port cannot pass proofs on."""
+        text = json.dumps([role, self.address, self.port, *challenges])
+        return hmac.new(self.token.encode(), text.encode(), "sha256").hexdigest()
 
     def write(self, folder: Path) -> None:
         """Replace the file atomically."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hmac
 import os
 import secrets
 from collections.abc import Callable
@@ -91,6 +90,7 @@ class AgentLauncher:
             )
         except OSError:  # the port is taken; agents read the new one from hosts.json
             self._server = await asyncio.start_server(self._on_connect, self.address, 0)
+        self._port = self._server.sockets[0].getsockname()[1]
         self._write_endpoint()
         self.network.start_watching()
         return self
@@ -104,10 +104,12 @@ class AgentLauncher:
             task.cancel()
         ControllerEndpoint.remove(self._folder)
 
-    def _write_endpoint(self) -> None:
-        port = self._server.sockets[0].getsockname()[1]
+    def _endpoint(self) -> ControllerEndpoint:
         jobs = {job.name: job.number for job in self._jobs.values()}
-        ControllerEndpoint(address=self.address, port=port, token=self._token, jobs=jobs).write(self._folder)
+        return ControllerEndpoint(address=self.address, port=self._port, token=self._token, jobs=jobs)
+
+    def _write_endpoint(self) -> None:
+        self._endpoint().write(self._folder)
 
     # Calls from the controller ---------------------------------------------------------------------------------------
 
@@ -146,8 +148,7 @@ class AgentLauncher:
         self._connections.add(task)
         connection, resumed = AgentConnection(reader, writer), False
         try:
-            hello = await connection.receive()
-            if not hmac.compare_digest(str(hello["word"]), self._token):
+            if (hello := await self._endpoint().admit(connection)) is None:
                 return
             if "resume" in hello:
                 resumed = self._watch.resume(connection, hello["resume"], hello["received"])
@@ -155,7 +156,7 @@ class AgentLauncher:
                 previous.close()  # it ended during a cut; the agent tries again once its replica has failed
             else:
                 await self._serve_agent(connection, hello)
-        except (ConnectionLost, ValueError, KeyError, TypeError, asyncio.CancelledError):
+        except (ConnectionLost, ValueError, KeyError, TypeError, TimeoutError, asyncio.CancelledError):
             pass  # Python 3.11 would print a traceback for a cancelled handler
         finally:
             if not resumed:

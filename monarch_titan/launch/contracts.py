@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from monarch_titan.control.contracts import Allocation, Launcher, LaunchError
+from monarch_titan.control.contracts import Allocation, HostsLost, Launcher, LaunchError
 from monarch_titan.control.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ class CommandFailed(RuntimeError):
     """A scheduler's command failed. The message has its name and its last lines of error output."""
 
 
-class JobEnded(RuntimeError):
+class JobEnded(HostsLost, RuntimeError):
     """A job ended before its hosts connected. The message names the job and the reason; a new job may succeed."""
 
 

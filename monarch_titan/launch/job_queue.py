@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import logging
 import secrets
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -38,6 +39,8 @@ from monarch_titan.launch.contracts import (
     job_owner,
     poll_interval,
 )
+
+logger = logging.getLogger(__name__)
 
 AGENT = [sys.executable, "-m", "monarch_titan.actors.host_agent"]
 """Command of the host agent. All hosts have the same paths as the controller."""
@@ -138,9 +141,13 @@ class JobQueue:
     async def _take_idle_job(self) -> tuple[Job, list[Host]] | None:
         while (job := next((job for job in self._jobs.values() if not job.allocated), None)) is not None:
             job.allocated = True
-            with contextlib.suppress(LaunchError, JobEnded, TimeoutError):
+            try:
                 async with asyncio.timeout(RECONNECT_SECONDS if job.lost else None):
                     return await self._wait_for_hosts(job)
+            except (LaunchError, JobEnded) as ended:  # only the scheduler knows that a pod ran out of memory
+                self._log(HostsAwaited(job=job_owner(job.name), number=job.number, reason=str(ended)))
+            except TimeoutError:
+                continue
         return None
 
     async def _give_up(self, job: Job) -> None:
@@ -326,9 +333,11 @@ class JobQueue:
         with contextlib.suppress(Exception):  # agents without a controller exit by themselves
             try:
                 await self._scheduler.cancel(job.number)
-            except CommandFailed:
-                self._cancellations.add(retry := asyncio.create_task(self._retry_cancel(job)))
-                retry.add_done_callback(self._cancellations.discard)
+            except (CommandFailed, LaunchError) as error:
+                logger.warning("Job %s could not be cancelled: %s", job.number, error)
+                if isinstance(error, CommandFailed):
+                    self._cancellations.add(retry := asyncio.create_task(self._retry_cancel(job)))
+                    retry.add_done_callback(self._cancellations.discard)
 
     async def _retry_cancel(self, job: Job) -> None:
         for wait in itertools.islice(growing_waits(RETRY_SECONDS), CANCEL_RETRIES):

@@ -21,9 +21,11 @@ from monarch_titan.launch.contracts import MeshLauncher, Scheduler
 from monarch_titan.launch.job_queue import agent_command
 from monarch_titan.launch.kubernetes import Kubernetes, label
 from monarch_titan.launch.local import LocalLauncher, local_devices
+from monarch_titan.launch.monarch_job import MonarchJobs
 from monarch_titan.launch.skypilot import SkyPilot
 from monarch_titan.launch.slurm import Slurm
 from monarch_titan.launch.ssh import Ssh
+from monarch_titan.options.schedulers import BUILT_IN, PLUGINS
 from monarch_titan.options.sections import Monarch
 
 DEFAULT_ROUTE = ("192.0.2.1", "2001:db8::1")
@@ -41,6 +43,10 @@ def scheduler(monarch: Monarch, folder: Path) -> Scheduler:
         return Kubernetes(monarch.kubernetes, folder.name)
     if monarch.scheduler == "skypilot":
         return SkyPilot(monarch.skypilot, label(folder.name))
+    if monarch.scheduler == "monarch":
+        return MonarchJobs(monarch.job, folder)
+    if monarch.scheduler not in BUILT_IN:
+        return PLUGINS[monarch.scheduler].load()(monarch, folder)
     return Slurm(monarch.slurm, folder, 0 if monarch.require_gpus is False else monarch.procs_per_host)
 
 

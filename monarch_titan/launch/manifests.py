@@ -9,13 +9,10 @@ from typing import Any
 
 import yaml
 
-from monarch_titan.control.timeouts import DEAD_NODE_SECONDS
-from monarch_titan.launch.kubernetes import LABELS, RUN_LABEL, RUN_VARIABLE, label, pod_template
+from monarch_titan.launch.kubernetes import LABELS, RUN_LABEL, RUN_VARIABLE, label, pod_template, quantities
 from monarch_titan.options.schedulers import Kubernetes as Options
 
 CONFIG_FOLDER = "/config"
-
-DEAD_NODE_TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 
 RBAC = "rbac.authorization.k8s.io"
 
@@ -77,19 +74,15 @@ def _controller_job(options: Options, run: str, config_map: str) -> dict[str, An
     container |= {
         "name": "controller",
         "command": ["monarch-titan", "train", f"{CONFIG_FOLDER}/run.toml", *overrides],
-        "resources": {"requests": {"cpu": "2", "memory": "8Gi"}},  # no GPU
+        "resources": {kind: quantities(options.controller_resources) for kind in ("requests", "limits")},  # no GPU
     }
+    container.pop("args", None)
+    pod.pop("resourceClaims", None)
     container.setdefault("env", []).append({"name": RUN_VARIABLE, "value": run})
     container.setdefault("volumeMounts", []).append({"name": "config", "mountPath": CONFIG_FOLDER})
     pod.setdefault("volumes", []).append({"name": "config", "configMap": {"name": config_map}})
     pod |= {"restartPolicy": "Never", "serviceAccountName": run, "terminationGracePeriodSeconds": options.grace_seconds}
     # As process 1, the controller would ignore a SIGTERM that comes during its imports.
     pod.setdefault("shareProcessNamespace", not pod.get("hostPID"))
-    tolerated = {toleration.get("key") for toleration in pod.setdefault("tolerations", [])}
-    pod["tolerations"][:0] = [  # the first match counts
-        {"key": taint, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": DEAD_NODE_SECONDS}
-        for taint in DEAD_NODE_TAINTS
-        if taint not in tolerated
-    ]
     # With a podFailurePolicy, a pod is replaced only after it has ended, which a pod on a dead node never does.
     return {"backoffLimit": options.backoff_limit, "template": template}

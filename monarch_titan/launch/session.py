@@ -143,7 +143,7 @@ class AgentSession(Session):
 
     async def _resume(self, connection: AgentConnection) -> str | None:
         try:
-            connection.send(word=self._endpoint.token, resume=self._name, received=self.received)
+            connection.send(resume=self._name, received=self.received)
             if (delivered := (await connection.receive())["received"]) is None:
                 return DISMISSED
             self.continue_on(connection, delivered)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import shlex
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -12,10 +13,12 @@ import yaml
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.tasks import run_in_thread, start
-from monarch_titan.errors import one_line
+from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity, with_image_python
 from monarch_titan.launch.yaml_file import read_mapping
 from monarch_titan.options.schedulers import SkyPilot as Options
+
+COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class SkyPilot:
@@ -53,6 +56,11 @@ class SkyPilot:
             **(task.get("resources") or {}),
             **{key: value for key, value in overrides.items() if value},
         }
+        for key in ("any_of", "ordered"):  # SkyPilot lets an alternative win over the fields beside it
+            if resources.get(key):
+                resources[key] = [
+                    {name: value for name, value in each.items() if not overrides.get(name)} for each in resources[key]
+                ]
         if options.spot:
             resources["use_spot"] = True
         run = shlex.join(with_image_python(command))
@@ -65,7 +73,7 @@ class SkyPilot:
             if not launch.done():
                 return "SkyPilot is provisioning hosts"
             if (error := launch.exception()) is not None:
-                raise _launch_error(error)(f"SkyPilot's cluster {job}: {one_line(error)}")
+                raise _launch_error(error)(f"SkyPilot's cluster {job}: {COLOURS.sub('', one_line(error))}")
         # Without a refresh, SkyPilot lists hosts that the cloud has taken back.
         clusters = await _request(lambda: sky.status(cluster_names=[job], refresh=sky.StatusRefreshMode.FORCE))
         if not clusters or clusters[0]["status"] != sky.ClusterStatus.UP:
@@ -92,6 +100,18 @@ class SkyPilot:
 def user_task(options: Options) -> dict[str, Any]:
     """Return the task in the user's file; empty without one. Raises ConfigError."""
     return read_mapping(options.task, "monarch.skypilot.task", "a SkyPilot task")
+
+
+def check_task(options: Options) -> None:
+    """Let SkyPilot parse the task, which needs no server. Raises ConfigError."""
+    import sky
+
+    task = SkyPilot(options, "").task("check", 1, ["python"])
+    try:
+        sky.Task.from_yaml_config(task)
+    except ValueError as error:  # including its InvalidSkyPilotConfigError
+        reason = COLOURS.sub("", " ".join(str(error).split()))
+        raise ConfigError(f"monarch.skypilot must describe a valid task, got {options.task!r}: {reason}") from error
 
 
 def specifies(options: Options, *fields: str) -> bool:
@@ -124,4 +144,5 @@ def _launch_error(error: BaseException) -> type[Exception]:
         return NoCapacity if tried else LaunchError
     if isinstance(error, (errors.ApiServerConnectionError, errors.ServerTemporarilyUnavailableError)):
         return NoCapacity
-    return LaunchError if isinstance(error, (errors.NoCloudAccessError, errors.NotSupportedError)) else JobEnded
+    permanent = errors.NoCloudAccessError, errors.NotSupportedError, errors.VolumeNotFoundError, ValueError
+    return LaunchError if isinstance(error, permanent) else JobEnded

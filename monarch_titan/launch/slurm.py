@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 import shlex
@@ -14,11 +15,11 @@ from pathlib import Path
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, job_log, output_of, poll_interval
 from monarch_titan.options.schedulers import Slurm as Options
+from monarch_titan.options.variables import as_shell_variables, expand_variables
 
-PERMANENT_REASONS = {
-    *("AssocMaxNodePerJobLimit", "BadConstraints", "InvalidAccount", "InvalidQOS", "PartitionConfig"),
-    *("PartitionNodeLimit", "PartitionTimeLimit"),
-}
+PERMANENT_REASONS = re.compile(
+    r"BadConstraints|Invalid(Account|QOS)|Partition(Config|NodeLimit|TimeLimit)|(Assoc|QOS)Max\w+PerJob(Limit)?"
+)
 """Pending reasons that waiting does not resolve. sbatch accepts such jobs without a warning."""
 
 NO_SUCH_NODES = "Requested node configuration is not available"
@@ -69,7 +70,7 @@ class Slurm:
 
     def __init__(self, options: Options, folder: Path, gpus: int = 0) -> None:
         self._options, self._folder = options, folder
-        directives = re.findall(r"^#SBATCH(.*)", options.setup, re.MULTILINE)
+        directives = re.findall(r"^#SBATCH(.*)", expand_variables(options.setup, "monarch.slurm.setup"), re.MULTILINE)
         arguments = " ".join([f"--gres={options.gres}", *options.arguments, *directives])
         self._flags = " ".join(directives), " ".join(options.arguments)
         self.requests_gpus = GPU_ARGUMENT.search(arguments) is not None
@@ -84,8 +85,9 @@ class Slurm:
         if self._unconfirmed:  # such a job may use up the user's limit of submitted jobs
             await self._listing("")
         gpus, sbatch = self._gpus, self._sbatch(name, hosts, exclude)
+        setup = expand_variables(self._options.setup, "monarch.slurm.setup")
         try:
-            output = await _run(*sbatch, text=self._script(command), keep=USER_DEFAULTS)
+            output = await _run(*sbatch, text=self._script(command, setup), keep=USER_DEFAULTS)
         except CommandFailed as failure:
             message = str(failure)
             if gpus and not self.requests_gpus and await self._has_no_gpus(message):
@@ -133,10 +135,13 @@ class Slurm:
             *([f"--exclude={','.join([*own, *exclude])}"] if exclude else []),
         ]
 
-    def _script(self, command: Sequence[str]) -> str:
+    def _script(self, command: Sequence[str], setup: str) -> str:
         # A host that exits must not end the others. All ranks of a host are one SLURM task, so it is not pinned.
-        run = f"exec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none {shlex.join(command)}"
-        return "".join(f"{line}\n" for line in ("#!/bin/bash", self._options.setup, run) if line)
+        # After sbatch --export=NONE, srun would not pass on what the setup has exported.
+        options = self._options
+        srun = ["srun", "--kill-on-bad-exit=0", "--wait=0", "--cpu-bind=none", "--export=ALL", *options.srun_arguments]
+        run = shlex.join(["exec", *srun, *options.prefix, options.python or command[0], *command[1:]])
+        return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, run) if line)
 
     async def pending_reason(self, job: str) -> str:
         listing, number = await self._listing(job), job.partition(";")[0]
@@ -145,7 +150,7 @@ class Slurm:
         if number not in listing.jobs:  # SLURM forgets a job some minutes after its end
             raise JobEnded(f"SLURM has no job {job}")
         state, reason = listing.jobs[number]
-        if reason in PERMANENT_REASONS:
+        if PERMANENT_REASONS.fullmatch(reason):
             raise LaunchError(f"SLURM will never start job {job}: {reason}")
         if state in QUEUED:
             return "" if reason == "None" else reason
@@ -203,7 +208,9 @@ class Slurm:
             return []
 
     def dry_run(self, name: str, hosts: int, command: Sequence[str]) -> str:
-        return f"{shlex.join(self._sbatch(name, hosts))} <<'EOF'\n{self._script(command)}EOF"
+        script = self._script(command, as_shell_variables(self._options.setup))
+        end = next(word for count in itertools.count() if (word := "EOF" + "_" * count) not in script.splitlines())
+        return f"{shlex.join(self._sbatch(name, hosts))} <<'{end}'\n{script}{end}"
 
 
 async def _run(program: str, *arguments: str, cluster: str = "", text: str = "", keep: Sequence[str] = ()) -> str:

@@ -5,16 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import shlex
 import subprocess
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.timeouts import SSH_RECONNECT_SECONDS
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HOST_NAME, JobEnded, job_log
 from monarch_titan.options.schedulers import Ssh as Options
+
+SSH_ERROR = 255
+
+REFUSALS = re.compile("Host key verification failed|Permission denied \\(|Name or service not known")
+"""Errors of ssh that waiting does not resolve."""
+
+LAST_BYTES = 2000
 
 
 class Ssh:
@@ -32,6 +41,9 @@ class Ssh:
         taken = {name for job in (previous.jobs.values() if previous else ()) for name in job.split(",")}
         self._free = [name for name in options.names if name not in taken]
         self._running: dict[str, list[asyncio.subprocess.Process]] = {}
+        self._logs: dict[str, tuple[Path, int]] = {}
+        """Job -> its log, and the position at which its output begins."""
+        self._refused: set[str] = set()
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
         if not self._options.names:
@@ -42,6 +54,7 @@ class Ssh:
         taken, self._free = self._free[:hosts], self._free[hosts:]
         job = ",".join(taken)
         with (self._folder / job_log(name)).open("ab") as log:
+            self._logs[job] = Path(log.name), log.tell()
             self._running[job] = [
                 await asyncio.create_subprocess_exec(
                     *self._ssh(name, host, index, command),
@@ -67,11 +80,25 @@ class Ssh:
     async def pending_reason(self, job: str) -> str:
         if not job:
             return f"run on another host: monarch-titan join {shlex.quote(str(self._folder))}"
-        for process in self._running.get(job, ()):
-            if process.returncode is not None:
-                raise JobEnded(f"{job}: exit code {process.returncode}")
+        codes = dict(zip(job.split(","), (each.returncode for each in self._running.get(job, ())), strict=False))
+        if ended := {host: code for host, code in codes.items() if code is not None}:
+            said = self._last_line(job)
+            if REFUSALS.search(said):
+                self._refused |= {host for host, code in ended.items() if code == SSH_ERROR}
+                if self._refused >= set(self._options.names):
+                    raise LaunchError(f"ssh has refused every host of monarch.ssh.names, last {job}: {said}")
+            host, code = next(iter(ended.items()))
+            raise JobEnded(f"{host}: exit code {code}{f' ({said})' if said else ''}")
         if job not in self._running and time.monotonic() - self._started > SSH_RECONNECT_SECONDS:
             raise JobEnded(f"{job} did not reconnect")
+        return ""
+
+    def _last_line(self, job: str) -> str:
+        """Return the last line that ssh or a host has printed for a job."""
+        path, start = self._logs[job]
+        with contextlib.suppress(OSError), path.open("rb") as log:
+            log.seek(max(start, path.stat().st_size - LAST_BYTES))
+            return log.read().decode(errors="replace").strip().rpartition("\n")[2].strip()
         return ""
 
     async def seconds_left(self, job: str) -> float | None:

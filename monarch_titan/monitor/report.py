@@ -184,7 +184,8 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
             console.print(f"Saved at step {saved}. To continue:")
             console.print(Text(command, style="bold"), soft_wrap=True)
             if (run_dir / "hosts").is_dir():
-                console.print("If the controller ran in a job, put any such options in your file and resubmit the job.")
+                options = "put these options in your file and " if "=" in command else ""
+                console.print(f"If the controller ran in a job, {options}resubmit the job.")
             if not unfinished and (summary.started is None or summary.started.exportable):
                 console.print(Text(f"To export it: monarch-titan export {shlex.quote(str(run_dir))}"), soft_wrap=True)
     elif newest is not None and newest.cost:

@@ -32,6 +32,9 @@ class SourcedValue:
     text: str | None = None
     """Raw text from the command line, so that ``dump_folder=2024`` can be a name instead of a number."""
 
+    verbatim: bool = False
+    """Whether ``text`` comes from an environment variable, so that an option for text takes it as it is."""
+
     legacy_name: str = ""
     """The option's name in a legacy file, if it differs from the current one."""
 

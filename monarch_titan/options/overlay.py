@@ -88,6 +88,8 @@ def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
         return None
     if not expressible(hint):
         raise ConfigError(f"{given.where}: {option} is code and cannot be set here; it comes from torchtitan.config.")
+    if given.verbatim and [*_kinds(hint)[0]] == [str]:
+        return given.text
     match given.value:
         case dict():
             return _table(given, hint, current, option)

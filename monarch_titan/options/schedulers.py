@@ -2,10 +2,22 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal
 
 from monarch_titan.control.timeouts import SSH_CONNECT_SECONDS, SSH_KEEPALIVE_SECONDS
 from monarch_titan.released import OldNames
+
+BUILT_IN = ("local", "slurm", "ssh", "kubernetes", "skypilot", "monarch")
+
+PLUGINS = {each.name: each for each in importlib.metadata.entry_points(group="monarch_titan.schedulers")}
+"""The schedulers of other packages. A built-in name cannot be replaced."""
+
+if TYPE_CHECKING:
+    SchedulerName = str
+else:
+    SchedulerName = Literal[(*BUILT_IN, *PLUGINS)]
 
 
 @dataclass(kw_only=True, slots=True)
@@ -38,7 +50,17 @@ class Slurm:
     """Extra arguments for ``sbatch``, such as ``["--reservation=mine"]``."""
 
     setup: str = ""
-    """Shell commands to run at the start of each job, such as ``module load rocm``."""
+    """Shell commands to run at the start of each job, such as ``module load rocm``. ``${HOME}`` is left to the shell.
+    ``${oc.env:NAME}`` is the controller's variable, whose value is sent to SLURM but not written to ``config.toml``."""
+
+    srun_arguments: list[str] = field(default_factory=list)
+    """Extra arguments for the ``srun`` in each job, such as pyxis' ``["--container-image=ours.sqsh"]``."""
+
+    prefix: list[str] = field(default_factory=list)
+    """Command that starts Python on each host, such as ``["apptainer", "exec", "--rocm", "ours.sif"]``."""
+
+    python: str = ""
+    """Python of the hosts, such as ``python`` in a container. Default: the path of the controller's."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -73,8 +95,11 @@ class Kubernetes(metaclass=OldNames):
     image: str = ""
     """Container image with this package installed."""
 
-    resources: dict[str, str] = field(default_factory=dict)
+    resources: dict[str, str | int | float] = field(default_factory=dict)
     """Resource limits per pod, such as ``{"amd.com/gpu" = "8", cpu = "96", memory = "1500Gi"}``."""
+
+    controller_resources: dict[str, str | int | float] = field(default_factory=lambda: {"cpu": "2", "memory": "8Gi"})
+    """Resource limits of the controller's pod."""
 
     kueue_queue: str = ""
     """Kueue queue to submit to. Kueue then decides when a replica gets its pods."""
@@ -117,6 +142,18 @@ class SkyPilot:
 
     task: str = ""
     """YAML file with a task for other settings, such as ``setup``, ``volumes`` and ``file_mounts``."""
+
+
+@dataclass(kw_only=True, slots=True)
+class Job:
+    """The job of Monarch that each replica and spare gets with ``monarch.scheduler = "monarch"``."""
+
+    factory: str = ""
+    """Import path of a function ``make(name, hosts)``, which returns a ``monarch.job.JobTrait`` with one mesh of that
+    name and that many hosts."""
+
+    python: str = ""
+    """Python of the hosts, such as ``python`` in a container. Default: the path of the controller's."""
 
 
 @dataclass(kw_only=True, slots=True)

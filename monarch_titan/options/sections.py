@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 from monarch_titan.control.faults import Faults
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.options.schedulers import Kubernetes, SkyPilot, Slurm, Ssh, Tls
+from monarch_titan.options.schedulers import Job, Kubernetes, SchedulerName, SkyPilot, Slurm, Ssh, Tls
 from monarch_titan.released import OldNames
 
 DAY = 86_400
@@ -246,9 +246,9 @@ class Monarch(metaclass=OldNames):
     description: str = ""
     """One-sentence description of the run, stored in ``config.toml``."""
 
-    scheduler: Literal["local", "slurm", "ssh", "kubernetes", "skypilot"] = "local"
-    """Source of hosts: ``local`` (this host), ``slurm``, ``kubernetes``, ``skypilot``, or ``ssh`` for hosts without a
-    scheduler."""
+    scheduler: SchedulerName = "local"
+    """Source of hosts: ``local`` (this host), ``slurm``, ``kubernetes``, ``skypilot``, ``ssh`` for hosts without a
+    scheduler, ``monarch`` for any job of Monarch, or a scheduler of another package."""
 
     controller_address: str | None = None
     """Address at which the hosts of a cluster reach the controller. Default: its address on the route to the SLURM
@@ -340,6 +340,7 @@ class Monarch(metaclass=OldNames):
     kubernetes: Kubernetes = field(default_factory=Kubernetes)
     skypilot: SkyPilot = field(default_factory=SkyPilot)
     ssh: Ssh = field(default_factory=Ssh)
+    job: Job = field(default_factory=Job)
     tls: Tls = field(default_factory=Tls)
     lighthouse: Lighthouse = field(default_factory=Lighthouse)
     recovery: RecoveryPolicy = field(default_factory=RecoveryPolicy)

@@ -10,19 +10,17 @@ from pathlib import Path
 from monarch_titan.control.events import OuterStep, Resumed, Step
 from tests.integration.harness import TrainingRun, kill
 from tests.integration.network import SWITCH, address, ip, network
+from tests.integration.openssh import over_ssh
 
 HOSTS = CONTROLLER = 3
 """Number of hosts, and the number of the controller's namespace."""
-
-# Stands in for ssh: $0 is the host's name and $1 the command.
-SSH = """['sh','-c','exec nsenter --net=/run/netns/$0 unshare -u sh -c "hostname $0 && $1"']"""
 
 
 @contextlib.contextmanager
 def endless_run(folder: Path, *options: str) -> Generator[TrainingRun]:
     """Yield a run without periodic checkpoints, once all its replicas train."""
     with network(HOSTS + 1) as names:
-        hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names={names[:HOSTS]}", f"monarch.ssh.ssh={SSH}")
+        hosts = over_ssh(names[:HOSTS])
         fixed = ("training.steps=100000", "checkpoint.interval=100000", "monarch.host_check=none")
         controller = f"monarch.controller_address={address(CONTROLLER)}"
         with TrainingRun(folder, *hosts, *fixed, controller, *options, namespace=names[CONTROLLER]) as run:

@@ -84,9 +84,12 @@ class Cluster:
         """Variables that SLURM's commands need."""
         self.constrains_devices = False
 
+    def on_login_node(self, *command: str) -> list[str]:
+        return _inside(SWITCH, CONTROLLER, self.folder / "hosts", command)
+
     def ask(self, *command: str) -> str:
         """What one of SLURM's commands prints."""
-        inside = _inside(SWITCH, CONTROLLER, self.folder / "hosts", command)
+        inside = self.on_login_node(*command)
         environment = {**os.environ, **self.environment}
         return subprocess.run(inside, env=environment, check=True, capture_output=True, text=True, timeout=180).stdout
 

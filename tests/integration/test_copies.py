@@ -20,7 +20,7 @@ from monarch_titan.control.events import (
 )
 from tests.integration.harness import PEER_WAITS, TrainingRun, kill
 from tests.integration.network import PREFIX, SWITCH, network
-from tests.integration.test_hosts import SSH
+from tests.integration.openssh import over_ssh
 
 pytestmark = pytest.mark.integration
 
@@ -93,7 +93,7 @@ def test_state_that_keeps_failing_is_replaced_by_the_checkpoint(tmp_path: Path) 
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces")
 def test_new_hosts_continue_from_the_copies_on_the_surviving_host(tmp_path: Path) -> None:
     names = [f"{PREFIX}{number}" for number in range(4)]
-    hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}")
+    hosts = over_ssh(names)
     copies = ("monarch.hosts_per_replica=2", "monarch.recovery.copies=1", "monarch.recovery.copy_interval=4")
     options = (*ALONE, "training.steps=100000", "dataloader.batch_seconds=0.2")
     with network(4), TrainingRun(tmp_path, *hosts, *copies, *options, namespace=SWITCH) as run:

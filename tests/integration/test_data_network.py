@@ -18,9 +18,9 @@ from monarch_titan.actors.stacks import HEADING
 from monarch_titan.control.events import HostsLeftOut, HostsLent, OuterStep, ReplicaFailed
 from monarch_titan.launch.data_network import DataNetwork
 from monarch_titan.launch.probe import Probe
-from tests.integration.away import SSH
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import INTERFACE, SWITCH, address, ip, network
+from tests.integration.openssh import over_ssh
 from tests.integration.probe_hosts import (
     FAST,
     FAST_SUBNET,
@@ -46,7 +46,7 @@ def names() -> Iterator[list[str]]:
 
 
 def on_hosts(names: list[str]) -> tuple[str, ...]:
-    return "monarch.scheduler=ssh", f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}", "checkpoint.enable=false"
+    return *over_ssh(names), "checkpoint.enable=false"
 
 
 def test_choice_follows_the_hosts_that_join(names: list[str]) -> None:

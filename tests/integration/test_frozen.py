@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import LighthouseFailed, OuterStep, ReplicaFailed
-from tests.integration.away import SSH
 from tests.integration.harness import TrainingRun
 from tests.integration.network import SWITCH, network
+from tests.integration.openssh import over_ssh
 from tests.integration.warm import FROZEN_SECONDS
 
 pytestmark = pytest.mark.integration
@@ -40,7 +40,7 @@ def test_frozen_lighthouse_and_replica_actor_are_restarted(tmp_path: Path, where
         options, namespace = [*OPTIONS, f"monarch.fork_server={str(where != 'spawned').lower()}"], ""
         if where == "cluster":
             names, namespace = stack.enter_context(network(2)), SWITCH
-            options += ["monarch.scheduler=ssh", f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}"]
+            options += over_ssh(names)
         run = stack.enter_context(TrainingRun(tmp_path, *options, namespace=namespace, environment=ENVIRONMENT))
         wait_for_both(run)
         os.kill(run.lighthouse_pid(), signal.SIGSTOP)

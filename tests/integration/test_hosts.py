@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.checkpoints import saved_step
-from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted
+from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted, RunFinished
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from monarch_titan.launch.job_queue import agent_command
-from tests.integration.away import SSH
 from tests.integration.harness import PEER_WAITS, TrainingRun, kill
 from tests.integration.network import INTERFACE, PREFIX, SWITCH, address, ip, network
+from tests.integration.openssh import over_ssh
 from tests.integration.warm import ROOT, warmed
 
 pytestmark = [
@@ -38,7 +38,7 @@ TWO = (
 
 def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> None:
     names = [f"{PREFIX}{number}" for number in range(2)]
-    hosts = (f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}")
+    hosts = over_ssh(names)
     with network(2), TrainingRun(tmp_path, *TWO, *hosts, "dataloader.batch_seconds=0.1", namespace=SWITCH) as run:
         run.wait_for_step(1, 6)
         lent = next(event.hosts for event in run.events(HostsLent) if event.job == "replica1")
@@ -52,7 +52,7 @@ def test_machine_whose_host_program_is_gone_is_reached_again(tmp_path: Path) -> 
 
 
 def test_trainers_save_and_stop_when_the_controller_dies(tmp_path: Path) -> None:
-    hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names=['{PREFIX}0']", f"monarch.ssh.ssh={SSH}")
+    hosts = over_ssh([f"{PREFIX}0"])
     options = (*hosts, "monarch.num_replicas=1", "training.steps=100000", "dataloader.batch_seconds=0.3")
     with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
         run.wait_for_step(0, 2)
@@ -72,7 +72,7 @@ def test_replica_heals_on_a_network_with_only_ipv6(tmp_path: Path) -> None:
         for number, (name, interface) in enumerate([(SWITCH, "bridge0"), *((name, INTERFACE) for name in names)]):
             ip("-n", name, "-4", "addr", "flush", "dev", interface)
             ip("-n", name, "addr", "add", f"fd99::{number + 1}/64", "dev", interface, "nodad")
-        hosts = (f"monarch.ssh.names={names}", f"monarch.ssh.ssh={SSH}")
+        hosts = over_ssh(names)
         fault = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']"
         with TrainingRun(tmp_path, *TWO, *hosts, fault, "dataloader.batch_seconds=0.1", namespace=SWITCH) as run:
             run.assert_ended_well(survivors=(0,))
@@ -102,7 +102,7 @@ def test_joining_host_without_required_gpus_is_refused(tmp_path: Path) -> None:
 
 
 def test_agent_reports_the_exit_code_of_a_rank_without_preloading(tmp_path: Path) -> None:
-    hosts = ("monarch.scheduler=ssh", f"monarch.ssh.names=['{PREFIX}0']", f"monarch.ssh.ssh={SSH}")
+    hosts = over_ssh([f"{PREFIX}0"])
     options = (*hosts, "monarch.num_replicas=1", "training.steps=100000", "monarch.fork_server=false")
     with network(1), TrainingRun(tmp_path, *options, namespace=SWITCH) as run:
         run.wait_for_step(0, 1)
@@ -155,3 +155,12 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
 def _is_host_program(pid: int, job: str) -> bool:
     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     return b"monarch_titan.actors.host_agent" in words and any(word.startswith(job.encode()) for word in words)
+
+
+def test_unknown_host_key_ends_the_run_with_the_message_of_ssh(tmp_path: Path) -> None:
+    with network(3) as names:
+        hosts = over_ssh(names, "-o", "UserKnownHostsFile=/dev/null")
+        with TrainingRun(tmp_path, *TWO, *hosts, namespace=SWITCH) as run:
+            assert run.finish(120) == 1
+    assert run.events(RunFinished)[0].seconds < 20
+    assert run.terminal().strip().endswith("Host key verification failed.") and "JobEnded" not in run.terminal()

@@ -1,70 +1,186 @@
-"""Replicas in Jobs of Kubernetes, as far as an API server in memory and pods on this machine go."""
+"""Runs on a real Kubernetes, at the restricted Pod Security level and with the Role that ``manifests`` prints."""
 
 from __future__ import annotations
 
-import contextlib
+import json
+import re
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import pytest
-import yaml
 
 from monarch_titan.cli import main
-from monarch_titan.control.events import HostsAwaited, ReplicaFailed, ReplicaStarted
-from monarch_titan.control.requests import lock_folder
-from tests.integration.harness import PEER_WAITS, SMALL, TrainingRun
-from tests.integration.kubernetes import INVALID, MISSING, NAMESPACE, kubernetes
+from monarch_titan.control.events import (
+    HostsAwaited,
+    HostsLent,
+    ReplicaFailed,
+    ReplicaState,
+    Resumed,
+    RunFinished,
+    Step,
+)
+from tests.integration.harness import SMALL, TrainingRun
+from tests.integration.kubernetes import IMAGE, ROOT, kubernetes, obstacle
+from tests.integration.network import SWITCH
+from tests.integration.slurm import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipif(bool(obstacle()), reason=obstacle())]
 
-OPTIONS = (
-    *("monarch.scheduler=kubernetes", "monarch.num_replicas=2", "fault_tolerance.sync_steps=5"),
-    *(f"monarch.kubernetes.namespace={NAMESPACE}", "monarch.controller_address=127.0.0.1"),
+(RESTRICTED,) = (
+    block
+    for block in re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8"), re.S)
+    if "runAsNonRoot" in block
 )
 
+WAIT = """
+import asyncio, json, sys
+from monarch_titan.launch.kubernetes import Kubernetes, Options
 
-def reaches(config: Path) -> dict[str, str]:
-    return {"KUBECONFIG": str(config), "no_proxy": "127.0.0.1"}
+async def reason(options, command, expected):
+    scheduler, job, said = Kubernetes(Options(**options), "run"), None, ""
+    try:
+        job = await scheduler.submit("replica0-1", 1, command)
+        for _ in range(300):
+            if expected in (said := "waits: " + await scheduler.pending_reason(job)):
+                break
+            await asyncio.sleep(0.2)
+    except Exception as error:
+        said = f"{type(error).__name__}: {error}"
+    if job:
+        await scheduler.cancel(job)
+    return said
 
-
-def test_replicas_train_in_pods_and_heal_when_one_is_evicted(tmp_path: Path) -> None:
-    with kubernetes(tmp_path) as (nodes, config):
-        options = (*OPTIONS, "monarch.kubernetes.image=ours", "dataloader.batch_seconds=0.1")
-        options += (PEER_WAITS, "training.steps=80")  # the pod trains on for some seconds after its SIGTERM
-        with TrainingRun(tmp_path, *options, environment=reaches(config)) as run:
-            run.wait_for_step(1, 6)
-            victim = next(name for name in nodes.running if "replica1" in name)
-            nodes.running[victim][0].terminate()
-            run.wait_for(ReplicaStarted, lambda event: event.attempt == 1)
-            run.assert_ended_well(survivors=(0,))
-        nodes.wait_until_idle()
-    (failed,) = run.events(ReplicaFailed)
-    assert failed.replica == 1 and "the job was stopped" in failed.cause
-
-
-def test_invalid_image_name_is_one_line(tmp_path: Path) -> None:
-    with kubernetes(tmp_path) as (_, config):
-        options = (*OPTIONS, f"monarch.kubernetes.image={INVALID}")
-        with TrainingRun(tmp_path, *options, environment=reaches(config)) as run:
-            assert run.finish(60) == 1
-    said = run.terminal().strip().splitlines()[-1]
-    assert f'cannot start: InvalidImageName: cannot pull "{INVALID}"' in said
+print(asyncio.run(reason(*json.loads(sys.argv[1]))))
+"""
 
 
-def test_controller_job_waits_for_the_lock_and_completes_after_stop(tmp_path: Path, capsys) -> None:
-    folder, file = tmp_path / "run", tmp_path / "run.toml"
-    folder.mkdir()
-    assert main(["manifests", str(SMALL), *OPTIONS, f"monarch.kubernetes.image={MISSING}"]) == 0
-    manifests = {manifest["kind"]: manifest for manifest in yaml.safe_load_all(capsys.readouterr().out)}
-    file.write_text(manifests["ConfigMap"]["data"]["run.toml"])
-    (container,) = manifests["Job"]["spec"]["template"]["spec"]["containers"]
-    environment = {variable["name"]: variable["value"] for variable in container["env"]}
-    with kubernetes(tmp_path) as (nodes, config), contextlib.ExitStack() as predecessor:
-        predecessor.enter_context(lock_folder(folder))
-        with TrainingRun(tmp_path, config=file, environment=environment | reaches(config)) as run:
-            run.wait_until(lambda: "for another controller to release" in run.terminal())
-            assert not run.events()
-            predecessor.close()
-            run.wait_until(lambda: sum("ImagePullBackOff" in event.reason for event in run.events(HostsAwaited)) >= 2)
-            assert main(["stop", str(folder)]) == 0
-            assert run.finish(120) == 0, run.terminal()
-        nodes.wait_until_idle()
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with kubernetes(tmp_path_factory.mktemp("kubernetes"), 4) as started:
+        yield started
+
+
+@pytest.fixture
+def namespace(cluster, tmp_path):
+    cluster.add_namespace(name := re.sub(r"[^a-z0-9]", "-", tmp_path.name.lower()), tmp_path / "volume")
+    (tmp_path / "pod.yaml").write_text(RESTRICTED)
+    return name
+
+
+SECRET = "  volumes: [{name: key, secret: {secretName: absent}}]\n"
+CASES = {
+    "module": (
+        {},
+        "",
+        ["python", "-m", "absent"],
+        "LaunchError: .* on node.: host has ended: Error, .*No module named",
+    ),
+    "memory": ({"resources": {"memory": "30Mi"}}, "", ["python", "-c", "b'1' * 10**9"], "LaunchError: .*OOMKilled"),
+    "image": ({"image": "Invalid"}, "", ["python"], "LaunchError: .*cannot start: InvalidImageName"),
+    "volume": ({}, SECRET, ["python"], 'waits: MountVolume.SetUp failed for volume "key" : secret "absent" not found'),
+    "typo": ({}, "  nodeselector: {a: b}\n", ["python"], "LaunchError: .*nodeselector"),
+    "namespace": ({"namespace": "nosuch"}, "", ["python"], 'LaunchError: Kubernetes: namespaces "nosuch" not found'),
+    "security": ({"template": ""}, "", ["python"], "waits: Error creating: a pod is forbidden: violates PodSecurity"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_job_that_cannot_start_gives_the_reason_of_kubernetes(cluster, namespace, tmp_path, case):
+    changes, more, command, expected = CASES[case]
+    mount = "    volumeMounts: [{name: key, mountPath: /key}]\n".replace("    ", "      ", 1) if more == SECRET else ""
+    (template := tmp_path / "pod.yaml").write_text(RESTRICTED + mount + more)
+    options = {"namespace": namespace, "image": IMAGE, "template": str(template)} | changes
+    program = [sys.executable, "-c", WAIT, json.dumps([options, command, expected])]
+    environment = cluster.environment | {"PYTHONPATH": str(ROOT)}
+    said = subprocess.check_output(["nsenter", f"--net=/run/netns/{SWITCH}", *program], env=environment, timeout=180)
+    assert re.match(expected, said.decode()), said
+    assert cluster.items("jobs", namespace) == []
+
+
+class PodRun(TrainingRun):
+    """A run whose controller is a pod, after the commands of docs/kubernetes.md."""
+
+    def __init__(self, cluster, namespace: str, folder: Path, capsys, *options: str) -> None:
+        super().__init__(folder / "volume")
+        self.cluster, self.name = cluster, namespace
+        settings = {"namespace": namespace, "image": IMAGE, "pvc": "runs", "storage": "2Ti"}
+        settings |= {"template": folder / "pod.yaml", "controller_resources": "{cpu:1,memory:4Gi}"}
+        arguments = ["manifests", str(SMALL), "dump_folder=/runs/run", "monarch.num_replicas=2", *options]
+        arguments += [f"monarch.kubernetes.{name}={value}" for name, value in settings.items()]
+        for flags in (["--storage"], []):
+            assert (
+                main([*arguments, "dataloader.record=/runs", "dataloader.events=/runs/run/events.jsonl", *flags]) == 0
+            )
+            self.manifests = capsys.readouterr().out
+            self.applied = cluster.kubectl("apply", "-f", "-", text=self.manifests)
+
+    def until(self, kind, when=lambda _: True, seconds: float = 300):
+        deadline = time.monotonic() + seconds
+        while not (found := [event for event in self.events(kind) if when(event)]):
+            assert time.monotonic() < deadline, self.cluster.kubectl(
+                "logs", "-n", self.name, "-l", "job-name", "--tail=30"
+            )
+            time.sleep(0.5)
+        return found[0]
+
+    def replica_jobs(self) -> list[str]:
+        return [name for job in self.cluster.items("jobs", self.name) if "replica" in (name := job["metadata"]["name"])]
+
+
+def test_deleted_run_leaves_no_job_and_a_quota_on_limits_is_shown(cluster, namespace, tmp_path, capsys):
+    cluster.kubectl("create", "quota", "all", "-n", namespace, "--hard=limits.cpu=4,limits.memory=8Gi")
+    run = PodRun(cluster, namespace, tmp_path, capsys, "monarch.kubernetes.resources={cpu:96,memory:1500Gi}")
+    run.until(HostsAwaited, lambda event: "a pod is forbidden: exceeded quota: all" in event.reason)
+    wait_until(lambda: len(run.replica_jobs()) == 2, tmp_path)
+    cluster.kubectl("delete", "-f", "-", text=run.manifests)
+    wait_until(lambda: not cluster.items("jobs", namespace), tmp_path)
+
+
+def test_pods_that_run_out_of_memory_end_the_run_with_that_reason(cluster, namespace, tmp_path, capsys):
+    options = "monarch.kubernetes.resources={cpu:1,memory:200Mi}", "monarch.kubernetes.backoff_limit=0"
+    run = PodRun(cluster, namespace, tmp_path, capsys, *options)
+    end = run.until(RunFinished, seconds=150)
+    assert end.status == "failed" and "OOMKilled" in end.reason and end.seconds < 120, end
+    wait_until(lambda: "OOMKilled" in (run.folder / "hosts/replica0.log").read_text(encoding="utf-8"), tmp_path)
+    assert run.replica_jobs() == []
+
+
+@pytest.mark.timeout(900)
+def test_run_goes_on_when_the_node_of_a_replica_dies_and_then_that_of_the_controller(
+    cluster, namespace, tmp_path, capsys
+):
+    """It is the last test, because the nodes stay dead."""
+    options = "training.steps=100000", "dataloader.batch_seconds=0.5", "fault_tolerance.sync_steps=4"
+    run = PodRun(cluster, namespace, tmp_path, capsys, *options, "monarch.kubernetes.resources={cpu:1,memory:6Gi}")
+    page = (ROOT / "docs/kubernetes.md").read_text(encoding="utf-8")
+    (created,) = re.findall(r"^job.batch/\S+", run.applied, re.M)
+    cluster.kubectl("-n", namespace, *re.search(r"train (wait .*) job/JOB +#", page)[1].split(), created)
+    cluster.kubectl("-n", namespace, "logs", created)
+    for replica in range(2):
+        run.until(Step, lambda event, replica=replica: event.replica == replica and event.step > 4)
+    (controller,) = (pod for pod in cluster.items("pods", namespace) if "replica" not in pod["metadata"]["name"])
+    nodes = {event.job: event.hosts[0] for event in run.events(HostsLent)}
+    job, node = next(pair for pair in nodes.items() if pair[1] != controller["spec"]["nodeName"])
+    cluster.crash(node)
+    died = time.time()
+    again = run.until(HostsLent, lambda event: event.job == job and event.time > died)
+    run.until(Step, lambda event: f"replica{event.replica}" == job and event.time > again.time)
+    assert again.hosts != [node] and [f"replica{event.replica}" for event in run.events(ReplicaFailed)] == [job]
+    run.until(ReplicaState, lambda event: f"replica{event.replica}" == job and event.time > again.time)
+    run.assert_healed_like_peers()
+    cluster.crash(controller["spec"]["nodeName"])
+    died, owner = time.time(), f"job/{controller['metadata']['labels']['job-name']}"
+    resumed = run.until(Resumed)
+    run.until(Step, lambda event: event.time > resumed.time and event.step > resumed.step > 4)
+    assert resumed.time - died < 240, "Kubernetes itself takes 80 s to give up a node"
+    (successor,) = (
+        pod["metadata"]["name"]
+        for pod in cluster.items("pods", namespace)
+        if "replica" not in pod["metadata"]["name"] and pod["metadata"]["name"] != controller["metadata"]["name"]
+    )
+    cluster.kubectl("exec", "-n", namespace, successor, "--", "monarch-titan", "stop", "/runs/run")
+    cluster.kubectl("wait", "-n", namespace, "--for=condition=SuccessCriteriaMet", "--timeout=170s", owner)
+    assert run.events(RunFinished)[-1].status == "interrupted"
+    assert run.replica_jobs() == []

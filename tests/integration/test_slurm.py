@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import shlex
+import shutil
 import signal
 import sys
 import time
@@ -31,7 +32,7 @@ from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.slurm import Slurm
 from monarch_titan.options import schedulers
 from tests.integration.harness import SMALL, TrainingRun
-from tests.integration.network import SWITCH, ip
+from tests.integration.network import SWITCH, address, ip
 from tests.integration.sigterm import ENDLESS, assert_read_once, saved_steps
 from tests.integration.slurm import MISSING, Cluster, slurm, wait_until
 from tests.integration.warm import ROOT, warmed
@@ -43,6 +44,11 @@ pytestmark = [
 ]
 
 SLOW = "dataloader.batch_seconds=0.05"
+IMAGE_PYTHON = """\
+#!/bin/sh
+echo $SEEN $FROM_SRUN ${{APPTAINER_CONTAINER##*/}} > {folder}/seen
+exec {python} "$@"
+"""
 PATIENT = "monarch.recovery.hang_timeout_seconds=180"
 
 
@@ -64,8 +70,13 @@ def cluster(started_cluster: Cluster) -> Generator[Cluster]:
 def run_on(cluster: Cluster, tmp_path: Path) -> Callable[..., TrainingRun]:
     """Starts a run on the cluster's controller, as on a login node."""
 
-    def run_on(*options: str, warm: bool = True) -> TrainingRun:
+    def run_on(*options: str, warm: bool = True, names: bool = False) -> TrainingRun:
+        """With ``names``, the controller has the login node's name, and knows those of the nodes."""
         options = ("monarch.scheduler=slurm", "fault_tolerance.sync_steps=5", PATIENT, *options)
+        if names:
+            train = [sys.executable, "-m", "monarch_titan", "train", str(SMALL), f"dump_folder={tmp_path}/run"]
+            command = cluster.on_login_node(*train, *options)
+            return TrainingRun(tmp_path, command=command, warm=False, environment=cluster.environment)
         return TrainingRun(tmp_path, *options, warm=warm, namespace=SWITCH, environment=cluster.environment)
 
     return run_on
@@ -296,3 +307,42 @@ def test_submission_that_timed_out_leaves_no_second_job(cluster, scheduler, tmp_
     wait_until(cluster.jobs, cluster.folder)
     job = asyncio.run(scheduler.submit("replica0-b", 1, ["sleep", "600"]))
     wait_until(lambda: cluster.jobs() == [job], cluster.folder)
+
+
+def test_slurm_job_of_monarch_heals_after_a_kill_and_after_scancel(cluster: Cluster, run_on) -> None:
+    options = ("monarch.scheduler=monarch", "monarch.job.factory=tests.integration.monarch_jobs.slurm", SLOW)
+    options += ("monarch.num_replicas=2", "monarch.min_replicas=2", f"monarch.controller_address={address()}")
+    options += ("training.steps=120",)  # the host trains on for some seconds after its SIGTERM
+    with run_on(*options, "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']", names=True) as run:
+        run.wait_for_step(1, 16)
+        name = [event.number for event in run.events(HostsLent) if event.job == "replica1"][-1]
+        jobs = cluster.ask("squeue", "--noheader", "--format=%i %j").splitlines()
+        cluster.ask("scancel", next(line.split()[0] for line in jobs if name in line))
+        run.wait_for(ReplicaStarted, lambda event: event.attempt == 2)
+        run.assert_ended_well(survivors=(0,))
+    assert len({event.number for event in run.events(HostsLent)}) == 3
+    cluster.wait_until_idle()
+
+
+@pytest.mark.skipif(shutil.which("apptainer") is None, reason="needs apptainer")
+def test_hosts_run_in_a_container_and_the_secret_of_the_setup_is_not_stored(run_on, tmp_path, monkeypatch) -> None:
+    """Only the image has the hosts' Python. The rest of it is mounted from this machine."""
+    for folder in ("etc", "tmp", "var/tmp", "opt"):
+        ((image := tmp_path / "image") / folder).mkdir(parents=True)
+    for link in ("bin", "lib", "lib64"):
+        (image / link).symlink_to(f"usr/{link}")
+    (python := image / "opt/python").write_text(IMAGE_PYTHON.format(python=sys.executable, folder=tmp_path))
+    python.chmod(0o755)
+    binds = [f"--bind={folder}" for folder in ("/usr", "/etc/passwd", sys.base_prefix, sys.prefix, ROOT, tmp_path)]
+    prefix = [shutil.which("apptainer"), "exec", "--no-privs", *binds, str(image)]
+    options = (f"monarch.slurm.prefix={prefix}", "monarch.slurm.python=/opt/python")
+    options += (
+        "monarch.slurm.srun_arguments=['--export=ALL,FROM_SRUN=1']",
+        "monarch.slurm.arguments=['--export=NONE']",
+    )
+    exports = f"export PYTHONPATH={ROOT} OMP_NUM_THREADS=1 SEEN=${{oc.env:TOKEN}}:${{SLURM_JOB_ID}}"
+    monkeypatch.setenv("TOKEN", "hf_secret")
+    with run_on(*options, f"monarch.slurm.setup='{exports}'", "monarch.num_replicas=1", "training.steps=5") as run:
+        assert run.finish() == 0, run.terminal()
+    assert (tmp_path / "seen").read_text().split() == [f"hf_secret:{run.events(HostsLent)[0].number}", "1", "image"]
+    assert not [path for path in run.folder.rglob("*") if path.is_file() and b"hf_secret" in path.read_bytes()]

@@ -167,10 +167,9 @@ def test_exhausted_quota_is_temporary_unlike_a_missing_permission(options, reaso
 
 
 def test_failing_image_pull_is_permanent_only_after_a_while(options, monkeypatch):
-    container = Mock(state=Mock(waiting=Mock(reason="ImagePullBackOff", message="rate limit")))
-    scheduler = scheduler_with(
-        options, [Mock(status=Mock(init_container_statuses=None, container_statuses=[container]))]
-    )
+    container = Mock(state=Mock(terminated=None, waiting=Mock(reason="ImagePullBackOff", message="rate limit")))
+    status = Mock(conditions=None, init_container_statuses=None, container_statuses=[container])
+    scheduler = scheduler_with(options, [Mock(status=status, metadata=Mock(deletion_timestamp=None))])
     assert asyncio.run(scheduler.pending_reason("job")).endswith("ImagePullBackOff: rate limit")
     monkeypatch.setattr("monarch_titan.launch.kubernetes.CONTAINER_RETRY_SECONDS", 1e-9)
     with pytest.raises(LaunchError, match="rate limit"):
@@ -187,3 +186,43 @@ def test_pods_without_cpu_and_memory_get_a_note(options):
 @pytest.mark.parametrize(("text", "name"), [("Llama 3_8B", "llama-3-8b"), ("--", "run"), ("a" * 60, "a" * 40)])
 def test_names_are_those_of_objects(text, name):
     assert label(text) == name
+
+
+SETTINGS = (
+    "{tolerations: , resourceClaims: [{name: g, resourceClaimName: g}], containers: [{args: [x], env: , image: a}]}"
+)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"metadata:\nspec: {SETTINGS}",
+        f"{{apiVersion: v1, kind: Pod, metadata: {{name: mine}}, spec: {SETTINGS}}}",
+        f"{{apiVersion: v1, kind: PodTemplate, metadata: {{name: mine}}, template: {{spec: {SETTINGS}}}}}",
+    ],
+)
+def test_template_may_be_a_whole_pod_and_the_controller_takes_no_claims(options, text):
+    Path(options.template).write_text(text, encoding="utf-8")
+    options.image, options.resources = "", {"nvidia.com/gpu": 8}
+    replica, controller = Kubernetes(options, "run").manifest("replica0", 1, ["python"]), rendered(options)["Job"]
+    for job in (replica, controller):
+        kubernetes_validate.validate(job, VERSION, strict=True)
+        (container,) = job["spec"]["template"]["spec"]["containers"]
+        assert container["image"] == "a" and "args" not in container
+        assert ("resourceClaims" in job["spec"]["template"]["spec"]) == (job is replica)
+        assert ("nvidia.com/gpu" in container["resources"]["limits"]) == (job is replica)
+
+
+@pytest.mark.parametrize("text", ["kind: Job", "containers: []", "spec: 3", "spec: {containers: [a]}"])
+def test_template_of_another_kind_is_one_line(manifests, options, text):
+    Path(options.template).write_text(text, encoding="utf-8")
+    code, error = manifests()
+    assert code == 2 and "monarch.kubernetes.template must be a pod template" in error
+
+
+@pytest.mark.parametrize(
+    ("option", "rule"), [("dump_folder=outputs", "be below /runs"), ("monarch.kubernetes.pvc=''", "be on a volume")]
+)
+def test_folder_outside_the_volumes_is_refused(manifests, option, rule):
+    code, error = manifests(option)
+    assert code == 2 and f"dump_folder must {rule}" in error

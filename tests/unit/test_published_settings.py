@@ -126,7 +126,7 @@ def test_fsdp_spans_the_gpus_of_a_host(tiny, scheduler, option, ranks):
 
 @pytest.mark.parametrize("command", [["plan", "--gpu", "H200"], ["manifests", "monarch.kubernetes.image=ours"]])
 def test_commands_for_other_hardware_choose_settings_for_gpus(tiny, capsys, command):
-    assert main([*command, "--model", "tiny", "monarch.kubernetes.pvc=runs"]) == 0
+    assert main([*command, "--model", "tiny", "monarch.kubernetes.pvc=runs", "dump_folder=/runs/a"]) == 0
     assert "chose monarch.procs_per_host=8" in capsys.readouterr().err
 
 

@@ -53,7 +53,8 @@ def test_sbatch_is_told_what_the_file_says_and_nothing_of_the_job_around(slurm, 
     assert "SLURM_JOB_ID" not in asked and "SLURM_CONF=/etc/here" in asked
     assert "SBATCH_ACCOUNT=ours" in asked and "SBATCH_MEM_BIND" not in asked and "CUDA_VISIBLE" not in asked
     assert asked.endswith(
-        "#!/bin/bash\nmodule load rocm\nexec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none python -m 'x y'\n"
+        "#!/bin/bash\nmodule load rocm\n"
+        "exec srun --kill-on-bad-exit=0 --wait=0 --cpu-bind=none --export=ALL python -m 'x y'\n"
     )
 
 

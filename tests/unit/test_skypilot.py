@@ -79,3 +79,9 @@ def test_region_and_gpus_may_come_from_the_task(tmp_path):
     task.write_text("resources: {infra: k8s, any_of: [{accelerators: H100}, {accelerators: H200}]}")
     options.task = str(task)
     assert scheduler_notes(config) == [] and SkyPilot(options, "run").requests_gpus
+
+
+def test_option_for_gpus_wins_over_the_alternatives_of_the_task(tmp_path):
+    (task := tmp_path / "task.yaml").write_text("resources: {any_of: [{accelerators: H100, region: a}]}")
+    resources = SkyPilot(Options(task=str(task), accelerators="MI300X:8"), "run").task("a", 1, ["python"])["resources"]
+    assert resources == {"accelerators": "MI300X:8", "any_of": [{"region": "a"}]}

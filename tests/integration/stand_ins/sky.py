@@ -21,7 +21,7 @@ CLUSTER_NAME = "[a-zA-Z]([-_.a-zA-Z0-9]*[a-zA-Z0-9])?"
 
 ERRORS = (
     *("ApiServerConnectionError", "ClusterDoesNotExist", "NoCloudAccessError", "NotSupportedError"),
-    *("ResourcesUnavailableError", "ServerTemporarilyUnavailableError"),
+    *("ResourcesUnavailableError", "ServerTemporarilyUnavailableError", "VolumeNotFoundError"),
 )
 exceptions = SimpleNamespace(**{name: type(name, (Exception,), {}) for name in ERRORS})
 

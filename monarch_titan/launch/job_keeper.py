@@ -1,0 +1,158 @@
+"""The process that creates one of Monarch's jobs, runs the host agent on its hosts, and kills the job afterwards.
+
+``python -m monarch_titan.launch.job_keeper FOLDER NAME FACTORY HOSTS COMMAND...``. With only ``FOLDER NAME``, it kills
+the job of an earlier keeper. It is not part of the controller because Monarch's jobs block while they wait, choose the
+transport of their whole process, and end that process when a host fails.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import queue
+import signal
+import sys
+import tempfile
+import threading
+import traceback
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.control.files import write_atomically
+from monarch_titan.control.import_path import imported
+from monarch_titan.errors import one_line
+from monarch_titan.launch.contracts import job_log
+
+RUNNING = "running"
+WRONG_MESH = "monarch.job.factory must make a mesh named"
+
+REFUSED = 2
+"""Exit code if the job could not be created, or is not what the factory must make."""
+
+LONGEST_TEMPORARY_PATH = 40
+"""``ProcessJob`` makes sockets below the temporary folder, and the path of a socket has at most 107 bytes."""
+
+# Monarch's variables describe the process that runs this script, and would mislead the agent's own worker.
+AGENT_SCRIPT = """
+for name in $(compgen -e HYPERACTOR_); do unset "$name"; done
+MONARCH_TITAN_HOST=$MONARCH_RANK_hosts exec "$@" >>"$0" 2>&1
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """The files through which any controller of the run can follow and kill a job."""
+
+    folder: Path
+    name: str
+
+    @property
+    def job_file(self) -> Path:
+        """The pickled job, for as long as it has to be killed."""
+        return self.folder / "hosts" / f"{self.name}.job"
+
+    @property
+    def stage_file(self) -> Path:
+        """Empty, ``RUNNING`` or the reason of the job's end. The keeper locks it."""
+        return self.folder / "hosts" / f"{self.name}.stage"
+
+    def stage(self) -> str:
+        with contextlib.suppress(OSError):
+            return self.stage_file.read_text(encoding="utf-8", errors="replace")
+        return ""
+
+    def is_kept(self) -> bool:
+        """Return whether a keeper lives."""
+        try:
+            with self.stage_file.open("rb") as file:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
+
+    def remove(self) -> None:
+        for file in (self.job_file, self.stage_file):
+            file.unlink(missing_ok=True)
+
+
+def environment() -> dict[str, str]:
+    """Return the variables of a keeper: this process's Python path, and Monarch's default settings."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("HYPERACTOR_")}
+    variables.pop("XDG_RUNTIME_DIR", None)  # the controller's folder for sockets ends with it
+    return variables
+
+
+def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> int:
+    """Run a command on the hosts of a new job until it ends, a host fails or SIGTERM comes. Return the exit code."""
+    ends: queue.SimpleQueue[str] = queue.SimpleQueue()
+    signal.signal(signal.SIGTERM, lambda *_: ends.put("it was cancelled"))
+    lock = os.open(record.stage_file, os.O_RDWR | os.O_CREAT)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    import monarch.actor
+
+    if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
+        tempfile.tempdir = "/tmp"
+    monarch.actor.unhandled_fault_hook = lambda fault: ends.put(f"a host has failed: {' '.join(str(fault).split())}")
+    try:
+        job = _created(factory, record.name, hosts)
+    except Exception as error:  # noqa: BLE001 (the user's code)
+        traceback.print_exc()
+        record.stage_file.write_text(one_line(error), encoding="utf-8")
+        return REFUSED
+    try:
+        write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
+        threading.Thread(target=lambda: ends.put(_run(job, record, hosts, command)), daemon=True).start()
+        record.stage_file.write_text(reason := ends.get(), encoding="utf-8")
+    finally:
+        job.kill()
+        record.job_file.unlink(missing_ok=True)
+    return REFUSED if reason.startswith(WRONG_MESH) else 0
+
+
+def _created(factory: str, name: str, hosts: int) -> Any:
+    from monarch.job import JobTrait
+
+    job = imported(factory)(name, hosts)
+    if not isinstance(job, JobTrait):
+        raise TypeError(f"monarch.job.factory must return a monarch.job.JobTrait, got {type(job).__name__}")
+    job.apply()
+    return job
+
+
+def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> str:
+    """Run a command on all hosts of a job, and return why it has ended."""
+    from monarch.job import exec_command
+
+    try:
+        mesh = getattr(job.state(cached_path=None), record.name, None)
+        if mesh is None or mesh.size() != hosts:
+            return f"{WRONG_MESH} {record.name} with {hosts} hosts, got {'none' if mesh is None else mesh.size()}"
+        record.stage_file.write_text(RUNNING, encoding="utf-8")
+        logged = ["bash", "-c", AGENT_SCRIPT, str(record.folder / job_log(record.name)), *command]
+        return f"the host agent has ended with exit code {exec_command(mesh.flatten('hosts'), logged).get()}"
+    except Exception as error:  # noqa: BLE001 (each kind of job has its own)
+        traceback.print_exc()
+        return one_line(error)
+
+
+def kill(record: Record) -> int:
+    """Kill the job of another keeper."""
+    from monarch.job import job_loads
+
+    with contextlib.suppress(FileNotFoundError):
+        job_loads(bytes.fromhex(record.job_file.read_text(encoding="ascii"))).kill()
+    return 0
+
+
+def main(folder: str, name: str, factory: str = "", hosts: str = "", *command: str) -> None:
+    record = Record(Path(folder), name)
+    code = keep(record, factory, int(hosts), command) if factory else kill(record)
+    sys.stderr.flush()
+    os._exit(code)  # Monarch's exit handlers would wait for the dead hosts
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,30 @@
+"""References to environment variables in options: ``${oc.env:NAME}`` or ``${oc.env:NAME,default}``."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from monarch_titan.errors import ConfigError
+
+REFERENCE = re.compile(r"\$\{\s*oc\.env\s*:\s*([^},\s][^},]*)(?:,([^}]*))?\}")
+
+SHELL_OPTIONS = {"monarch.slurm.setup"}
+"""Options that hold shell code. Their references are expanded only when the code is submitted."""
+
+
+def expand_variables(text: str, where: str) -> str:
+    """Replace the references in a text, and leave any other ``${...}``. Raises ConfigError for an unset variable."""
+
+    def value(match: re.Match[str]) -> str:
+        name, default = match[1].strip(), match[2] and match[2].strip()
+        if (found := os.environ.get(name, default)) is None:
+            raise ConfigError(f"{where}: ${{oc.env:{name}}}: this environment variable is not set.")
+        return found
+
+    return REFERENCE.sub(value, text)
+
+
+def as_shell_variables(text: str) -> str:
+    """Replace the references by a shell's, which hides their values."""
+    return REFERENCE.sub(lambda match: f"${{{match[1].strip()}{'' if match[2] is None else '-' + match[2]}}}", text)

@@ -1,0 +1,38 @@
+"""Replicas in Monarch's own jobs. Its ``SlurmJob`` is in test_slurm.py."""
+
+from __future__ import annotations
+
+import psutil
+import pytest
+
+from monarch_titan.control.events import HostsLent, ReplicaFailed, ReplicaStarted
+from tests.integration.harness import PEER_WAITS, TrainingRun, kill
+
+pytestmark = pytest.mark.integration
+
+JOBS = "monarch.scheduler=monarch", "monarch.num_replicas=2", "monarch.controller_address=127.0.0.1"
+
+
+def test_replica_heals_after_a_kill_and_after_the_loss_of_its_job(tmp_path):
+    options = (*JOBS, PEER_WAITS, "monarch.job.factory=tests.integration.monarch_jobs.processes")
+    options += ("training.steps=30", "fault_tolerance.sync_steps=5", "dataloader.batch_seconds=0.1")
+    with TrainingRun(tmp_path, *options, "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']") as run:
+        run.wait_for_step(1, 16)
+        (keeper,) = (
+            process
+            for process in map(psutil.Process, run.processes())
+            if "job_keeper" in (line := " ".join(process.cmdline())) and "replica1-" in line
+        )
+        kill(*(process.pid for process in keeper.children(recursive=True)))
+        run.wait_for(ReplicaStarted, lambda event: event.attempt == 2)
+        run.assert_ended_well(survivors=(0,))
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1, 1]
+    assert len({event.number for event in run.events(HostsLent)}) == 3
+    assert [path.name for path in (run.folder / "hosts").iterdir() if path.suffix != ".log"] == []
+
+
+def test_factory_without_a_job_ends_the_run_with_its_reason(tmp_path):
+    with TrainingRun(tmp_path, *JOBS, "monarch.job.factory=tests.integration.monarch_jobs.nothing") as run:
+        assert run.finish(120) == 1
+        assert run.left_over() == []
+    assert run.terminal().strip().endswith("monarch.job.factory must return a monarch.job.JobTrait, got NoneType")
