@@ -82,7 +82,7 @@ def train(
     """
     if isinstance(config, str | os.PathLike):
         config = load(config)
-    if not isinstance(config, MonarchTrainer.Config):
+    if not hasattr(config, "monarch"):  # the Config of another trainer has our sections, but not our class
         rule = "be a MonarchTrainer.Config (see Config.based_on), the path of a TOML file or a recipe's name"
         raise ConfigError(f"config must {rule}, got {type(config).__qualname__}.")
     observers = list(observers)
