@@ -79,10 +79,10 @@ class Record:
 
 
 def environment() -> dict[str, str]:
-    """Return the variables of a keeper: this process's Python path, and Monarch's default settings."""
+    """Return the variables of a keeper: those of this process, without its settings for Monarch."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("HYPERACTOR_")}
-    variables.pop("XDG_RUNTIME_DIR", None)  # the controller's folder for sockets ends with it
-    return variables
+    # Monarch makes its folder for sockets in here. The controller's ends with it, and TMPDIR may be too long.
+    return variables | {"XDG_RUNTIME_DIR": "/tmp"}
 
 
 def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> int:
