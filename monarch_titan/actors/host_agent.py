@@ -320,7 +320,7 @@ def _kill_session(leader: int) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
-class _Both(io.TextIOBase):
+class _Tee(io.TextIOBase):
     """Writes to a pod's log, which ends with the pod, and to the job's log in the run's folder."""
 
     def __init__(self, *files: TextIO) -> None:
@@ -338,5 +338,5 @@ if __name__ == "__main__":
     if "JOB_COMPLETION_INDEX" in os.environ and len(sys.argv) > 2:
         with contextlib.suppress(OSError):
             log = os.open(Path(sys.argv[1], job_log(sys.argv[2])), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
-            sys.stdout = _Both(sys.stdout, lossy(log))
+            sys.stdout = _Tee(sys.stdout, lossy(log))
     sys.exit(asyncio.run(serve(Path(sys.argv[1]), sys.argv[2] if len(sys.argv) > 2 else None)))

@@ -127,11 +127,8 @@ def check_folder_on_volume(folder: str, options: Kubernetes) -> None:
     container = pod_template(options)["spec"]["containers"][0]
     mounts = [mount.get("mountPath", "") for mount in container.get("volumeMounts", [])]
     rule = f"be below {' or '.join(mounts)}" if mounts else "be on a volume, such as monarch.kubernetes.pvc"
-    on_volume = any(
-        Path(os.path.normpath(os.path.join(container.get("workingDir", "/"), folder))).is_relative_to(mount)
-        for mount in mounts
-    )
-    require(on_volume, "dump_folder", f"{rule}, which all pods share", folder)
+    in_pod = Path(os.path.normpath(os.path.join(container.get("workingDir", "/"), folder)))
+    require(any(map(in_pod.is_relative_to, mounts)), "dump_folder", f"{rule}, which all pods share", folder)
 
 
 def _check_devices(config: MonarchTrainer.Config) -> None:

@@ -42,7 +42,7 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     (choices, rest), changes = recipes.split(overrides), give({}, COMMAND_LINE)
     for override in rest:  # references to environment variables stay as they are
         change, path = parse_override(override), override.partition("=")[0]
-        if isinstance(text := _lookup(config, path), str) and text == override.partition("=")[2]:
+        if isinstance(text := _option_value(config, path), str) and text == override.partition("=")[2]:
             change = give(_nested(path, text), COMMAND_LINE)  # such as a folder named 1.10
         changes = merge(changes, with_new_names(change))
     tree = merge(give(recipes.compose(name, choices), f"recipe {name}"), changes)
@@ -77,7 +77,7 @@ def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
         yield RATE, groups[0]["optimizer_kwargs"]["lr"]
 
 
-def _lookup(config: Any, path: str) -> Any:
+def _option_value(config: Any, path: str) -> Any:
     return functools.reduce(lambda owner, name: getattr(owner, name, None), path.split("."), config)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import shlex
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -12,13 +11,12 @@ from typing import Any
 import yaml
 
 from monarch_titan.control.contracts import LaunchError
+from monarch_titan.control.files import COLOURS
 from monarch_titan.control.tasks import run_in_thread, start
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity, with_image_python
 from monarch_titan.launch.yaml_file import read_mapping
 from monarch_titan.options.schedulers import SkyPilot as Options
-
-COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class SkyPilot:
