@@ -8,6 +8,7 @@ import os
 import sys
 from typing import NoReturn
 
+from monarch_titan import upstream
 from monarch_titan.cli import main
 
 FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
@@ -15,6 +16,7 @@ FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 def run() -> NoReturn:
     """Run the command, and exit without freeing the libraries' modules, which would take seconds."""
+    upstream.ends_with_its_run = True
     code = main()
     with contextlib.suppress(OSError):  # Python's own exit reports that the output is lost
         print(end="", flush=True)

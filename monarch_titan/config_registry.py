@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from monarch_titan import titan, titan_flags
+from monarch_titan import titan, titan_flags, upstream
 from monarch_titan.cli import load_or_exit, run_and_report
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
@@ -53,6 +53,7 @@ class TitanRun:
 
     def train(self) -> None:
         """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""
+        upstream.ends_with_its_run = bool(titan_flags.flag("module"))
         if code := run_and_report(self.config):
             sys.exit(code)
 

@@ -294,10 +294,8 @@ async def _run(
     if monarch.scheduler != "local":
         os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
     upstream.set_monarch_environment(forks=True, here=monarch.scheduler == "local")
-    from monarch_titan.launch.launcher import launcher, tls_environment
-
-    os.environ.update(tls_environment(monarch))
     from monarch_titan.actors.cluster import MonarchCluster
+    from monarch_titan.launch.launcher import launcher
 
     async with (
         launcher(monarch, folder, _host_requirements(config, data), events) as hosts,

@@ -23,7 +23,7 @@ import sys
 import tempfile
 import types
 import zlib
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -151,9 +151,40 @@ def socket_folder() -> str:
     return folder
 
 
-def monarch_scheme(environment: Mapping[str, str]) -> str:
-    """Return the address scheme of Monarch workers that run with this environment."""
-    return "tls" if TLS[0] in environment else "tcp"
+def listen_with_tls(address: str, variables: dict[str, str]) -> None:
+    """Make Monarch in this process listen with the certificate that the variables of ``TLS`` name.
+
+    Monarch 0.7 has read the environment on import, and has no public call to read it again.
+    """
+    from monarch._rust_bindings.monarch_hyperactor.config import reload_config_from_env
+    from monarch.actor import context, enable_transport
+
+    os.environ.update(variables)
+    reload_config_from_env()
+    enable_transport(f"tls://{address}")
+    context()  # opens the sockets
+
+
+ends_with_its_run = False
+"""Set by a command. A program that calls ``train`` may go on to a local run, or to actors of its own."""
+
+
+def close_local_monarch() -> None:
+    """In a command, close the socket for Monarch's processes on this host. None can start afterwards.
+
+    It is an abstract Unix socket in Monarch 0.7, which has no file mode and no TLS: any user of the host can connect.
+    """
+    import psutil
+
+    if not ends_with_its_run:
+        return
+    with socket.socket(socket.AF_UNIX) as idle:
+        for each in psutil.Process().net_connections("unix"):
+            if not re.fullmatch(r"@\w{24}", each.laddr):
+                continue
+            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(each.fd)) as duplicate:
+                if duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                    os.dup2(idle.fileno(), each.fd, inheritable=False)  # Monarch still owns the number
 
 
 def monarch_bootstrap_main() -> None:
@@ -685,8 +716,6 @@ def bind_to_loopback() -> None:
 
     By default they listen on all interfaces, which lets any host on the network kill trainers and fetch the model.
     """
-    import torchft.manager as manager
-
     rendezvous: Any = importlib.import_module("torch.distributed.rendezvous")  # a function shadows this module
 
     def store(*, port: int, is_master: bool = False, **options: Any) -> TCPStore:
@@ -694,14 +723,38 @@ def bind_to_loopback() -> None:
             options["master_listen_fd"] = socket.create_server((LOOPBACK, port), backlog=1024).detach()
         return TCPStore(port=port, is_master=is_master, **options)
 
-    def manager_server(*, bind: str, **options: Any) -> ManagerServer:
-        return ManagerServer(bind=f"{LOOPBACK}:{bind.rpartition(':')[2]}", **options)
-
-    TCPStore, ManagerServer = rendezvous.TCPStore, manager.ManagerServer  # noqa: N806
-    rendezvous.TCPStore, manager.ManagerServer = store, manager_server  # type: ignore[misc]
+    TCPStore, rendezvous.TCPStore = rendezvous.TCPStore, store  # noqa: N806
+    hide_manager_server()
     os.environ["MASTER_ADDR"] = LOOPBACK
     for backend in ("GLOO", "NCCL"):
         os.environ.setdefault(f"{backend}_SOCKET_IFNAME", LOOPBACK_INTERFACE)
+
+
+def hide_manager_server(port: int = 0) -> None:
+    """Make TorchFT's manager listen on loopback, by default on a free port.
+
+    TorchFT 0.2 listens on all interfaces, where anyone can ask it to end the process.
+    """
+    manager: Any = importlib.import_module("torchft.manager")
+    server = manager.ManagerServer
+    manager.ManagerServer = lambda **options: server(**options | {"bind": f"{LOOPBACK}:{port}"})
+
+
+def reach_managers(reach: Callable[[str, Callable[[str], Any]], Any]) -> None:
+    """Make TorchFT get each client of a manager from ``reach(url, connect)``. TorchFT 0.2 knows only plain HTTP."""
+    manager: Any = importlib.import_module("torchft.manager")
+    connect = manager.ManagerClient
+
+    class Client:
+        """Unlike TorchFT's own class, this one allows weak references."""
+
+        def __init__(self, url: str, **options: Any) -> None:
+            self._client = connect(url, **options)
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._client, name)
+
+    manager.ManagerClient = lambda url, **options: reach(url, functools.partial(Client, **options))
 
 
 def edit_hydra_files(edit: Callable[[Any, str], dict[str, Any]]) -> None:

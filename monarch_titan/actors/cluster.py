@@ -26,7 +26,6 @@ from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.actors.watchdog import Watchdog
 from monarch_titan.control import sigterm
-from monarch_titan.control.addresses import host_port
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
 from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
 from monarch_titan.control.tasks import first_result
@@ -143,7 +142,7 @@ class MonarchCluster:
         hosts = cast("MeshAllocation", allocation)  # it came from allocate()
         setup = Setup(
             config=self._pickled,
-            lighthouse="" if self._hosted else _url(self._launcher.address, self._lighthouse_port),
+            lighthouse="" if self._hosted else _url(self._lighthouse_port),
             controller_timeout_seconds=self._config.monarch.controller_timeout_seconds,
             stall_timeout_seconds=self._config.monarch.recovery.stall_timeout_seconds,
             spare=spare,
@@ -177,16 +176,15 @@ class MonarchCluster:
     async def _launch_lighthouse(self, attempt: int, needed: int, hosts: MeshAllocation | None) -> LighthouseProcess:
         options = self._config.monarch.lighthouse
         options = dataclasses.replace(options, max_join_wait_ms=self._config.monarch.join_timeout_ms)
-        address, port = (self._launcher.address, self._lighthouse_port) if hosts is None else (hosts.address, 0)
         lighthouse = LighthouseProcess(await self._starter.command(hosts), self._exits, hosts)
-        await lighthouse.start(address, port, needed, options)
-        url = _url(address, lighthouse.port)
+        await lighthouse.start(self._lighthouse_port if hosts is None else 0, needed, options)
+        url = _url(lighthouse.port)
         self._log(LighthouseStarted(address=url, attempt=attempt, pid=lighthouse.pid, host=lighthouse.host))
         return lighthouse
 
 
-def _url(address: str, port: int) -> str:
-    return f"http://{host_port(address, port)}"
+def _url(port: int) -> str:
+    return f"http://{upstream.LOOPBACK}:{port}"
 
 
 class ProcessStarter:

@@ -38,6 +38,7 @@ from monarch_titan.control.addresses import host_port
 from monarch_titan.control.files import lossy
 from monarch_titan.control.timeouts import CONTROLLER_WAIT_SECONDS, RUN_OVER_SECONDS
 from monarch_titan.float8 import compiled
+from monarch_titan.launch import certificates
 from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint, NotOurController
 from monarch_titan.launch.contracts import ADDRESS, job_log, job_owner, reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
@@ -134,6 +135,7 @@ class HostAgent:
 
     async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
+        certificate = contextlib.ExitStack()
         try:
             connection.send(previous=self._session, **identity(self._job))
             request = await connection.receive()
@@ -143,6 +145,9 @@ class HostAgent:
                 connection.send(unfit=missing)
                 return missing
             kills = container_memory_kills()
+            if not request["start"]["tls"]:
+                own = certificates.of_host(request["authority"], endpoint.token, connection.local_address)
+                request["start"]["tls"] = certificate.enter_context(own)
             environment, start = await self._prepare(connection.local_address, **request["start"])
             if container_memory_kills() > kills:
                 connection.send(unfit=TOO_SMALL)
@@ -163,6 +168,7 @@ class HostAgent:
             return f"the controller: {lost}"
         finally:
             connection.close()
+            certificate.close()
 
     async def _run_session(
         self,
@@ -302,7 +308,7 @@ class _Stop:
 def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
     """Run Monarch's worker on a free port of this address. The processes that it starts end with it."""
     port, reserved = reserved_port(address)
-    url = f"{upstream.monarch_scheme(environment)}://{host_port(address, port)}"
+    url = f"tls://{host_port(address, port)}"
     command = [sys.executable, "-m", "monarch_titan.actors.monarch_worker", url]
     with reserved, subprocess.Popen(command, env=environment, start_new_session=True) as process:
         try:

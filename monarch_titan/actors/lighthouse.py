@@ -19,7 +19,7 @@ from monarch_titan.actors.process_exit import (
     pid_namespace,
     stop_mesh,
 )
-from monarch_titan.actors.relay import Relay
+from monarch_titan.actors.relay import Relay, guard
 from monarch_titan.actors.watchdog import send_heartbeats
 from monarch_titan.control.tasks import first_result
 from monarch_titan.control.timeouts import IMPORT_SECONDS, START_SECONDS, TELL_SECONDS
@@ -42,13 +42,13 @@ class LighthouseProcess:
         self._proc = host.spawn_procs(name="lighthouse", bootstrap_command=command)
         self._actor: Any = self._proc.spawn("lighthouse", LighthouseActor)
 
-    async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> None:
-        """Start the server at ``hostname:port``; port 0 selects a free one. Stops the process if that fails."""
+    async def start(self, port: int, min_replicas: int, options: Lighthouse) -> None:
+        """Start the server on a port of loopback; 0 selects a free one. Stops the process if that fails."""
         try:
             async with asyncio.timeout(START_SECONDS):  # until its id is known, nothing notices its death
                 self._namespace, self.pid = await self._actor.process.call_one()
             self.host = "" if self._hosts is None else self._namespace.partition(" ")[0]
-            start = functools.partial(self._actor.start.call_one, hostname, port, min_replicas, options)
+            start = functools.partial(self._actor.start.call_one, port, min_replicas, options)
             async with asyncio.timeout(IMPORT_SECONDS):
                 self.port = await self._exits.call(start, self._process, self._hosts)
         except BaseException:
@@ -86,17 +86,17 @@ class LighthouseActor(Actor):
     """Holds a ``LighthouseServer`` for as long as its process lives."""
 
     @concurrent_endpoint
-    async def start(self, hostname: str, port: int, min_replicas: int, options: Lighthouse) -> int:
-        """Listen on loopback only for a local run, else on all interfaces. Return the port."""
+    async def start(self, port: int, min_replicas: int, options: Lighthouse) -> int:
+        """Listen on loopback, and return the port. Other hosts come through ``admit``."""
         from torchft.coordination import LighthouseServer
 
         setproctitle("monarch-titan: lighthouse")
         if not port:
             port, self.reserved = reserved_port()
-        self.hostname, self.port = hostname, port
+        self.port = port
         self.relays: dict[int, Relay] = {}
         self.server = LighthouseServer(
-            bind=f"{hostname if hostname == upstream.LOOPBACK else '[::]'}:{port}",
+            bind=f"{upstream.LOOPBACK}:{port}",
             min_replicas=min_replicas,
             join_timeout_ms=options.max_join_wait_ms,
             quorum_tick_ms=options.quorum_tick_ms,
@@ -110,9 +110,7 @@ class LighthouseActor(Actor):
         """Open a relay to the server, and return its port."""
         if not self.relays:
             self._delay_quorum()
-        relay = Relay()
-        relay.route((upstream.LOOPBACK, self.port))
-        port = await relay.listen(self.hostname)
+        relay, port = await guard(self.port)
         self.relays[port] = relay
         return port
 

@@ -13,10 +13,11 @@ import functools
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from monarch_titan import upstream
 from monarch_titan.control.tasks import first_result, run_in_thread
-from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, LEASE_RENEWAL_SECONDS, ORPHAN_SAVE_SECONDS
+from monarch_titan.control.timeouts import HEARTBEAT_SECONDS, LEASE_RENEWAL_SECONDS, ORPHAN_SAVE_SECONDS, REJOIN_SECONDS
 from monarch_titan.launch.leases import Lease, wait_until_over
 
 AGENT_SOCKET = "MONARCH_TITAN_AGENT_SOCKET"
@@ -71,6 +72,22 @@ class LocalRanks:
         while any(self._busy.values()):
             await asyncio.sleep(HEARTBEAT_SECONDS)
         await wait_until_over(await run_in_thread(functools.partial(Lease.all, self._folder)), or_idle=True)
+
+
+async def answers(lighthouse: str) -> bool:
+    """Return whether the lighthouse at this URL answers within REJOIN_SECONDS."""
+    url = urlsplit(lighthouse)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(REJOIN_SECONDS):
+            while True:
+                with contextlib.suppress(OSError):
+                    reader, writer = await asyncio.open_connection(url.hostname, url.port)
+                    with contextlib.closing(writer):
+                        writer.write(b"GET / HTTP/1.0\r\n\r\n")  # a heartbeat would count as a member
+                        if await reader.read(1):
+                            return True
+                await asyncio.sleep(HEARTBEAT_SECONDS)
+    return False
 
 
 async def follow_agent(path: str, end: Callable[[], Awaitable[bool]]) -> None:

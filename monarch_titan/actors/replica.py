@@ -29,7 +29,7 @@ from monarch_titan.actors.process_exit import (
     pid_namespace,
     watched,
 )
-from monarch_titan.actors.relay import Relay
+from monarch_titan.actors.relay import Relay, guard, run_tls
 from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
 from monarch_titan.actors.watchdog import send_heartbeats
@@ -81,7 +81,8 @@ class ReplicaActor(Actor):
         self.reports: list[str] = []
         """Monarch's reports of dead processes."""
         self.memory_kills = MemoryKills()
-        self.lighthouse, self.lighthouse_attempt = Relay(), 0
+        self.lighthouse = Relay(dials=None if setup.lighthouse else run_tls(server=False))
+        self.lighthouse_attempt = 0
         self.trained = asyncio.Event()
 
     def __supervise__(self, failure: MeshFailure) -> bool:
@@ -105,6 +106,10 @@ class ReplicaActor(Actor):
         if not self.setup.lighthouse:
             port = await self.lighthouse.listen(upstream.LOOPBACK)
             self.setup = dataclasses.replace(self.setup, lighthouse=f"http://{upstream.LOOPBACK}:{port}")
+        if os.environ[ADDRESS] != upstream.LOOPBACK:
+            port, self.reserved = reserved_port()
+            self.manager, _ = await guard(port, at=port)
+            self.setup = dataclasses.replace(self.setup, manager_port=port)
         await set_up_rendezvous(self.mesh)
         ranks = self.mesh.flatten("gpus")
         self.trainers = ranks.spawn("trainer", TrainerActor, self.setup, self.launch, self.port)

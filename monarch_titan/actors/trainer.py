@@ -23,15 +23,16 @@ from setproctitle import setproctitle
 
 from monarch_titan import titan, upstream
 from monarch_titan.actors.hangs import save_flight_record
-from monarch_titan.actors.orphans import AGENT_SOCKET, follow_agent
+from monarch_titan.actors.orphans import AGENT_SOCKET, answers, follow_agent
 from monarch_titan.actors.process_exit import pid_namespace
+from monarch_titan.actors.relay import through_guard
 from monarch_titan.actors.stacks import enable_dumps
 from monarch_titan.control.contracts import DataPositions, EndEarly, Launch, LighthouseRestarts, Order
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.event_backlog import EventBacklog
-from monarch_titan.control.events import Event, QuorumFormed, Report, TrainerFinished
+from monarch_titan.control.events import Event, QuorumFormed, QuorumRequested, Report, TrainerFinished
 from monarch_titan.control.files import Log, lossy
 from monarch_titan.control.tasks import run_in_thread
 from monarch_titan.control.timeouts import RETRANSMIT_SECONDS
@@ -59,6 +60,8 @@ class Setup:
     """Size at which a rank's log is rotated."""
     probes: tuple[Probe | None, ...] = (None,)
     """The probe server of each host, or None if it has none."""
+    manager_port: int = 0
+    """Port of TorchFT's manager in rank 0, which the ReplicaActor guards; 0 on loopback."""
 
     def folder(self, launch: Launch | None) -> Path:
         """Return the output folder of a replica, or of a spare that is not yet assigned."""
@@ -101,6 +104,7 @@ class TrainerActor(Actor):
         """False once this rank has finished or failed, and if checkpoints are off."""
         self.in_quorum = False
         """Whether this rank has left a quorum with a state."""
+        self.awaits_quorum = False
         # build() and train() must share one thread: torch keeps modes of autograd and of device meshes per thread.
         self.thread = ThreadPoolExecutor(1, thread_name_prefix="trainer")
 
@@ -129,7 +133,14 @@ class TrainerActor(Actor):
             stalled = progress.heartbeat().seconds > self.setup.stall_timeout_seconds  # as without a quorum
             busy = (self.in_quorum or progress.trained > 0) and not stalled
         await asyncio.to_thread(self.backlog.write)
+        if busy and self.rank == 0 and await self._quorum_is_hopeless():
+            print("neither the controller nor the lighthouse answers, so this replica cannot save", flush=True)
+            os._exit(1)  # nothing else interrupts the wait for a quorum, in this rank and in the others
         return busy
+
+    async def _quorum_is_hopeless(self) -> bool:
+        """Return whether this rank waits for a lighthouse that is gone. Only a controller could start another."""
+        return self.awaits_quorum and not await answers(self.setup.lighthouse) and self.awaits_quorum
 
     def _report(self, message: Event | Report) -> None:
         """Send a message to the controller. Never blocks: Monarch queues it while the controller is away."""
@@ -137,8 +148,10 @@ class TrainerActor(Actor):
         match message:
             case Event():
                 self.backlog.add(message)
-            case QuorumFormed(has_state=True):
-                self.in_quorum = True
+            case QuorumRequested():
+                self.awaits_quorum = True
+            case QuorumFormed(has_state=has_state):
+                self.awaits_quorum, self.in_quorum = False, self.in_quorum or has_state
             case TrainerFinished():
                 self.will_save = False
 
@@ -234,6 +247,9 @@ class TrainerActor(Actor):
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
             upstream.bind_to_loopback()
+        else:
+            upstream.hide_manager_server(self.setup.manager_port)
+            upstream.reach_managers(through_guard)
         multiprocessing.set_forkserver_preload(["monarch_titan.actors.dataloader_worker"])
         # Use the run's socket folder: a killed trainer cannot clean up, and socket paths must be short.
         sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])

@@ -73,7 +73,7 @@ class RunStarted(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LighthouseStarted(Event):
-    """TorchFT's quorum server listens at ``address``; ``attempt`` counts its restarts."""
+    """TorchFT's quorum server listens at ``address``, on its host's loopback; ``attempt`` counts its restarts."""
 
     address: str
     attempt: int

@@ -22,7 +22,7 @@ from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_
 from monarch_titan.launch.agent_hosts import AgentLauncher
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
 from monarch_titan.launch.host_network import HostNetwork, probes
-from monarch_titan.launch.launcher import launcher, tls_environment
+from monarch_titan.launch.launcher import launcher
 from monarch_titan.launch.links import LinkReport, LinkTest
 from monarch_titan.launch.probe import gigabits
 from monarch_titan.monitor.terminal import terminal
@@ -79,7 +79,6 @@ class _ClusterCheck:
 
     async def run(self, folder: Path, needs: dict[str, Any]) -> None:
         upstream.set_monarch_environment()
-        os.environ.update(tls_environment(self._monarch))
         async with launcher(self._monarch, folder, needs, self._on_event) as hosts:
             await interruptible(self._test(cast("AgentLauncher", hosts)), lambda _: False)
 

@@ -6,7 +6,7 @@ empty object is a heartbeat. The keys are released, because a job can outlive it
 0. Agent: ``challenge``. Controller: its own ``challenge``, and a ``proof`` that it knows the token. Agent: ``proof``.
    An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message.
 1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
-2. Controller: ``start``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
+2. Controller: ``start``, ``authority``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
 4. Controller, at any time: ``watch``, ``signal``, ``stay`` (whether to serve on after SIGTERM) or ``release``.
    Agent: ``pid`` with ``code``, ``stopping`` (it has had SIGTERM and stays), or ``leaves``.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,7 @@ from monarch_titan import upstream
 from monarch_titan.control.addresses import host_port
 from monarch_titan.control.events import Event
 from monarch_titan.control.tasks import ConditionSignal, first_result
+from monarch_titan.launch import certificates
 from monarch_titan.launch.agent_connection import (
     AgentConnection,
     ConnectionLost,
@@ -77,12 +77,12 @@ class AgentLauncher:
 
     async def __aenter__(self) -> AgentLauncher:
         """Listen at the previous controller's port, so that its hosts reconnect."""
-        from monarch.actor import enable_transport
-
-        enable_transport(f"{upstream.monarch_scheme(os.environ)}://{host_port(self.address, 0)}")
         (self._folder / "hosts").mkdir(exist_ok=True)
         previous = ControllerEndpoint.read(self._folder)
         self._token = secrets.token_urlsafe(24) if previous is None else previous.token
+        tls = self._start["tls"] or certificates.of_controller(self.address)
+        upstream.listen_with_tls(host_port(self.address, 0), tls)
+        upstream.close_local_monarch()
         self._jobs |= {} if previous is None else {name: Job(name, number) for name, number in previous.jobs.items()}
         try:
             self._server = await asyncio.start_server(
@@ -180,6 +180,7 @@ class AgentLauncher:
                 session=name,
                 timeout=self._watch.timeout,
                 start=self._start,
+                authority=certificates.sealed_authority(self._token),
                 needs=self._needs,
                 accelerators=self._gpus,
                 require_gpus=required,
@@ -236,8 +237,7 @@ class JobHosts:
         self.address, self.start = members[0].address, members[0].start
         self._link_fault = ""
         self.probes = [host.probe for host in members]
-        scheme = upstream.monarch_scheme(os.environ)
-        workers = [f"{scheme}://{host_port(host.address, host.port)}" for host in members]
+        workers = [f"tls://{host_port(host.address, host.port)}" for host in members]
         self.hosts: HostMesh = attach_to_workers(name=job.name, ca="trust_all_connections", workers=workers)
 
     async def lost(self) -> str:

@@ -94,7 +94,7 @@ async def launcher(
 
 
 def tls_environment(monarch: Monarch) -> dict[str, str]:
-    """Return the environment variables that encrypt Monarch's traffic; none without TLS."""
+    """Return the environment variables that name the user's certificate files; none if the run makes its own."""
     files = monarch.tls.cert, monarch.tls.key, monarch.tls.ca
     return {name: str(Path(file).absolute()) for name, file in zip(upstream.TLS, files, strict=True) if file}
 

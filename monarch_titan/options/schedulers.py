@@ -158,8 +158,8 @@ class Job:
 
 @dataclass(kw_only=True, slots=True)
 class Tls:
-    """Encryption of the controller's calls to the hosts of a cluster. The files are in PEM format and must have the
-    same path on all hosts."""
+    """Your own certificates for a cluster run. By default, it makes some. The files are in PEM format and must have
+    the same path on all hosts."""
 
     cert: str = ""
     """Certificate that covers the addresses of all hosts, including the controller's."""

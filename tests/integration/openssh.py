@@ -10,6 +10,7 @@ import functools
 import shutil
 import subprocess
 import tempfile
+import zlib
 from pathlib import Path
 
 import pytest
@@ -53,9 +54,11 @@ def _folder() -> Path:
     return folder
 
 
-def over_ssh(names: list[str], *arguments: str) -> tuple[str, ...]:
-    """Return the options of a run on these hosts, with more ``arguments`` for ssh."""
+def over_ssh(names: list[str], *arguments: str, config: str = "") -> tuple[str, ...]:
+    """Return the options of a run on these hosts, with more ``arguments`` and more lines of ``config`` for ssh."""
     if not SSHD.exists():
         pytest.skip("needs openssh-server")
-    command = ["ssh", *arguments, "-F", str(_folder() / "ssh_config")]
+    file = _folder() / f"ssh_config_{zlib.crc32(config.encode())}"
+    file.write_text(f"Include {_folder()}/ssh_config\n{config}", encoding="utf-8")
+    command = ["ssh", *arguments, "-F", str(file)]
     return "monarch.scheduler=ssh", f"monarch.ssh.names={names}", f"monarch.ssh.ssh={command}"

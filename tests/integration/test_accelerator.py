@@ -24,6 +24,8 @@ from monarch_titan.control.events import (
 from tests.accelerator.__main__ import environment
 from tests.integration import as_on_gpus, warm
 from tests.integration.harness import PEER_WAITS, TrainingRun
+from tests.integration.network import SWITCH, network
+from tests.integration.openssh import over_ssh
 from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
 from tests.integration.test_rejoin import rejoin_and_stop
 
@@ -240,33 +242,34 @@ def test_tensors_and_layers_are_shared_out_there(tmp_path: Path, device: dict[st
     assert len(losses) == 10 and losses[-1] < losses[0] - 0.2
 
 
-# In the place of ssh: sh calls the host's name $0 and the command there $1. The device of the host ``ill`` is so. None
-# has two, of which one might be called slow on a busy machine.
-SSH = """['sh','-c','test $0 = ill && export SIM_WRONG=0; exec unshare -u sh -c "hostname $0 && $1"']"""
-
-
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a host a name")
 def test_host_with_a_broken_device_is_left_out_before_anything_trains_there(
     tmp_path: Path, device: dict[str, str]
 ) -> None:
-    hosts = ("monarch.scheduler=ssh", "monarch.ssh.names=[ill, n1, n2]", f"monarch.ssh.ssh={SSH}")
-    options = ("monarch.num_replicas=2", "monarch.controller_address=127.0.0.1", "training.steps=10")
-    with TrainingRun(tmp_path, *hosts, *options, environment={**device, "SIM_DEVICES": "1"}) as run:
-        assert run.finish(180) == 0, run.terminal()
-        assert run.left_over() == []
+    """Each host has one device. Of two, one might be called slow on a busy machine."""
+    with network(3) as (ill, *sound):
+        hosts = over_ssh([ill, *sound], config=f"Host {ill}\nSetEnv SIM_WRONG=0")
+        options, one = ("monarch.num_replicas=2", "training.steps=10"), {**device, "SIM_DEVICES": "1"}
+        with TrainingRun(tmp_path, *hosts, *options, environment=one, namespace=SWITCH) as run:
+            assert run.finish(180) == 0, run.terminal()
+            assert run.left_over() == []
     (left_out,) = run.events(HostsLeftOut)
-    assert (left_out.hosts, left_out.reason) == (["ill"], "GPU 0 computes wrong results")
-    assert {(*event.hosts, *event.devices) for event in run.events(HostsLent)} == {("n1", "1 x sim"), ("n2", "1 x sim")}
-    assert "ill is excluded from now on: GPU 0 computes wrong results" in run.terminal()
-    assert {event.hosts[0] for event in run.events(ReplicaStarted)} == {"n1", "n2"}
+    assert (left_out.hosts, left_out.reason) == ([ill], "GPU 0 computes wrong results")
+    assert {(*event.hosts, *event.devices) for event in run.events(HostsLent)} == {(name, "1 x sim") for name in sound}
+    assert f"{ill} is excluded from now on: GPU 0 computes wrong results" in run.terminal()
+    assert {event.hosts[0] for event in run.events(ReplicaStarted)} == set(sound)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a host a name")
 def test_hosts_that_all_have_too_few_devices_are_one_line(tmp_path: Path, device: dict[str, str]) -> None:
-    hosts = ("monarch.scheduler=ssh", "monarch.ssh.names=[n1, n2]", f"monarch.ssh.ssh={SSH}")
-    options = ("monarch.num_replicas=1", "monarch.procs_per_host=2", "monarch.controller_address=127.0.0.1")
-    with TrainingRun(tmp_path, *hosts, *options, environment={**device, "SIM_DEVICES": "1"}) as run:
+    options, one = ("monarch.num_replicas=1", "monarch.procs_per_host=2"), {**device, "SIM_DEVICES": "1"}
+    with (
+        network(2) as names,
+        TrainingRun(tmp_path, *over_ssh(names), *options, environment=one, namespace=SWITCH) as run,
+    ):
         assert run.finish(120) == 1
         assert run.left_over() == []
     last = run.terminal().strip().splitlines()[-1]
-    assert last.endswith("hosts n1 and n2: it has 1 of the 2 GPUs that a replica needs on a host"), last
+    assert last.endswith(f"hosts {names[0]} and {names[1]}: it has 1 of the 2 GPUs that a replica needs on a host"), (
+        last
+    )

@@ -17,10 +17,12 @@ from monarch_titan.control.events import (
     LighthouseStarted,
     OuterStep,
     ReplicaFailed,
+    Resumed,
     RunFinished,
 )
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
+from tests.integration.harness import kill
 from tests.integration.network import address, ip
 
 pytestmark = [
@@ -57,6 +59,20 @@ def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -
     for replica in range(HOSTS):
         steps = [step.outer_step for step in committed if step.replica == replica]
         assert steps == list(range(steps[0], resumed.outer_step + 1))
+    assert run.verdict().sound
+
+
+def test_new_controller_does_not_wait_for_hosts_that_have_no_lighthouse(tmp_path: Path) -> None:
+    """They can form no quorum, and so save nothing. The run continues from what they had saved before."""
+    with endless_run(tmp_path, *OPTIONS, "checkpoint.interval=5") as run:
+        run.wait_until(lambda: bool(list(run.folder.glob("replica_0/checkpoint/step-*/.metadata"))))
+        run.process.send_signal(signal.SIGSTOP)
+        kill(run.lighthouse_pid(), run.process.pid)
+        run.process.wait(30)
+        with run:
+            run.wait_for(Resumed, timeout=90)
+            wait_for_all(run)
+    assert "neither the controller nor the lighthouse answers" in (run.folder / "replica_0/rank_0.log").read_text()
     assert run.verdict().sound
 
 

@@ -17,7 +17,7 @@ from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted, RunFinished
 from monarch_titan.launch.agent_connection import ControllerEndpoint
 from monarch_titan.launch.job_queue import agent_command
-from tests.integration.harness import PEER_WAITS, TrainingRun, kill
+from tests.integration.harness import PEER_WAITS, SMALL, TrainingRun, kill
 from tests.integration.network import INTERFACE, PREFIX, SWITCH, address, ip, network
 from tests.integration.openssh import over_ssh
 from tests.integration.warm import ROOT, warmed
@@ -150,6 +150,25 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
         assert [process.wait(30) for process in joined] == [0, 0]
         assert run.left_over() == []
         assert run.verdict().sound
+
+
+PROGRAM = """
+import sys
+import monarch_titan as mt
+
+for name, hosts in (("first", sys.argv[2:]), ("second", sys.argv[2:]), ("local", [])):
+    options = (f"dump_folder={name}", "monarch.num_replicas=1", "training.steps=2", "monarch.host_check=none")
+    mt.train(mt.load(sys.argv[1], *options, *hosts))
+"""
+
+
+def test_program_starts_one_run_after_another(tmp_path: Path) -> None:
+    """Monarch keeps the transport and the certificate of the first."""
+    (tmp_path / "program.py").write_text(PROGRAM, encoding="utf-8")
+    with network(1) as names:
+        command = [sys.executable, "program.py", str(SMALL), *over_ssh(names)]
+        with TrainingRun(tmp_path, command=command, warm=False, namespace=SWITCH) as run:
+            assert run.finish(300) == 0, run.terminal()
 
 
 def _is_host_program(pid: int, job: str) -> bool:

@@ -169,8 +169,7 @@ def test_run_goes_on_when_the_node_of_a_replica_dies_and_then_that_of_the_contro
     run.until(Step, lambda event: f"replica{event.replica}" == job and event.time > again.time)
     assert again.hosts != [node] and [f"replica{event.replica}" for event in run.events(ReplicaFailed)] == [job]
     healed = run.until(ReplicaState, lambda event: f"replica{event.replica}" == job and event.time > again.time)
-    # The controller replaces the lighthouse after a healing. If it dies just then, the replicas cannot save.
-    run.until(ReplicaState, lambda event: event.outer_step > healed.outer_step + 3)
+    run.until(ReplicaState, lambda event: event.outer_step > healed.outer_step)
     run.assert_healed_like_peers()
     cluster.crash(controller["spec"]["nodeName"])
     died, owner = time.time(), f"job/{controller['metadata']['labels']['job-name']}"
