@@ -100,7 +100,7 @@ def run_and_report(config: MonarchTrainer.Config) -> int:
     return guarded(_run_and_report, config)
 
 
-def load_or_exit(name: str) -> MonarchTrainer.Config:
+def load_or_exit(name: str, overrides: list[str]) -> MonarchTrainer.Config:
     """Load a file or a recipe with the messages of ``monarch-titan train``, or exit as it would."""
     found = []
 
@@ -109,7 +109,7 @@ def load_or_exit(name: str) -> MonarchTrainer.Config:
             found.append(config)
         return 0
 
-    if code := guarded(load, argparse.Namespace(config=name, overrides=[])):
+    if code := guarded(load, argparse.Namespace(config=name, overrides=overrides)):
         sys.exit(code)
     return found[0]
 

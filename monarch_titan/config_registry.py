@@ -9,8 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from monarch_titan import titan, titan_flags, upstream
-from monarch_titan.cli import load_or_exit, run_and_report
+from monarch_titan import cli, titan, titan_flags, upstream
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
@@ -39,7 +38,7 @@ def __getattr__(name: str) -> Callable[[], MonarchTrainer.Config]:
     """Offer a TOML file or a recipe to TorchTitan as a configuration function."""
     if not titan_flags.names_configuration(name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return lambda: load_or_exit(name)
+    return lambda: cli.load_or_exit(name, titan_flags.leading_overrides())
 
 
 class TitanRun:
@@ -54,7 +53,7 @@ class TitanRun:
     def train(self) -> None:
         """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""
         upstream.ends_with_its_run = bool(titan_flags.flag("module"))
-        if code := run_and_report(self.config):
+        if code := cli.run_and_report(self.config):
             sys.exit(code)
 
     def close(self) -> None:

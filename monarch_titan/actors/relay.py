@@ -62,7 +62,8 @@ class Relay:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._clients.add(dropped := asyncio.Event())
         try:
-            with contextlib.suppress(OSError):  # the client sees its connection close, and retries
+            # The client sees its connection close, and retries. Python 3.11 prints a traceback for a cancelled handler.
+            with contextlib.suppress(OSError, asyncio.CancelledError):
                 await first_result(self._forward(reader, writer), dropped.wait())
         finally:
             self._clients.discard(dropped)
@@ -105,7 +106,7 @@ def through_guard(url: str, connect: Callable[[str], T]) -> T:
     The relay on this side lasts as long as the client.
     """
     parts = urlsplit(url)
-    host, port = str(parts.hostname), int(parts.port or 0)
+    host, port = str(parts.hostname), parts.port or 0
     if host == os.environ[ADDRESS]:
         return connect(f"http://{upstream.LOOPBACK}:{port}")
     relay, loop = Relay(dials=run_tls(server=False)), _loop()

@@ -53,6 +53,8 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
     titan.check_published(config)
     _check_fault_tolerance(config)
     titan.check_parallelism(config)
+    if config.torchtitan.optimizer == "muon":
+        titan.check_muon(config)
     check_float8_comm(config)
     local_sources(config)
     if files:
@@ -206,6 +208,8 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
     at_least(0, recovery, path, "backoff_seconds", "max_backoff_seconds", "commit_retries")
     positive(recovery, path, "hang_timeout_seconds", "stall_timeout_seconds")
     at_least(1, recovery, path, "hang_timeout_factor", "straggler_factor")
+    factor = recovery.window_factor
+    require(factor == 0 or factor >= 1, f"{path}.max_window_factor", "be at least 1, or 0 for no limit", factor)
     try:
         action = recovery.load_policy().next(1, "its process died")
     except Exception as error:

@@ -50,6 +50,9 @@ def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
     if config.monarch.save_inner_optimizer == "auto":
         inner = last.get("monarch", {}).get("save_inner_optimizer", "each")
         config.monarch.save_inner_optimizer = "once" if previous is None else inner
+    if (recovery := config.monarch.recovery).max_window_factor is None:
+        earlier = last.get("monarch", {}).get("recovery", {}).get("max_window_factor", 0.0)
+        recovery.max_window_factor = recovery.window_factor if previous is None else earlier
     if config.fault_tolerance.process_group == "auto" and _has_used_gloo_on_gpus(config, last):
         config.fault_tolerance.process_group = "gloo"
     return notes

@@ -33,8 +33,8 @@ class Allocation(Protocol):
     async def stopping(self) -> None:
         """Wait until a host gets SIGTERM, which starts its grace time. Never returns for the local host."""
 
-    async def release(self, *, bad: bool = False) -> None:
-        """Release the hosts; ``bad`` ones are never allocated again. Safe to call twice, and for lost hosts."""
+    async def release(self, *, bad: str = "") -> None:
+        """Release the hosts, and exclude them if ``bad`` gives a reason. Safe to call twice, and for lost hosts."""
 
 
 class Launcher(Protocol):
@@ -143,6 +143,14 @@ class SaveNow:
 
 
 @dataclass(frozen=True, slots=True)
+class WindowLimit:
+    """Asks a replica to end its window after ``outer_step`` early, rather than train for more than ``seconds``."""
+
+    outer_step: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Leave:
     """Allows a replica held at the end to exit."""
 
@@ -154,7 +162,9 @@ class RankDied:
     rank: int
 
 
-Order: TypeAlias = RankDied | LighthouseRestarts | PeerGone | DataPositions | JoinQuorum | EndEarly | SaveNow | Leave
+Order: TypeAlias = (
+    RankDied | LighthouseRestarts | PeerGone | DataPositions | JoinQuorum | EndEarly | SaveNow | WindowLimit | Leave
+)
 
 
 class Replica(Protocol):

@@ -35,6 +35,7 @@ from monarch_titan.control.events import (
     MembersDiffer,
     OuterStep,
     OuterStepCommitted,
+    QuorumRequested,
     ReplicaBehind,
     ReplicaFailed,
     ReplicaFinished,
@@ -53,6 +54,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.replacement import Replacement
 from monarch_titan.control.replica_launcher import ReplicaLauncher
 from monarch_titan.control.replica_record import Origin, ReplicaRecord
 from monarch_titan.control.requests import Refused
@@ -62,6 +64,7 @@ from monarch_titan.control.spares import Spares
 from monarch_titan.control.stragglers import Stragglers
 from monarch_titan.control.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 from monarch_titan.control.time_limit import move_or_save
+from monarch_titan.control.window_limits import WindowLimits
 from monarch_titan.errors import RunFailed, one_line
 
 T = TypeVar("T")
@@ -80,7 +83,8 @@ class Controller:
         checkpoints: the checkpoints to restart from if no replica has a state; None if the run writes none.
         without_state: replicas that have no part in the checkpoint at ``load_step``.
         spares: number of hot spares.
-        hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them.
+        hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them. Such a
+            run has a scheduler, which it asks for other hosts if a replica stays slow.
         ledger: data positions of the run being continued.
     """
 
@@ -128,6 +132,15 @@ class Controller:
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
         self._agreement = Agreement(self._records, self._changes, log, self._fail_with)
         self._stragglers = Stragglers(policy.straggler_factor)
+        self._limits = WindowLimits(self._records, policy.window_factor)
+        self._replacement = Replacement(
+            self._records,
+            self._spares,
+            self._changes,
+            starts_spare=hosted_lighthouse and not spares,
+            ending=lambda: self._released or self._barrier.early,
+            log=log,
+        )
         self._lighthouse = Lighthouse(
             cluster.start_lighthouse, self._quorum_size, self._announce_lighthouse, policy, self._changes, log
         )
@@ -156,6 +169,7 @@ class Controller:
                 self._absent_shards.keep(),
                 self._barrier.announce_early_end(),
                 self._scaling.dismiss(),
+                self._replacement.keep(),
                 *map(self._barrier.help_peers, self._records),
                 *map(self._keep_spare, range(self._num_spares)),
             )
@@ -169,6 +183,7 @@ class Controller:
                 background -= done  # a spare that was given up
         finally:
             await cancel(*pending, *background)
+            await self._limits.close()
 
     def receive(self, message: Event | Report) -> None:
         """Handle a message from a trainer. Reports from ended attempts are dropped."""
@@ -179,7 +194,7 @@ class Controller:
             case Step():
                 record = self._records[message.replica]
                 record.take_step(message.step)
-                if not record.wanted or record.attempt.moves:
+                if not record.wanted or record.attempt.changes_hosts:
                     self._changes.notify()  # it may leave now
             case OuterStep(committed=True):
                 record = self._records[message.replica]
@@ -225,6 +240,8 @@ class Controller:
                 peer.attempt.overtaken = peer is not record
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
+        if isinstance(report, QuorumRequested):
+            self._limits.take(report)
         if isinstance(report, MembersDiffer):
             self._agreement.judge(report)
         if isinstance(report, ShardOpened):
@@ -363,12 +380,13 @@ class Controller:
         await broadcast(replica.tell(order) for replica in running)
 
     def _record_departure(self, record: ReplicaRecord) -> Action:
-        """Record that a replica left, because the run scaled down or it moves to other hosts."""
+        """Record that a replica left, because the run scaled down, it moves to other hosts, or it is replaced."""
         attempt = record.attempt
         record.copies.forget("it has left its hosts")
         self._end_attempt(record)
         self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
-        return Action.START
+        record.slow_hosts = attempt.gives_way
+        return Action.RESPAWN if attempt.gives_way else Action.START
 
     def _end_attempt(self, record: ReplicaRecord) -> None:
         record.end_attempt()

@@ -425,6 +425,8 @@ class OuterStep(Event):
     """The shard read in this window: the replica's own, or that of an absent peer."""
     weight: float = 1.0
     """Share of its window that the replica has trained, and its weight in the average. Always 1 in older files."""
+    steps_cut: int = 0
+    """Steps that it left out at the end of the window because it is slow."""
 
 
 @_kind
@@ -462,14 +464,34 @@ class ReplicasDiffer(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaSlow(Event):
-    """A replica has kept its peers waiting in two windows in a row (``monarch.recovery.straggler_factor``)."""
+    """A replica was far slower than its peers in two windows in a row (``monarch.recovery.straggler_factor``)."""
 
     replica: int
     outer_step: int
     seconds: float
-    """The replica's training time for this outer step."""
+    """The replica's training time for this outer step, scaled to the whole window if it ended that early."""
     others: float
     """Median training time of its peers."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ReplicaReplaced(Event):
+    """A replica that stays slow gives way to a spare."""
+
+    replica: int
+    speed: float
+    """Its speed in the last window, as a share of that of its peers."""
+    windows: int
+    """Windows in a row in which it was slow."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SpareLeft(Event):
+    """A spare that was started for a slow replica has taken its place, or is no longer needed."""
+
+    spare: int
 
 
 @_kind
@@ -529,7 +551,7 @@ class ReplicaLost(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaLeft(Event):
-    """A replica that is no longer wanted was stopped. Its data position is kept."""
+    """A replica that is no longer wanted, or that moves or is replaced, was stopped. Its data position is kept."""
 
     replica: int
     attempt: int
@@ -614,6 +636,12 @@ class Report:
 @dataclass(frozen=True, kw_only=True, slots=True)
 class QuorumRequested(Report):
     """This rank is about to request a quorum, which peers held at the end must join."""
+
+    outer_step: int = 0
+    window_seconds: float | None = None
+    """Training time that its whole window has taken, or would have. None if the window does not show its pace."""
+    cut: bool = False
+    """Whether it has ended the window early because of a WindowLimit."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

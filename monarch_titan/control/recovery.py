@@ -56,6 +56,11 @@ class RecoveryPolicy(metaclass=OldNames):
     straggler_factor: float = 3.0
     """Report a replica as slow if it trains this many times as long as its peers for two consecutive outer steps."""
 
+    max_window_factor: float | None = None
+    """A replica that would train this many times as long as most others, and 5 s longer, ends its window early. After
+    5 such windows in a row it is replaced. 0 makes the others wait. Default: 1.25, or that of the run that
+    continues."""
+
     stall_timeout_seconds: float = 600.0
     """Timeout of phases whose duration varies: imports, startup until the end of the second step, data loading,
     checkpoints, validation. The default is at least ``hang_timeout_seconds``."""
@@ -69,6 +74,11 @@ class RecoveryPolicy(metaclass=OldNames):
 
     policy: str = ""
     """Import path of a ``monarch_titan.RecoveryPolicy`` subclass that chooses the action after a failure."""
+
+    @property
+    def window_factor(self) -> float:
+        """``max_window_factor``, or its default for a new run."""
+        return 1.25 if self.max_window_factor is None else self.max_window_factor
 
     def load_policy(self) -> RecoveryPolicy:
         """Instantiate the class that ``policy`` names with these options, or return self if it is empty.

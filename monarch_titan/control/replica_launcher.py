@@ -56,8 +56,10 @@ class ReplicaLauncher:
 
         Returns None if the replica is no longer wanted before it gets hosts.
         """
+        if record.slow_hosts:
+            await self.release_hosts(record, bad="a replica stayed slow there")
         if action is Action.REALLOCATE:
-            await self.release_hosts(record, bad=True)
+            await self.release_hosts(record, bad="a replica failed there again and again")
         if record.hosts is not None and await lost_already(record.hosts):
             await self.release_hosts(record)  # or the next spare would inherit them
         if action is not Action.START and (spare := await self._assign_spare(record, action)) is not None:
@@ -122,9 +124,9 @@ class ReplicaLauncher:
         finally:
             await cancel(allocation, unwanted)
 
-    async def release_hosts(self, record: ReplicaRecord, *, bad: bool = False) -> None:
-        """Release a replica's hosts, so that its next attempt gets new ones. ``bad`` hosts are never used again."""
-        hosts, record.hosts = record.hosts, None
+    async def release_hosts(self, record: ReplicaRecord, *, bad: str = "") -> None:
+        """Release a replica's hosts, so that its next attempt gets new ones. ``bad`` is a reason to exclude them."""
+        hosts, record.hosts, record.slow_hosts = record.hosts, None, False
         if hosts is not None:
             await hosts.release(bad=bad)
 

@@ -47,6 +47,12 @@ class Attempt:
     """Whether it may leave, because the run scaled down or it moves to other hosts."""
     moves: bool = False
     """Whether it has to leave its hosts soon."""
+    slow_windows: int = 0
+    """Windows in a row in which it was slow, see ``control.window_limits``."""
+    speed: float = 1.0
+    """Its speed in the last of them, as a share of the usual one."""
+    gives_way: bool = False
+    """Whether it is to leave because it stays slow, and a spare is ready."""
     expiring: bool = False
     """Whether the time limit of its hosts is so near that a checkpoint is due."""
     asking: set[int] = field(default_factory=set)
@@ -69,6 +75,11 @@ class Attempt:
         self.origin, self.has_state = origin, origin is not None
 
     @property
+    def changes_hosts(self) -> bool:
+        """Whether it leaves after an outer step, to return on other hosts."""
+        return self.moves or self.gives_way
+
+    @property
     def votes(self) -> bool:
         """Whether its reports count when states are compared."""
         return self.has_state and self.forced_failure is None
@@ -83,6 +94,8 @@ class ReplicaRecord:
     takes_outer_steps: bool = True
     hosts: Allocation | None = None
     """The replica's hosts, which a respawn reuses."""
+    slow_hosts: bool = False
+    """Whether it has left these hosts because it was slow there."""
     queued: bool = False
     """Whether it is queued for hosts. The run does not wait for a queued replica."""
     replica: Replica | None = None
@@ -100,6 +113,8 @@ class ReplicaRecord:
     """Whether it counts towards the total from which the minimum number of live replicas is computed. A replica added
     by scaling counts from when it has a state until it leaves."""
     lost: bool = False
+    replaced: bool = False
+    """Whether it was replaced for being slow, or could not be, and has had no window of the usual speed since."""
     attending: bool = False
     """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0

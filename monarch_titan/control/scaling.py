@@ -72,7 +72,7 @@ class Scaling:
     def _dispensable(self) -> ReplicaRecord | None:
         """Return a running replica that is unwanted or must move, and can leave safely."""
         leaving = (each for each in self._records if each.replica is not None and not each.attempt.dismissed)
-        unwanted = (each for each in leaving if not each.wanted or each.attempt.moves)
+        unwanted = (each for each in leaving if not each.wanted or each.attempt.changes_hosts)
         return next((each for each in unwanted if self._can_leave(each)), None)
 
     def _can_leave(self, record: ReplicaRecord) -> bool:
@@ -80,8 +80,10 @@ class Scaling:
         if not any(peer.attempt.has_state for peer in others):
             return False
         away = (peer.attempt.dismissed or not peer.attempt.has_state for peer in others if peer.present)
-        if record.attempt.moves and any(away):
+        if record.attempt.changes_hosts and any(away):
             return False  # replicas move one at a time
+        if record.attempt.gives_way and record.wanted and any(peer.attempt.finished for peer in others):
+            return False
         # Its updates are safe once all peers have committed an outer step with it.
         peers_caught_up = all(peer.outer_step >= record.outer_step for peer in others if peer.attempt.has_state)
         saved = record.stepped_since_commit and not record.attempt.saving

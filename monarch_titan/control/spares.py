@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from monarch_titan.control.contracts import Allocation, Cluster, Failure, HostsLost, Launch, LaunchError, Pool, Replica
-from monarch_titan.control.events import Event, SpareFailed
+from monarch_titan.control.events import Event, SpareFailed, SpareLeft
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.control.timeouts import ASSIGN_SECONDS
@@ -65,6 +65,12 @@ class Spares:
         """Record that a spare has finished building."""
         for spare in self._waiting:
             spare.ready = spare.ready or spare.number == number
+        self._changes.notify()
+
+    @property
+    def any_ready(self) -> bool:
+        """Whether a spare has finished building and waits for an assignment."""
+        return any(spare.ready for spare in self._waiting)
 
     async def take(self, launch: Launch, settled: Callable[[], bool]) -> Launched | None:
         """Assign a spare to a launch, preferring one that is ready. Returns None if there is no spare.
@@ -102,15 +108,22 @@ class Spares:
             failures = 1 if was_ready else failures + 1
             hopeless = failure.hopeless or failures >= self._policy.max_failures
             action = Action.GIVE_UP if hopeless else Action.RESPAWN
-            self._log(
-                SpareFailed(
-                    spare=number,
-                    rank=failure.rank,
-                    cause=failure.cause,
-                    log=failure.log,
-                    action=action.value,
-                )
-            )
+            self._log_failure(number, failure, action)
+
+    async def start_once(self, number: int) -> bool:
+        """Run a spare that gets no successor, and return whether it was assigned. Cancelling ends it if it was not."""
+        try:
+            failure, _ = await self._run_spare(number)
+        finally:
+            self._log(SpareLeft(spare=number))
+        if failure is not None:
+            self._log_failure(number, failure, Action.GIVE_UP)
+        return failure is None
+
+    def _log_failure(self, number: int, failure: Failure, action: Action) -> None:
+        self._log(
+            SpareFailed(spare=number, rank=failure.rank, cause=failure.cause, log=failure.log, action=action.value)
+        )
 
     async def _run_spare(self, number: int) -> tuple[Failure | None, bool]:
         """Run one spare until it is assigned or cleaned up. Returns its failure, if any, and whether it was ready."""
@@ -122,6 +135,9 @@ class Spares:
             return Failure(cause=one_line(error)), False
         try:
             replica = await self._cluster.launch_spare(number, hosts)
+        except asyncio.CancelledError:
+            await finish_uncancelled(hosts.release())
+            raise
         except Exception as error:
             await hosts.release()
             return Failure(cause=one_line(error)), False
@@ -138,6 +154,7 @@ class Spares:
             left.cancel()
             if spare.settled is None:
                 self._waiting = [other for other in self._waiting if other is not spare]
+                self._changes.notify()
                 await finish_uncancelled(asyncio.gather(cancel(left, spare.end), replica.stop()))
                 await hosts.release()
 

@@ -1,4 +1,4 @@
-"""Detects slow replicas, which keep their peers waiting at every outer step."""
+"""Detects slow replicas, whether or not they end their windows early."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class Stragglers:
             stragglers = self._compare()
             self._outer_step, self._seconds = event.outer_step, {}
             self._contributed.clear()
-        self._seconds[event.replica] = event.training_seconds
+        share = event.weight if event.steps_cut and event.weight else 1.0
+        self._seconds[event.replica] = round(event.training_seconds / share, 4)
         if event.contributed and event.weight == 1:
             self._contributed.add(event.replica)
         return stragglers

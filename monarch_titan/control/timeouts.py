@@ -173,6 +173,9 @@ TELL_SECONDS = 5.0
 ASSIGN_SECONDS = 5.0
 """Timeout for a spare to accept the place of a failed replica."""
 
+MIN_GRACE_SECONDS = 5.0
+"""Least time by which a replica must be slower than most others in a window before it ends that window early."""
+
 LAST_ANSWER_SECONDS = 0.25
 """Time for the ranks to read the last quorum of a lighthouse that has stopped, before they hear of the next one."""
 

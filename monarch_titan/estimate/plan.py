@@ -254,4 +254,5 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         gathered_bytes=1 if float8.all_gather else facts.param_bytes,
         reduced_bytes=1 if float8.reduce_scatter else facts.reduce_bytes,
         dispatched_bytes=1.5 if float8.expert_dispatch else 2,  # tokens come back in bf16
+        muon=config.torchtitan.optimizer == "muon",
     )

@@ -164,6 +164,7 @@ class Layout:
     gathered_bytes: float = 2
     reduced_bytes: float = 4
     dispatched_bytes: float = 2
+    muon: bool = False
 
     @property
     def tokens(self) -> float:
@@ -203,6 +204,7 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     times["FSDP"] = times.get("FSDP", 0.0) + once
     times["pipeline bubble"] = sum(per_pass.values()) * (layout.pipeline - 1) / layout.stages
     times["optimizer"] = OPTIMIZER_BYTES * model.parameters / layout.ranks / (COPY_EFFICIENCY * gpu.bandwidth)
+    times["Muon"] = layout.muon * model.muon / layout.ranks / rate
     return {name: seconds for name, seconds in times.items() if seconds}
 
 

@@ -123,11 +123,11 @@ class AgentLauncher:
             raise
         return JobHosts(self, job, hosts)
 
-    async def release(self, job: Job, *, bad: bool) -> None:
+    async def release(self, job: Job, *, bad: str) -> None:
         """Cancel a job, or keep it for the next allocation if it has lost hosts, which may reconnect."""
         if hosts := job.ready_hosts(self._hosts_per_job):
             if bad and not any(host.rejected.done() for host in hosts):
-                self.queue.exclude([host.name for host in hosts], "a replica failed there again and again")
+                self.queue.exclude([host.name for host in hosts], bad)
             await self.queue.cancel(job)
             return
         connected, job.hosts, job.allocated, job.lost = job.hosts, {}, False, True
@@ -275,7 +275,7 @@ class JobHosts:
         for host in self._members:
             host.connection.send(stay=stay)
 
-    async def release(self, *, bad: bool = False) -> None:
+    async def release(self, *, bad: str = "") -> None:
         job, self._job = self._job, None
         if job is not None:
-            await self._launcher.release(job, bad=bad and not self._link_fault)
+            await self._launcher.release(job, bad="" if self._link_fault else bad)

@@ -11,22 +11,26 @@ import contextlib
 import fcntl
 import os
 import queue
+import shutil
 import signal
 import sys
 import tempfile
 import threading
+import time
 import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from monarch_titan import upstream
 from monarch_titan.control.files import write_atomically
 from monarch_titan.control.import_path import imported
 from monarch_titan.errors import one_line
 from monarch_titan.launch.contracts import job_log
 
-RUNNING = "running"
+RUNNING, CANCELLED = "running", "it was cancelled"
+POLL_SECONDS = 2.0
 WRONG_MESH = "monarch.job.factory must make a mesh named"
 
 REFUSED = 2
@@ -79,47 +83,65 @@ class Record:
 
 
 def environment() -> dict[str, str]:
-    """Return the variables of a keeper: those of this process, without its settings for Monarch."""
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("HYPERACTOR_")}
-    # Monarch makes its folder for sockets in here. The controller's ends with it, and TMPDIR may be too long.
-    return variables | {"XDG_RUNTIME_DIR": "/tmp"}
+    """Return the variables of a keeper: those of this process, with only the timeouts among its settings for Monarch.
+
+    They let a job outlast an outage of this machine for as long as the run does.
+    """
+    timeouts = upstream.monarch_cluster_timeouts(cut=0, save=0)
+    return {name: value for name, value in os.environ.items() if name in timeouts or not name.startswith("HYPERACTOR_")}
 
 
 def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> int:
-    """Run a command on the hosts of a new job until it ends, a host fails or SIGTERM comes. Return the exit code."""
+    """Run a command on the hosts of a new job until it ends, a host fails or it is cancelled. Return the exit code."""
     ends: queue.SimpleQueue[str] = queue.SimpleQueue()
-    signal.signal(signal.SIGTERM, lambda *_: ends.put("it was cancelled"))
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a job may wait for its hosts while it is created
     lock = os.open(record.stage_file, os.O_RDWR | os.O_CREAT)
     fcntl.flock(lock, fcntl.LOCK_EX)
     import monarch.actor
 
-    if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
-        tempfile.tempdir = "/tmp"
     monarch.actor.unhandled_fault_hook = lambda fault: ends.put(f"a host has failed: {' '.join(str(fault).split())}")
-    try:
-        job = _created(factory, record.name, hosts)
-    except Exception as error:  # noqa: BLE001 (the user's code)
-        traceback.print_exc()
-        record.stage_file.write_text(one_line(error), encoding="utf-8")
-        return REFUSED
-    try:
-        write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
+    with contextlib.ExitStack() as stack:
+        try:
+            job = _made(factory, record.name, hosts)
+            stack.callback(record.job_file.unlink, missing_ok=True)
+            stack.callback(_kill, job)
+            job.apply()
+            signal.signal(signal.SIGTERM, lambda *_: ends.put(CANCELLED))
+            write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
+        except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 (the user's code)
+            traceback.print_exc()
+            record.stage_file.write_text(f"{factory}: {one_line(error)}", encoding="utf-8")
+            return REFUSED
         threading.Thread(target=lambda: ends.put(_run(job, record, hosts, command)), daemon=True).start()
-        record.stage_file.write_text(reason := ends.get(), encoding="utf-8")
-    finally:
-        job.kill()
-        record.job_file.unlink(missing_ok=True)
+        threading.Thread(target=lambda: ends.put(_removed(record)), daemon=True).start()
+        os.ftruncate(lock, os.pwrite(lock, (reason := ends.get()).encode(), 0))  # a removed file stays removed
     return REFUSED if reason.startswith(WRONG_MESH) else 0
 
 
-def _created(factory: str, name: str, hosts: int) -> Any:
+def _made(factory: str, name: str, hosts: int) -> Any:
     from monarch.job import JobTrait
 
     job = imported(factory)(name, hosts)
     if not isinstance(job, JobTrait):
         raise TypeError(f"monarch.job.factory must return a monarch.job.JobTrait, got {type(job).__name__}")
-    job.apply()
+    job.dumps()  # fails before the job holds any host
     return job
+
+
+def _kill(job: Any) -> None:
+    try:
+        job.kill()
+    except Exception:  # noqa: BLE001 (it may be half created, or killed by another controller)
+        traceback.print_exc()
+
+
+def _removed(record: Record) -> str:
+    """Return once a later controller has killed the job and removed its record."""
+    while True:
+        time.sleep(POLL_SECONDS)
+        with contextlib.suppress(OSError):  # the file system may be away
+            if not record.job_file.exists():
+                return CANCELLED
 
 
 def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> str:
@@ -149,7 +171,11 @@ def kill(record: Record) -> int:
 
 def main(folder: str, name: str, factory: str = "", hosts: str = "", *command: str) -> None:
     record = Record(Path(folder), name)
+    if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
+        tempfile.tempdir = "/tmp"
+    sockets = os.environ["XDG_RUNTIME_DIR"] = upstream.socket_folder()  # the controller's ends with the controller
     code = keep(record, factory, int(hosts), command) if factory else kill(record)
+    shutil.rmtree(sockets, ignore_errors=True)
     sys.stderr.flush()
     os._exit(code)  # Monarch's exit handlers would wait for the dead hosts
 

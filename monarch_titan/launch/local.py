@@ -136,7 +136,7 @@ class LocalHost:
     def stay_after_sigterm(self, *, stay: bool) -> None:
         """Do nothing: this host has no agent."""
 
-    async def release(self, *, bad: bool = False) -> None:
+    async def release(self, *, bad: str = "") -> None:
         devices, self._devices = self._devices, ()
         if devices:
             self._launcher.release(devices)

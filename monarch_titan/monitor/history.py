@@ -157,6 +157,7 @@ class History:
                 "tokens_per_second": replica.tokens_per_second,
                 "outer_steps": replica.outer_steps,
                 "failures": len(replica.failures),
+                "steps_cut": replica.steps_cut,
                 "hosts": list(dict.fromkeys(replica.hosts)),
             }
             for number, replica in sorted(self.summary.replicas.items())

@@ -62,6 +62,9 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str)
         console.print(Text(headline(summary.started), style="bold"))
         console.print()
     console.print(_replicas(summary))
+    for replica in (each for each in summary.replicas.values() if each.windows_cut):
+        windows, steps = plural(replica.windows_cut, "window"), plural(replica.steps_cut, "step")
+        console.print(f"Replica {replica.replica} was slow and ended {windows} early, by {steps} in all.")
     console.print()
     notes = [note for note in summary.notes if note.kind != "info"]
     if summary.finished is not None:

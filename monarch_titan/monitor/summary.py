@@ -33,6 +33,9 @@ COPIES_OFF = "copies in host memory are off"
 MAX_ROW_NOTES = 10
 """Number of skipped rows that get their own note. Further rows are only counted."""
 
+QUIET_WINDOWS = 20
+"""A replica that ends a window early gets no note if it has done so within this many windows before."""
+
 SLOW_CPU_TOKENS = 1024
 """Tokens per step and rank that take seconds on a CPU, even with the smallest models."""
 
@@ -129,6 +132,18 @@ class ReplicaSummary:
     recent_seconds: float = 0.0
     hosts: list[str] = field(default_factory=list)
     """Host of each rank."""
+    windows_cut: int = 0
+    """Windows that it has ended early because it was slow."""
+    steps_cut: int = 0
+    """Steps that it has left out in them."""
+    last_cut: int | None = None
+    """The outer step that ended the last of them."""
+
+    @property
+    def name_with_hosts(self) -> str:
+        """Such as ``replica 1 on node7``."""
+        hosts = ", ".join(dict.fromkeys(self.hosts))
+        return f"replica {self.replica}" + (f" on {hosts}" if hosts else "")
 
     @property
     def tokens_per_second(self) -> float | None:
@@ -347,6 +362,8 @@ class RunSummary:
                 self.spares[event.spare] = State.STARTING
             case events.SpareReady():
                 self.spares[event.spare] = State.READY
+            case events.SpareLeft():
+                self.spares.pop(event.spare, None)
             case events.SpareFailed():
                 self.spares[event.spare] = AFTER_FAILURE.get(event.action, State.RESPAWNING)
                 action = "giving it up" if event.action == "give up" else "starting another"
@@ -406,6 +423,11 @@ class RunSummary:
             case events.ReplicaSlow():
                 times = f"{event.seconds:.1f} s for outer step {event.outer_step}, the others {event.others:.1f} s"
                 self._note(event, "warning", f"replica {event.replica} is slow: {times}")
+            case events.ReplicaReplaced():
+                speed = f"{event.speed:.0%} of the others' speed, and was slow in {event.windows} windows in a row"
+                self._note(
+                    event, "warning", f"{self._replica(event.replica).name_with_hosts} has {speed}; replacing it"
+                )
             case events.WriteFailed():
                 subject, action = "events.jsonl", "training continues, its events are kept in memory"
                 if event.replica is not None:
@@ -540,6 +562,8 @@ class RunSummary:
             if failure.event.replica != event.replica:
                 failure.peers = event
         self._awaiting_peer_commit = [failure for failure in self._awaiting_peer_commit if failure.peers is None]
+        if event.steps_cut:
+            self._add_cut(event, replica)
         replica.outer_steps += 1
         replica.outer_step, replica.step = event.outer_step, event.step
         if not event.contributed:
@@ -550,6 +574,14 @@ class RunSummary:
         if replica.state in ALIVE:
             replica.state = State.TRAINING
             self._mark_recovered(event, replica, "healed from its peers" if replica.healed else "commits again")
+
+    def _add_cut(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
+        """Count a window that ended early. Only the first of a series gets a note."""
+        if replica.last_cut is None or event.outer_step > replica.last_cut + QUIET_WINDOWS:
+            early = plural(event.steps_cut, "step") + " early"
+            self._note(event, "warning", f"{replica.name_with_hosts} is slow and ended its window {early}")
+        replica.windows_cut, replica.steps_cut = replica.windows_cut + 1, replica.steps_cut + event.steps_cut
+        replica.last_cut = event.outer_step
 
     def _add_rejoined(self, event: events.ReplicaRejoined) -> None:
         replica = self._replica(event.replica)

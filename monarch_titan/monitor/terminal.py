@@ -179,6 +179,7 @@ class TerminalView:
             case events.OuterStep(committed=True) if self.summary.method != "none":
                 peers = plural(event.participants, "replica")
                 outer = f"outer step {event.outer_step} with {peers} in {event.seconds:.2f} s"
+                outer += f", {plural(event.steps_cut, 'step')} early" if event.steps_cut else ""
                 return f"{self._position(event.replica, event.step)}, {outer}"
             case events.Step() if not self._stepped:
                 self._stepped = True  # otherwise there would be no output for the whole first window

@@ -48,6 +48,10 @@ class Base:
     """Backend that sends tokens to the experts of ``flavor`` or ``model``: ``standard``, ``deepep`` or ``hybridep``.
     If empty, the module chooses."""
 
+    optimizer: Literal["adamw", "muon"] = "adamw"
+    """``muon`` trains the matrices of the blocks with TorchTitan's Muon, at the learning rate and weight decay of the
+    configured optimizer, which keeps all other parameters. ``adamw`` leaves the configuration's optimizers alone."""
+
     tokenization: Literal["transformers", "torchtitan"] | None = None
     """Whose ids a Hugging Face tokenizer gives. ``torchtitan`` applies a saved truncation or padding, and begins each
     document with the ``bos_token``. Default: ``transformers``, or that of the run that continues."""

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import versions
 
 if TYPE_CHECKING:
-    from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then
+    from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then, recorded
     from monarch_titan.titan.common_rules import check_ids
+    from monarch_titan.titan.muon import allocate_state, check_muon
     from monarch_titan.titan.optimizers import scale_learning_rate
     from monarch_titan.titan.published_weights import (
         check_published,
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
         parameter_counts,
         saving_bytes,
     )
+    from monarch_titan.titan.v3.muon import optimizer_groups
     from monarch_titan.titan.v3.options import (
         apply_options,
         check_keys,
@@ -72,15 +74,17 @@ MODULES = {
     # Training
     "compat": "install_cpu_device main start_logging",
     "cpu": "adapt_to_device",
+    "muon": "optimizer_groups",
     "text_loader": "LocalTextDataLoader",
     "trainer": "Checkpointer Trainer canonical_fqn init_optim_state prepare",
 }
 """The modules of a version's folder, and the names that each provides."""
 
 SHARED = {
-    "checkpoint_checks": "change_notes check_changes options_then",
+    "checkpoint_checks": "change_notes check_changes options_then recorded",
     "weight_checks": "check_continued check_weights first_weights model_notes",
     "common_rules": "check_ids",
+    "muon": "allocate_state check_muon",
     "optimizers": "scale_learning_rate",
     "published_weights": "check_published fetch_published published_notes use_published_weights",
 }
@@ -94,8 +98,8 @@ def version() -> str:
 
 
 def __getattr__(name: str) -> Any:
-    for module, names in (MODULES | SHARED).items():
-        if name in names.split():
-            package = __name__ if module in SHARED else f"{__name__}.{version()}"
+    for modules in (MODULES, SHARED):
+        for module in (module for module, names in modules.items() if name in names.split()):
+            package = __name__ if modules is SHARED else f"{__name__}.{version()}"
             return getattr(importlib.import_module(f"{package}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -150,6 +150,8 @@ def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) ->
             continue_data(previous, config.dataloader)
     if "optimizer" not in excluded:
         remedy = f"to reset the optimizer's state, set {_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
+        before = previous.get("torchtitan", {}).get("optimizer", "adamw")
+        _require_same("torchtitan.optimizer", before, config.torchtitan.optimizer, remedy)
         saved_states = list(_optimizer_states(previous))
         for index, (name, amsgrad) in enumerate(_optimizer_states(current)):
             path = f"optimizer.param_groups.{index}"

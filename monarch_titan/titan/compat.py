@@ -114,6 +114,15 @@ def without_fsdp() -> Generator[None]:
         fsdp.fully_shard = fully_shard
 
 
+def run_muon_without_cuda() -> None:
+    """Let DistMuon run on other devices. TorchTitan 0.3 refuses them, and asks the CPU for a stream on a device."""
+    import torch
+
+    muon: Any = importlib.import_module("torchtitan.distributed.flex_shard.dist_muon").DistMuon
+    muon._validate_parameter_storage = lambda self: self.param_groups[0]["params"][0].to_local().device
+    torch.cpu.Stream.__init__ = lambda *_, **__: None  # type: ignore[method-assign]
+
+
 def skip_final_sleep() -> None:
     """Make ``Trainer.train`` return at once in this process. Its rank 0 sleeps for 2 s in place of a barrier."""
     trainer: Any = importlib.import_module("torchtitan.trainer")

@@ -27,6 +27,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from monarch_titan.titan import muon
 from monarch_titan.titan.model_parts import Part, axis_size, sharded_dim
 from monarch_titan.titan.port import Costs
 
@@ -208,6 +209,7 @@ def costs(model: Any) -> Costs:
         attention=0.0,
         between=HIDDEN_ACCESSES * len(layers) * model.lm_head.in_features,
         parameters=sum(parameter.numel() for parameter in model.parameters()),
+        muon=muon.operations(model),
     )
     for layer in layers:
         into_residual = {getattr(module, name, None) for module in layer.modules() for name in ("wo", "w2")}

@@ -175,6 +175,8 @@ class Costs:
     dispatched: float = 0.0
     """Elements of hidden states sent to experts, in one direction."""
     top_k: int = 0
+    muon: float = 0.0
+    """FLOPs of Muon in a whole step."""
 
     def operations(self, seq_len: int) -> float:
         """Return the FLOPs of a forward and a backward pass with causal attention."""

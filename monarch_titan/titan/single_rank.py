@@ -54,6 +54,7 @@ def _need_for_fsdp(trainer: Any, config: Any) -> str | None:
         "parallelism.spmd_backend": getattr(config.parallelism, "spmd_backend", "") == "full_dtensor",
         "quantized layers": facts.quantized,
         "its optimizer": any(group["optimizer_name"] not in ("Adam", "AdamW") for group in groups),
+        "torchtitan.optimizer": config.torchtitan.optimizer == "muon",  # it takes only DTensors
         "monarch.callbacks": config.monarch.callbacks,
         f"code from {', '.join(foreign)}": foreign,
     }

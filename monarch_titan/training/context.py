@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow
+from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow, WindowLimit
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
@@ -64,6 +64,7 @@ class ReplicaContext:
     """Whether the controller, or a host without one, asks all replicas to end after their next outer step."""
     save_now: bool = False
     """Whether to end the window after the current inner step and save a checkpoint. Set it in all replicas."""
+    window_limit: WindowLimit | None = None
     commands: queue.SimpleQueue[Future[None] | None] = field(default_factory=queue.SimpleQueue)
     """Commands after the last step. A future: join one more quorum, then resolve it. None: exit."""
 
@@ -93,6 +94,8 @@ class ReplicaContext:
                 self.end_requested = self.save_now = True
             case SaveNow():
                 self.save_now = True
+            case WindowLimit() if self.window_limit is None or self.window_limit.outer_step < order.outer_step:
+                self.window_limit = order
             case JoinQuorum():
                 joined: Future[None] = Future()
                 self.commands.put(joined)

@@ -23,6 +23,7 @@ from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.sync.diloco import OuterSync, SyncResult
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.gradients import GradientSync
+from monarch_titan.training.sync.pace import Pace
 from monarch_titan.training.sync.quorum import PeersFinished, ReplicaManager, TooFewReplicas
 from monarch_titan.training.tensors import digest
 
@@ -72,6 +73,7 @@ class Membership:
         parts, batches, seen, float8 = trainer.model_parts, self.batches, self.seen, config.float8_comm
         self.sync: OuterSync | GradientSync
         self.rejoin: Rejoin | None = None
+        self._pace: Pace | None = None
         if self._every_step:
             self.sync = GradientSync(manager, parts, batches, seen, self.report, float8)
         else:
@@ -87,8 +89,18 @@ class Membership:
                 float8,
             )
             self.rejoin = Rejoin(self, self.sync)
-            self.sync.on_step, manager.server.board.at_end = self.rejoin.follow, self._at_end
+            self.sync.on_step, manager.server.board.at_end = self._keep_up, self._at_end
             self.sync.make_room, manager.server.stand_ins = self._free_gradients, self.sync.parameters_to_discard
+            if config.monarch.recovery.window_factor and config.monarch.global_batch != "fixed":
+                self._pace = Pace(manager, self.sync, self.rejoin)
+                manager.end_window = self._pace.end_window
+
+    def _keep_up(self) -> None:
+        """After an inner step, skip steps if this replica has returned late or is slow."""
+        assert self.rejoin is not None
+        self.rejoin.follow()
+        if self._pace is not None:
+            self._pace.after_step()
 
     def _free_gradients(self) -> None:
         """On a CPU, free the gradients unless a user's code may read them."""
@@ -215,6 +227,9 @@ class Membership:
         if result.committed:
             self.trainer.callbacks.apply(self.seen.agreed)
         trained = context.progress.trained - self._trained
+        steps_cut = 0 if self._pace is None else self._pace.steps_cut
+        if result.committed and self._pace is not None:
+            self._pace.steps_cut = 0
         if result.committed:
             self._trained = context.progress.trained
             self.report_position(outer_step, result.position)
@@ -237,6 +252,7 @@ class Membership:
                     training_seconds=round(trained, 4),
                     seen_batches=list(self.seen.counts),
                     shard=result.position.shard,
+                    steps_cut=steps_cut,
                 )
             )
         if result.committed:

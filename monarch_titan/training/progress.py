@@ -81,6 +81,12 @@ class Progress:
         self.trained = 0.0
         """Total seconds in steps, excluding waits for peers."""
 
+    @property
+    def trained_now(self) -> float:
+        """Like ``trained``, but with the part of the current step that has passed."""
+        since, phase = self._phase
+        return self.trained + (time.monotonic() - since if phase in (Phase.STEP, Phase.DATA) else 0.0)
+
     @contextlib.contextmanager
     def step(self) -> Generator[None]:
         """Mark an inner step, including its waits for peers. A step that raises is not measured."""

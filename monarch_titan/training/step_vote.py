@@ -15,13 +15,13 @@ KEPT_VOTES = 100
 class StepVote:
     """A sequence of decisions that are the same on all ranks that share ``store``."""
 
-    def __init__(self, store: dist.Store, rank: int) -> None:
-        self._store, self._rank = store, rank
+    def __init__(self, store: dist.Store, rank: int, name: str = "step_vote") -> None:
+        self._store, self._rank, self._name = store, rank, name
         self._count = 0
 
     def decide(self, flag: bool) -> bool:
         """Return the flag of the first rank that made this call. All ranks must call it equally often."""
         self._count += 1
         if self._rank == 0 and self._count > KEPT_VOTES:
-            self._store.delete_key(f"step_vote/{self._count - KEPT_VOTES}")
-        return self._store.compare_set(f"step_vote/{self._count}", "", "yes" if flag else "no") == b"yes"
+            self._store.delete_key(f"{self._name}/{self._count - KEPT_VOTES}")
+        return self._store.compare_set(f"{self._name}/{self._count}", "", "yes" if flag else "no") == b"yes"

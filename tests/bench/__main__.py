@@ -34,6 +34,7 @@ BENCHES = [
     "loss",
     "published_model",
     "rejoin",
+    "slow_replica",
     "soak",
     "kernels",
     "float8_link",

@@ -11,6 +11,7 @@ import dataclasses
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
+from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
 from tests.unit.test_diloco import Replica
 from tests.unit.test_exchange import Peers
@@ -40,6 +41,11 @@ class Variant:
     alpha: float = 0.0
     kill_every: int = 0
     """Windows between two failures, each of which loses a replica's whole window and its tokens."""
+
+    muon: bool = False
+    muon_momentum: float = 0.95
+    slow: float = 1.0
+    """Share of each window that the last replica trains before it is cut short. Its other batches are not needed."""
 
     def synchronous(self):
         """Return the variant that averages gradients in every step, on the same tokens and at its tuned rate."""
@@ -72,8 +78,26 @@ def connect(variant, models):
 def kill(victim, replicas, optimizers):
     """Replace a replica's state with a peer's, as healing in the next quorum does."""
     replicas[victim].model.load_state_dict(replicas[victim - 1].model.state_dict())
-    optimizers[victim].load_state_dict(copy.deepcopy(optimizers[victim - 1].state_dict()))
+    for own, peers in zip(optimizers[victim], optimizers[victim - 1], strict=True):
+        own.load_state_dict(copy.deepcopy(peers.state_dict()))
     replicas[victim].manager.heal_from = replicas[victim - 1].manager
+
+
+def inner_optimizers(variant, model):
+    fused = matrices(model) if variant.muon else []
+    rest = [parameter for parameter in model.parameters() if not any(parameter is p for parts in fused for p in parts)]
+    adamw = torch.optim.AdamW(rest, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+    return [adamw, Muon(fused, momentum=variant.muon_momentum, weight_decay=0.1)] if fused else [adamw]
+
+
+def inner_step(model, optimizers, loss, rate):
+    loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            group["lr"] = rate
+        optimizer.step()
+        optimizer.zero_grad()
 
 
 def train(variant, seed, training_loss=loss_of):
@@ -81,22 +105,20 @@ def train(variant, seed, training_loss=loss_of):
     task = TASKS[variant.task]
     data, held_out = task.data(variant.steps * variant.batch, seed)
     models = [task.model(seed) for _ in range(variant.replicas)]
-    optimizers = [torch.optim.AdamW(m.parameters(), betas=(0.9, 0.95), weight_decay=0.1, fused=True) for m in models]
+    optimizers = [inner_optimizers(variant, model) for model in models]
     replicas = connect(variant, models) if variant.replicas > 1 else []
     losses, period = {}, variant.kill_every * variant.sync_steps
     for step, batch in enumerate(data.split(variant.batch), start=1):
         done = step / variant.steps
-        for model, optimizer, part in zip(models, optimizers, batch.chunk(variant.replicas), strict=True):
-            (group,) = optimizer.param_groups
-            # The rate rises during the first 5% of the steps, and falls to zero during the last 80%.
-            group["lr"] = variant.inner_lr * min(done / 0.05, 1, (1 - done) / 0.8)
-            training_loss(model, part).backward()
-            torch.nn.utils.clip_grad_norm_(group["params"], 1.0, foreach=True)
-            optimizer.step()
-            optimizer.zero_grad()
+        # The rate rises during the first 5% of the steps, and falls to zero during the last 80%.
+        rate = variant.inner_lr * min(done / 0.05, 1, (1 - done) / 0.8)
+        cut = models[-1] if (step - 1) % variant.sync_steps >= variant.slow * variant.sync_steps else None
+        for model, own, part in zip(models, optimizers, batch.chunk(variant.replicas), strict=True):
+            if model is not cut:
+                inner_step(model, own, training_loss(model, part), rate)
         for replica in replicas:
             replica.at_end, replica.progress = step == variant.steps, (step, variant.steps)
-            replica.sync.count_steps(1, trained=True)
+            replica.sync.count_steps(1, trained=replica.model is not cut)
         if period and (step + variant.delay) % period == variant.kill_every // 2 * variant.sync_steps:
             kill(step // period % variant.replicas, replicas, optimizers)
         if replicas and (replicas[0].at_end or replicas[0].sync.steps_to_quorum <= 0):

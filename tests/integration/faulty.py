@@ -49,8 +49,9 @@ class FaultyDataLoader(LocalTextDataLoader):
         """What happens in its first life, its second and so on: ``HOW at MOMENT``.
 
         How: ``raise``, ``exit0``, ``exit1``, ``hang`` (with the interpreter's lock held), ``memory`` (use it up, in a
-        cgroup), ``nan`` (in a parameter), ``slow`` (ten times, from then on), ``corrupt`` (the next outer step's result
-        is wrong), ``disconnect`` (from the group across replicas), ``cut`` (off from the network, where it has a
+        cgroup), ``nan`` (in a parameter), ``slow`` (ten times, from then on), ``halve`` (its speed),
+        ``corrupt`` (the next outer step's result is wrong),
+        ``disconnect`` (from the group across replicas), ``cut`` (off from the network, where it has a
         namespace of its own, for ``cut_seconds`` and until there is a file ``mended`` in ``record``), a signal's name,
         or what is killed: all ranks of its ``replica``, its ``actor``, both as with a ``host``, or the ``lighthouse``,
         which ``events`` tell. Moment: ``batch N``, ``connect N`` (with as many as at first), ``allreduce N``,
@@ -154,6 +155,8 @@ class FaultyDataLoader(LocalTextDataLoader):
                 _spoil_next_window()
             case "slow":
                 self._pause = 9 * statistics.median(self._seconds)
+            case "halve":
+                self._pause += statistics.median(self._seconds[1:])
             case "corrupt":
                 _corrupt_next_outer_step()
             case "disconnect":

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import psutil
 import pytest
 
+from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import HostsLent, ReplicaFailed, ReplicaStarted
+from monarch_titan.launch.monarch_job import MonarchJobs
+from monarch_titan.options.schedulers import Job
 from tests.integration.harness import PEER_WAITS, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
@@ -36,3 +41,35 @@ def test_factory_without_a_job_ends_the_run_with_its_reason(tmp_path):
         assert run.finish(120) == 1
         assert run.left_over() == []
     assert run.terminal().strip().endswith("monarch.job.factory must return a monarch.job.JobTrait, got NoneType")
+
+
+def scheduler(folder, factory):
+    (folder / "hosts").mkdir(exist_ok=True)
+    return MonarchJobs(Job(factory=f"tests.integration.monarch_jobs.{factory}"), folder)
+
+
+async def until_running(jobs, name):
+    async with asyncio.timeout(90):
+        while await jobs.pending_reason(name):
+            await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize(("factory", "reason"), [("unpicklable", "cannot pickle"), ("exits", "set ACCOUNT first")])
+def test_factory_that_can_never_work_is_not_retried(tmp_path, factory, reason):
+    async def scenario():
+        jobs = scheduler(tmp_path, factory)
+        await until_running(jobs, await jobs.submit("replica0-a", 1, ["true"]))
+
+    with pytest.raises(LaunchError, match=f"{factory}: .*{reason}"):
+        asyncio.run(scenario())
+
+
+def test_keeper_ends_when_a_later_controller_cancels_its_job(tmp_path):
+    async def scenario():
+        first = scheduler(tmp_path, "processes")
+        await until_running(first, name := await first.submit("replica0-a", 1, ["sleep", "100"]))
+        await scheduler(tmp_path, "processes").cancel(name)
+        await asyncio.wait_for(first._keepers[name].wait(), 15)
+
+    asyncio.run(scenario())
+    assert [path.name for path in (tmp_path / "hosts").iterdir()] == ["replica0.log"]

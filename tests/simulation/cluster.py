@@ -45,7 +45,7 @@ class Here:
     async def stopping(self) -> None:
         await asyncio.Future()
 
-    async def release(self, *, bad: bool = False) -> None:
+    async def release(self, *, bad: str = "") -> None:
         """Nobody misses them."""
 
 

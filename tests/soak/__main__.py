@@ -23,7 +23,8 @@ import monarch_titan.actors.preload  # noqa: F401 (the CPU device, before anythi
 # isort: split
 from monarch_titan import upstream
 from monarch_titan.actors.forkserver import ForkServer
-from monarch_titan.control.events import Restarted, SourceUsed
+from monarch_titan.control import replacement, window_limits
+from monarch_titan.control.events import OuterStep, ReplicaReplaced, Restarted, SourceUsed
 from tests.soak import mutations, process
 from tests.soak.play import Player
 from tests.soak.promises import broken
@@ -71,6 +72,10 @@ class Soak:
             match event:
                 case SourceUsed():
                     self.counts[f"returns from {event.source!r}"] += 1
+                case OuterStep(committed=True) if event.steps_cut:
+                    self.counts["windows of slow replicas"] += 1
+                case ReplicaReplaced():
+                    self.counts["slow replicas replaced"] += 1
                 case Restarted():
                     self.counts[f"restarts of all from {event.source}"] += 1
 
@@ -86,6 +91,7 @@ def main():
     os.environ[mutations.VARIABLE] = options.without or ""
     os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parents[2]), *sys.path])
     mutations.apply()
+    window_limits.MIN_GRACE_SECONDS, replacement.SLOW_WINDOWS = 0.2, 1  # windows are short here, and runs have few
     upstream.set_monarch_environment()
     soak = Soak(options)
     with upstream.quiet_libraries():

@@ -55,7 +55,7 @@ class Hosts:
 
     stopping = near_time_limit
 
-    async def release(self, *, bad=False):
+    async def release(self, *, bad=""):
         """Nothing: all processes run here."""
 
 
@@ -73,6 +73,7 @@ class Replica:
         self.killed = self.trains = False
         port, self._reserved = reserved_port()
         shared = {"WORLD_SIZE": len(self._ranks), "LOCAL_WORLD_SIZE": len(self._ranks), "MASTER_PORT": port}
+        shared[rank.SLOW] = int(next(cluster.slow))
         self._processes = [
             cluster.fork(
                 f"{self.token}_{number}", {rank.TOKEN: self.token, "RANK": number, "LOCAL_RANK": number} | shared
@@ -166,11 +167,12 @@ class Cluster:
     Args:
         client: the command that forks the warm process.
         at: decides what happens when a rank is at a moment.
+        slow: yields for each start whether it is slow.
     """
 
-    def __init__(self, config, folder, client, at):
+    def __init__(self, config, folder, client, at, slow):
         self.config, self.pickled, self._folder = config, cloudpickle.dumps(config), folder
-        self._client, self._at = client, at
+        self._client, self._at, self.slow = client, at, slow
         self.receive = None
         """The controller's, once it exists."""
         self.replicas, self.lighthouse = {}, None

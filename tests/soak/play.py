@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import random
 from collections import Counter, deque
@@ -64,6 +65,7 @@ class Player:
         """Replica -> the attempt whose successor the peers wait for; the process that must fail before a next fault."""
         self._lagging = set()
         """Replicas whose next attempt lags."""
+        self._slow = itertools.cycle(schedule.slow)
         self._data = folder / "text.jsonl"
         dice = random.Random(0)
         texts = ("".join(dice.choices("abcdefghijklmnop", k=dice.randint(20, 100))) for _ in range(schedule.documents))
@@ -86,7 +88,7 @@ class Player:
         list_data(config, first.step).store(folder)
         (folder / "config.toml").write_text(resolved, encoding="utf-8")
         self._stopped, self._awaited, self._spoiled = False, {}, None
-        async with Cluster(config, folder, self._client, self._at).running() as self._cluster:
+        async with Cluster(config, folder, self._client, self._at, self._slow).running() as self._cluster:
             self._controller = build_controller(self._cluster, config, RunCheckpoints(config, folder, first), self._log)
             self._cluster.receive = self._controller.receive
             try:

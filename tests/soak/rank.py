@@ -48,6 +48,9 @@ from tests.soak.schedule import Kind, Moment
 CLUSTER, TOKEN = "MONARCH_TITAN_SOAK_CLUSTER", "MONARCH_TITAN_SOAK_TOKEN"
 """Variables with the socket of the cluster, and with the name under which it expects this process."""
 
+SLOW, SLOW_SECONDS = "MONARCH_TITAN_SOAK_SLOW", 0.08
+"""Variable that says whether this process is slow, and the time that each step then takes longer."""
+
 STEP_SECONDS = 0.04
 """Added to each step, so that a returning replica can reserve a snapshot within a window."""
 
@@ -159,6 +162,7 @@ class Rank:
         before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
         before(Callbacks, "begin", at(Moment.BACK))
         before(Callbacks, "step", lambda _: self._step())
+        before(Membership, "begin_step", lambda _: time.sleep(int(os.environ[SLOW]) * SLOW_SECONDS))
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))

@@ -88,10 +88,13 @@ class Schedule:
     documents: int
     """Size of the data."""
     faults: tuple[Fault, ...]
+    slow: tuple[bool, ...]
+    """For each start of a replica or spare, in turn, whether it is slow."""
 
     def __str__(self) -> str:
         options = " ".join(f"{name}={value}" for name, value in self.options.items())
-        return f"{options}\n{self.documents} documents; {'; '.join(map(str, self.faults))}"
+        slow = f"{sum(self.slow)} of {CHAINS} starts are slow"
+        return f"{options}\n{self.documents} documents; {slow}; {'; '.join(map(str, self.faults))}"
 
     @classmethod
     def draw(cls, seed: int) -> Schedule:
@@ -102,7 +105,9 @@ class Schedule:
         faults = (*_faults(dice),)
         options["monarch.state_transport"] = dice.choice(["auto", "tcp"])
         options["monarch.save_inner_optimizer"] = dice.choice(["each", "each", "once"])
-        return cls(options=options | {"dataloader.infinite": not finite}, documents=documents, faults=faults)
+        share = dice.choice([0, 0.25, 0.25, 0.5])
+        slow = tuple(dice.random() < share for _ in range(CHAINS))
+        return cls(options=options | {"dataloader.infinite": not finite}, documents=documents, faults=faults, slow=slow)
 
 
 def _options(dice: random.Random) -> dict[str, object]:

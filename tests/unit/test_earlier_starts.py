@@ -57,6 +57,17 @@ def test_recipes_save_the_inner_optimizer_once_only_in_a_new_run(tmp_path, store
     assert start(tmp_path, f"monarch.save_inner_optimizer={given}").monarch.save_inner_optimizer == used
 
 
+@pytest.mark.parametrize(
+    ("stored", "given", "used"),
+    [(None, "null", 1.25), ("", "null", 0), ("max_window_factor = 2.0", "null", 2), ("", "1.5", 1.5)],
+)
+def test_run_that_has_waited_for_slow_replicas_keeps_waiting(tmp_path, stored, given, used):
+    if stored is not None:
+        save(tmp_path, 20)
+        (tmp_path / "config.toml").write_text(f"[monarch.recovery]\n{stored}")
+    assert start(tmp_path, f"monarch.recovery.max_window_factor={given}").monarch.recovery.window_factor == used
+
+
 def test_momentum_that_is_set_in_python_is_constant_like_one_in_a_file():
     default, assigned = OuterOptimizer(), OuterOptimizer()
     assigned.momentum = 0.9

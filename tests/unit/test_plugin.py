@@ -25,6 +25,16 @@ def test_recipe_passes_through_the_parser_of_torchtitan_unchanged(monkeypatch, r
     assert to_toml(ConfigManager().parse_args()) == to_toml(mt.load(recipe, "training.steps=7"))
 
 
+def test_other_defaults_follow_the_flags_of_torchtitan(monkeypatch, tmp_path):
+    from torchtitan.config import ConfigManager
+
+    (file := tmp_path / "a.toml").write_text('[torchtitan]\nmodule = "llama3"\nflavor = "debugmodel"\n[monarch]\n')
+    flags = ["--monarch.scheduler", "slurm", "--monarch.recovery.max-failures=1"]
+    monkeypatch.setattr(sys, "argv", ["train.py", "--module=monarch_titan", "--config", str(file), *flags])
+    config = ConfigManager().parse_args()
+    assert config.checkpoint.enable and config.monarch.recovery.respawns == 1
+
+
 @pytest.mark.parametrize("module", [mt, config_registry])
 @pytest.mark.parametrize(("name", "said"), [("absent.toml", "cannot read this file"), ("llama3_debgu", "llama3_debug")])
 def test_wrong_name_after_config_is_one_line(monkeypatch, capsys, module, name, said):

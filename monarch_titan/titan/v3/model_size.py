@@ -23,6 +23,7 @@ from monarch_titan.titan.model_size import (
     parameter_counts,
     peak_elements,
 )
+from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.v3.facts import facts
 
 if TYPE_CHECKING:
@@ -85,8 +86,11 @@ def optimizer_bytes(config: MonarchTrainer.Config, parameters: list[tuple[str, t
         group = next((group for pattern, group in groups if pattern.search(name)), None)
         if group is None or not parameter.requires_grad:
             continue
-        adam = group.optimizer_name in ("Adam", "AdamW")
+        kind = (
+            "DistMuon" if config.torchtitan.optimizer == "muon" and is_matrix(name, parameter) else group.optimizer_name
+        )
+        adam = kind in ("Adam", "AdamW")
         size = 2 if bf16 and adam else parameter.element_size()
-        states = OPTIMIZER_STATES.get(group.optimizer_name, 2) + bool(adam and group.optimizer_kwargs.get("amsgrad"))
+        states = OPTIMIZER_STATES.get(kind, 2) + bool(adam and group.optimizer_kwargs.get("amsgrad"))
         total += local(parameter).numel() * states * size
     return total

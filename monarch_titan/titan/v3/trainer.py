@@ -35,6 +35,7 @@ from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.facts import facts
+from monarch_titan.titan.v3.muon import use_muon
 from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
@@ -168,6 +169,7 @@ def prepare(config: Any) -> None:
     cpu.adapt_to_device(config)
     adapt_float8_comm(config)
     convert_model(config)
+    use_muon(config)
 
 
 accept_old_flags()  # at import: TorchTitan parses its command line right after it has imported --module

@@ -11,6 +11,7 @@ from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan.titan.model_parts import Part, local
 from monarch_titan.titan.model_size import OPTIMIZER_STATES, costs, loss_bytes, parameter_counts, peak_elements
+from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
@@ -52,5 +53,7 @@ def optimizer_bytes(config: Any, parameters: list[tuple[str, torch.Tensor]]) -> 
         if optimizer is not None and parameter.requires_grad:
             states = OPTIMIZER_STATES.get(compat.owner(type(optimizer)).__name__, 2)
             size = 2 if getattr(optimizer, "moment_dtype", "") == "bfloat16" else parameter.element_size()
+            if config.torchtitan.optimizer == "muon" and is_matrix(name, parameter):
+                states, size = OPTIMIZER_STATES["DistMuon"], parameter.element_size()
             total += local(parameter).numel() * (states * size + averages * parameter.element_size())
     return total

@@ -123,7 +123,7 @@ def _load_optimizers(trainer: titan.Trainer, states: list[State]) -> None:
         gradients = [parameter.grad for parameter in _parameters(optimizer)]
         optimizer.zero_grad(set_to_none=True)
         optimizer.state.clear()
-        titan.init_optim_state(optimizer)
+        titan.allocate_state(optimizer)
         for group, saved in zip(optimizer.param_groups, state["groups"], strict=True):
             group.update(saved)
         for parameter, saved in zip(_parameters(optimizer), state["moments"], strict=True):

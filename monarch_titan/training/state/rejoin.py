@@ -163,11 +163,17 @@ class Rejoin:
     def _keep_up_with(self, peer: PeerStatus) -> None:
         outer_step = self._manager.current_step()
         if _has_left(peer, outer_step):
-            self.skip_to(self._quorum_step())  # the next quorum heals us
+            self.skip_to_quorum()  # the next quorum heals us
         elif peer.outer_step == outer_step:
             self.skip_to(step_to_reach(peer, self._context.replica))
             if peer.activity is Activity.WAITING and peer.step < peer.quorum_step:
                 self._sync.cut_window()  # the request for a checkpoint came before we started
+
+    def skip_to_quorum(self) -> int:
+        """Advance to the end of this window without training, and return the number of steps."""
+        before = self._trainer.step
+        self.skip_to(self._quorum_step())
+        return self._trainer.step - before
 
     def skip_to(self, step: int) -> None:
         """Advance to a later step of this window without training."""

@@ -7,8 +7,9 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
     g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``training.sync.outer_optimizer``
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
-w_i is the share of its window's tokens that the replica has trained: 1 unless it has rejoined within the window, see
-``training.state.rejoin``. It is 0 after healing in a quorum, which copies a peer's parameters: they would count twice.
+w_i is the share of its window's tokens that the replica has trained: 1 unless it has rejoined within the window
+(``training.state.rejoin``) or is slow (``training.sync.pace``). It is 0 after healing in a quorum, which copies a
+peer's parameters: they would count twice.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The

@@ -18,6 +18,7 @@ from monarch_titan.control.contracts import (
     Order,
     PeerGone,
     SaveNow,
+    WindowLimit,
 )
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.copies import CopyLocation
@@ -58,6 +59,7 @@ class FakeReplica:
         self.may_stop = ready()
         self.lighthouse_attempt = launch.lighthouse_attempt
         self.gone: list[tuple[int, int]] = []
+        self.limits: list[WindowLimit] = []
         """Attempts of peers that it was told of."""
         self.positions: dict[int, Any] = {}
         """That peers have left."""
@@ -92,6 +94,8 @@ class FakeReplica:
                 self.ends = True
             case SaveNow():
                 self.saves = True
+            case WindowLimit():
+                self.limits.append(order)
             case Leave():
                 await self.leave()
 
@@ -220,8 +224,8 @@ class FakeHosts:
     async def stopping(self) -> None:
         await self.signalled.wait()
 
-    async def release(self, *, bad: bool = False) -> None:
-        self.released, self.bad = True, bad
+    async def release(self, *, bad: str = "") -> None:
+        self.released, self.bad = True, bool(bad)
 
 
 class Run:

@@ -1,0 +1,28 @@
+"""Muon in the optimizers' configuration of TorchTitan 0.4; see ``titan/muon.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torchtitan.components.optim import DistMuon
+
+from monarch_titan.titan import muon
+
+
+def optimizer_groups(config: Any) -> list[Any]:
+    return config.optim.optimizer.optimizers
+
+
+def use_muon(config: Any) -> None:
+    if config.torchtitan.optimizer == "muon":
+        config.optim = replace(config.optim, optimizer=muon.with_muon(config.optim.optimizer, _add))
+
+
+def _add(container: Any, parts: Sequence[torch.nn.Module]) -> Any:
+    division = muon.divide(parts, container.optimizers)
+    rates = {"lr": division.source.lr, "weight_decay": division.source.weight_decay}
+    first = DistMuon.Config(pattern=division.pattern, **muon.ARGUMENTS, **rates, **division.placement)
+    return replace(container, optimizers=[first, *division.rest])

@@ -1,0 +1,45 @@
+"""A replica that has become ten times slower, with the default options."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+
+import pytest
+
+from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted
+from monarch_titan.control.replacement import SLOW_WINDOWS
+from tests.integration.harness import TrainingRun
+from tests.integration.network import SWITCH, network
+from tests.integration.openssh import over_ssh
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="only root can make namespaces"),
+]
+
+OPTIONS = ("monarch.num_replicas=2", "training.steps=100000", "monarch.host_check=none", "dataloader.batch_seconds=0.1")
+SLOW = ("dataloader.shard=1", "dataloader.faults=['slow at batch 10']")
+
+
+def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
+    with network(3) as names, TrainingRun(tmp_path, *OPTIONS, *SLOW, *over_ssh(names), namespace=SWITCH) as run:
+        replaced = run.wait_for(ReplicaReplaced)
+        later = lambda step: step.replica == 1 and step.time > replaced.time  # noqa: E731
+        run.wait_for(OuterStep, lambda step: later(step) and step.weight == 1)
+        run.process.send_signal(signal.SIGTERM)
+        assert run.finish() == 128 + signal.SIGTERM
+        assert run.left_over() == []
+    old, new = (event.hosts[0] for event in run.events(ReplicaStarted) if event.replica == 1)
+    assert old != new and [event.hosts for event in run.events(HostsLeftOut)] == [[old]]
+    assert f"replica 1 on {old} has " in run.terminal() and f"replica 1 on {old} is slow and ended" in run.terminal()
+    assert not run.events(ReplicaFailed) and run.verdict().sound and len(set(run.last_models())) == 1
+
+    cut = [step for step in run.events(OuterStep) if step.steps_cut]
+    assert len(cut) >= SLOW_WINDOWS and {step.replica for step in cut} == {1}
+    assert all(step.weight == pytest.approx(1 - step.steps_cut / 10) for step in cut)
+    assert cut[0].training_seconds > 4 and all(step.steps_cut >= 8 for step in cut[1:]), "only the first has a grace"
+    first, second = run.samples(1)
+    committed = cut[-1].seen_batches[1]
+    assert not set(first[:committed]) & set(second) and first[committed:] in ([], second[: len(first) - committed])
