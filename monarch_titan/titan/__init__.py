@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         parameter_counts,
         saving_bytes,
     )
-    from monarch_titan.titan.v3.muon import optimizer_groups
+    from monarch_titan.titan.v3.muon_config import optimizer_groups
     from monarch_titan.titan.v3.options import (
         apply_options,
         check_keys,
@@ -74,7 +74,7 @@ MODULES = {
     # Training
     "compat": "install_cpu_device main start_logging",
     "cpu": "adapt_to_device",
-    "muon": "optimizer_groups",
+    "muon_config": "optimizer_groups",
     "text_loader": "LocalTextDataLoader",
     "trainer": "Checkpointer Trainer canonical_fqn init_optim_state prepare",
 }
@@ -98,8 +98,8 @@ def version() -> str:
 
 
 def __getattr__(name: str) -> Any:
-    for modules in (MODULES, SHARED):
-        for module in (module for module, names in modules.items() if name in names.split()):
-            package = __name__ if modules is SHARED else f"{__name__}.{version()}"
+    for module, names in (MODULES | SHARED).items():
+        if name in names.split():
+            package = __name__ if module in SHARED else f"{__name__}.{version()}"
             return getattr(importlib.import_module(f"{package}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

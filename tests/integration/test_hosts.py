@@ -152,22 +152,11 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
         assert run.verdict().sound
 
 
-PROGRAM = """
-import sys
-import monarch_titan as mt
-
-for name, hosts in (("first", sys.argv[2:]), ("second", sys.argv[2:]), ("local", [])):
-    options = (f"dump_folder={name}", "monarch.num_replicas=1", "training.steps=2", "monarch.host_check=none")
-    mt.train(mt.load(sys.argv[1], *options, *hosts))
-"""
-
-
 def test_program_starts_one_run_after_another(tmp_path: Path) -> None:
     """Monarch keeps the transport and the certificate of the first."""
-    (tmp_path / "program.py").write_text(PROGRAM, encoding="utf-8")
     with network(1) as names:
-        command = [sys.executable, "program.py", str(SMALL), *over_ssh(names)]
-        with TrainingRun(tmp_path, command=command, warm=False, namespace=SWITCH) as run:
+        command = [sys.executable, "-m", "tests.integration.three_runs", str(SMALL), *over_ssh(names)]
+        with TrainingRun(tmp_path, command=command, namespace=SWITCH) as run:
             assert run.finish(300) == 0, run.terminal()
 
 

@@ -1,4 +1,4 @@
-"""The checks, the estimates and the update of ``torchtitan.optimizer = "muon"``. ``tests/titan4`` repeats these tests."""
+"""Checks, estimates and update of ``torchtitan.optimizer = "muon"``. ``tests/titan4`` repeats these tests."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.facts import facts
-from monarch_titan.titan.v3.muon import use_muon
+from monarch_titan.titan.v3.muon_config import use_muon
 from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader

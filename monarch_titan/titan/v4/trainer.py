@@ -42,7 +42,7 @@ from monarch_titan.titan.v4 import compat, cpu
 from monarch_titan.titan.v4.checkpointer import Checkpointer
 from monarch_titan.titan.v4.finite import FiniteClipper
 from monarch_titan.titan.v4.migration import names_in_0_3
-from monarch_titan.titan.v4.muon import use_muon
+from monarch_titan.titan.v4.muon_config import use_muon
 from monarch_titan.titan.v4.quantization import convert_model, enabled_converters
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 from monarch_titan.titan.warm_up import run_pass

@@ -204,7 +204,7 @@ class ReplicaManager(torchft.Manager):
         self.healed = False
         self.server.board.end_window()
         if not self.held:
-            self.context.report(QuorumRequested(**ids, **self.end_window()))
+            self.context.report(QuorumRequested(**self.end_window() | ids))
         with self.server.receiving():
             super().start_quorum(allow_heal, shrink_only, timeout)
         if self.client.heal:

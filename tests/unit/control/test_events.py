@@ -58,6 +58,8 @@ NAMES = [
     "replica_state",
     "replicas_differ",
     "replica_slow",
+    "replica_replaced",
+    "spare_left",
     "export_refused",
     "write_failed",
     "replica_failed",
