@@ -14,8 +14,16 @@ SLOW_WINDOWS = 5
 """Windows in a row in which a replica must be slow, see ``control.window_limits``."""
 
 
+PROBATION_WINDOWS = 100
+"""Windows of the usual speed between two replacements of a replica. If its successor is soon slow too, its hosts are
+not the cause, and excluding more of them would not help."""
+
+SPARE_STARTS = 3
+"""Spares that are started for one slow replica. They may fail, or take the place of a replica that has failed."""
+
+
 class Replacement:
-    """Replaces one replica at a time. If its successor is slow from the start, the hosts were not the cause: it stays.
+    """Replaces one replica at a time.
 
     Args:
         starts_spare: whether the run has no spares, and its scheduler may have other hosts.
@@ -37,7 +45,7 @@ class Replacement:
         self._starts_spare, self._ending, self._log = starts_spare, ending, log
 
     def _stays_slow(self, record: ReplicaRecord) -> bool:
-        slow = record.attempt.slow_windows >= SLOW_WINDOWS and not (record.replaced or record.attempt.moves)
+        slow = record.attempt.slow_windows >= SLOW_WINDOWS and not (record.probation or record.attempt.moves)
         return slow and record.wanted and not record.attempt.finished and not self._ending()
 
     async def keep(self) -> None:
@@ -52,9 +60,13 @@ class Replacement:
                 await cancel(*started)
 
     async def _start_spare(self, record: ReplicaRecord) -> None:
-        if not await self._spares.start_once(0):
-            record.replaced = True  # another attempt would fail in the same way
-            self._changes.notify()
+        attempt = record.attempt
+        for _ in range(SPARE_STARTS):
+            failure = await self._spares.start_once(0)
+            if attempt.dismissed or (failure is not None and failure.hopeless):
+                break
+        record.probation = PROBATION_WINDOWS
+        self._changes.notify()
 
     async def _replace(self, record: ReplicaRecord) -> None:
         """Let the replica train until a spare is ready, and leave after an outer step. Return once it is back."""
@@ -70,7 +82,7 @@ class Replacement:
         if not attempt.dismissed:
             attempt.gives_way = False
             return
-        record.replaced = True
+        record.probation = PROBATION_WINDOWS
         self._log(
             ReplicaReplaced(replica=record.replica_id, speed=round(attempt.speed, 4), windows=attempt.slow_windows)
         )

@@ -113,8 +113,8 @@ class ReplicaRecord:
     """Whether it counts towards the total from which the minimum number of live replicas is computed. A replica added
     by scaling counts from when it has a state until it leaves."""
     lost: bool = False
-    replaced: bool = False
-    """Whether it was replaced for being slow, or could not be, and has had no window of the usual speed since."""
+    probation: int = 0
+    """Windows of the usual speed that it must train before it may be replaced, see ``control.replacement``."""
     attending: bool = False
     """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0

@@ -110,15 +110,15 @@ class Spares:
             action = Action.GIVE_UP if hopeless else Action.RESPAWN
             self._log_failure(number, failure, action)
 
-    async def start_once(self, number: int) -> bool:
-        """Run a spare that gets no successor, and return whether it was assigned. Cancelling ends it if it was not."""
+    async def start_once(self, number: int) -> Failure | None:
+        """Run a spare until it is assigned, or return its failure. Cancelling ends it unless it was assigned."""
         try:
             failure, _ = await self._run_spare(number)
         finally:
             self._log(SpareLeft(spare=number))
         if failure is not None:
             self._log_failure(number, failure, Action.GIVE_UP)
-        return failure is None
+        return failure
 
     def _log_failure(self, number: int, failure: Failure, action: Action) -> None:
         self._log(

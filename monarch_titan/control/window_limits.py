@@ -66,7 +66,7 @@ class WindowLimits:
         if (attempt := record.attempt).number != report.attempt:
             return
         if seconds <= usual + self._grace(usual):
-            attempt.slow_windows, record.replaced = 0, False
+            attempt.slow_windows, record.probation = 0, max(0, record.probation - 1)
             return
         attempt.slow_windows, attempt.speed = attempt.slow_windows + 1, usual / seconds
         self._send(record, WindowLimit(report.outer_step + 1, usual))

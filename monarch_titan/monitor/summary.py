@@ -110,7 +110,7 @@ class ReplicaSummary:
     loss_step: int = 0
     """The step at which ``loss`` was measured."""
     reports_from: int = 0
-    """The first step trained since the replica last healed."""
+    """The first step trained since the replica last healed, or the end of the last window that it ended early."""
     tokens: int = 0
     """Tokens trained in all attempts, including tokens lost to failures."""
     outer_step: int = 0
@@ -582,6 +582,7 @@ class RunSummary:
             self._note(event, "warning", f"{replica.name_with_hosts} is slow and ended its window {early}")
         replica.windows_cut, replica.steps_cut = replica.windows_cut + 1, replica.steps_cut + event.steps_cut
         replica.last_cut = event.outer_step
+        replica.reports_from = max(replica.reports_from, event.step)  # no mean waits for the steps that it skipped
 
     def _add_rejoined(self, event: events.ReplicaRejoined) -> None:
         replica = self._replica(event.replica)

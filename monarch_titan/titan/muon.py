@@ -28,8 +28,9 @@ from monarch_titan.titan.model_parts import axis_size, sharded_dim
 WITH_MUON = 'with torchtitan.optimizer = "muon"'
 
 BLOCK = re.compile(r".*?layers\.\d+\.")
-OTHERS = re.compile(r"bias[^.]*$|\.router\.|conv|embed")
-"""Parameters of a block that have several dimensions, but do not map one hidden state to another."""
+OTHERS = re.compile(r"bias[^.]*$|\.router\.|conv|embed|lora_[ab]")
+"""Parameters of a block that have several dimensions, but do not map one hidden state to another. LoRA's
+adapters would need a much higher rate with Muon."""
 
 ARGUMENTS = {"momentum": 0.9, "adjust_lr_fn": "match_rms_adamw"}
 """TorchTitan's momentum of 0.95 ends with a higher loss under DiLoCo, whose outer step has a momentum too."""
@@ -77,7 +78,7 @@ def divide(parts: Sequence[torch.nn.Module], groups: Sequence[Any]) -> Division:
         groups: the configured optimizers, each with a ``pattern``.
     """
     if not all(any(is_matrix(*each) for each in _trained([part])) for part in parts):
-        what = "each pipeline stage and model must have a block with a matrix to train"
+        what = "each pipeline stage and model must have a block with a matrix to train, other than LoRA's"
         raise ConfigError(f'torchtitan.optimizer must be "adamw" here, got "muon": {what}.')
     matrices = [each for each in _trained(parts) if is_matrix(*each)]
     source, *others = {_first_match(groups, name) for name, _ in matrices}

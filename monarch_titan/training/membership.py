@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Generator
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.distributed import ReduceOp
@@ -35,6 +35,12 @@ def share(micro_batches: int, rank: int, members: int) -> int:
     """Return one quorum member's share of a step's micro-batches, at least 1."""
     each, remainder = divmod(micro_batches, members)
     return max(1, each + (rank < remainder))
+
+
+def _log_while_slow(metrics: Any, pace: Pace) -> None:
+    """Make a slow replica log every step. It may skip all those that ``metrics.log_freq`` selects."""
+    should_log = metrics.should_log
+    metrics.should_log = lambda step: should_log(step) or pace.is_slow
 
 
 class Membership:
@@ -94,6 +100,7 @@ class Membership:
             if config.monarch.recovery.window_factor and config.monarch.global_batch != "fixed":
                 self._pace = Pace(manager, self.sync, self.rejoin)
                 manager.end_window = self._pace.end_window
+                _log_while_slow(trainer.metrics_processor, self._pace)
 
     def _keep_up(self) -> None:
         """After an inner step, skip steps if this replica has returned late or is slow."""

@@ -8,8 +8,9 @@ import signal
 
 import pytest
 
-from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted
+from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
 from monarch_titan.control.replacement import SLOW_WINDOWS
+from monarch_titan.monitor.summary import RunSummary
 from tests.integration.harness import TrainingRun
 from tests.integration.network import SWITCH, network
 from tests.integration.openssh import over_ssh
@@ -20,6 +21,7 @@ pytestmark = [
 ]
 
 OPTIONS = ("monarch.num_replicas=2", "training.steps=100000", "monarch.host_check=none", "dataloader.batch_seconds=0.1")
+OPTIONS += ("metrics.log_freq=10",)
 SLOW = ("dataloader.shard=1", "dataloader.faults=['slow at batch 10']")
 
 
@@ -36,10 +38,16 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     assert f"replica 1 on {old} has " in run.terminal() and f"replica 1 on {old} is slow and ended" in run.terminal()
     assert not run.events(ReplicaFailed) and run.verdict().sound and len(set(run.last_models())) == 1
 
-    cut = [step for step in run.events(OuterStep) if step.steps_cut]
+    cut = [step for step in run.events(OuterStep) if step.steps_cut and step.committed]
     assert len(cut) >= SLOW_WINDOWS and {step.replica for step in cut} == {1}
     assert all(step.weight == pytest.approx(1 - step.steps_cut / 10) for step in cut)
     assert cut[0].training_seconds > 4 and all(step.steps_cut >= 8 for step in cut[1:]), "only the first has a grace"
+    logged = [step for step in run.events(Step) if step.replica == 1 and step.time < cut[-1].time]
+    assert sum(step.tokens for step in logged) == 32 * cut[-1].seen_batches[1]
+    summary = RunSummary()
+    for event in (event for event in run.events() if event.time <= cut[-1].time):
+        summary(event)
+    assert summary.mean_loss[0] >= cut[-2].step, "the run's loss does not wait for the steps that were skipped"
     first, second = run.samples(1)
     committed = cut[-1].seen_batches[1]
     assert not set(first[:committed]) & set(second) and first[committed:] in ([], second[: len(first) - committed])

@@ -45,6 +45,13 @@ def test_layout_that_muon_cannot_run_is_refused_by_name(loaded, options, said):
         check(loaded(MUON, *options), files=False)
 
 
+def test_adapters_of_lora_are_not_given_to_muon():
+    model = torch.nn.ModuleDict({"layers": torch.nn.ModuleList([torch.nn.Linear(4, 4).requires_grad_(False)])})
+    model.layers[0].lora_a = torch.nn.Linear(4, 2)
+    with pytest.raises(ConfigError, match="a matrix to train, other than LoRA's"):
+        muon.divide([model], [])
+
+
 def test_option_is_all_that_changes_in_the_runs_file(loaded):
     assert to_toml(loaded(MUON)) == to_toml(loaded()).replace('optimizer = "adamw"', 'optimizer = "muon"')
 

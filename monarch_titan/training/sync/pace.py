@@ -6,6 +6,7 @@ See ``control.window_limits`` for the limits.
 
 from __future__ import annotations
 
+import gc
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
@@ -28,6 +29,8 @@ class Pace:
         self._began, self._trained, self._cut = 0.0, 0, 0
         self._warm = False
         """Whether a step came before this window. The first one compiles kernels, and says nothing about the pace."""
+        self.is_slow = False
+        """Whether it has ended its last window early."""
         self.steps_cut = 0
         """Steps that were left out since the last committed outer step. Its reporter resets this."""
 
@@ -46,6 +49,7 @@ class Pace:
         if self._vote.decide(late):
             self._cut = self._rejoin.skip_to_quorum()
             self.steps_cut += self._cut
+            gc.collect(1)  # TorchTitan collects only at certain steps, which may be among those skipped
 
     def end_window(self) -> dict[str, Any]:
         """Return the fields of QuorumRequested, and begin to measure the next window."""
@@ -53,6 +57,7 @@ class Pace:
         if self._warm and self._trained and self._trained + self._cut == self._sync.interval:
             whole = self._seconds * self._sync.interval / self._trained
             fields = {"outer_step": self._manager.current_step(), "window_seconds": whole, "cut": self._cut > 0}
-        self._warm |= self._trained > 0
+        if self._trained:  # not the retry of an outer step
+            self._warm, self.is_slow = True, self._cut > 0
         self._began, self._trained, self._cut = self._context.progress.trained_now, 0, 0
         return fields

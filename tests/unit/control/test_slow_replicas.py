@@ -87,7 +87,7 @@ def test_slow_replica_contributes_until_a_spare_is_ready_and_a_slow_successor_st
         assert run[2] is slow and not slow.stopped, "it leaves only after an outer step"
         await windows(run, [SLOW_WINDOWS + 2])
         assert run[2] is run.spares[0] and slow.stopped and slow.hosts.bad
-        await windows(run, range(10, 12))
+        await windows(run, range(10, 12), slow=())
         await spare_is_ready(run)
         await windows(run, range(12, 12 + 2 * SLOW_WINDOWS))
         assert run[2] is run.spares[0]
@@ -107,6 +107,20 @@ def test_failed_replica_gets_the_spare_before_a_slow_one():
         assert run[0] is run.spares[0] and run[2] is slow and not slow.stopped
 
     assert not train(scenario, spares=1).events(ReplicaReplaced)
+
+
+def test_another_spare_is_started_if_the_first_fails_or_goes_to_a_failed_replica():
+    async def scenario(run):
+        await windows(run, range(SLOW_WINDOWS))
+        run.spares[0].fail()
+        await settle()
+        await fail(run, 0)
+        await windows(run, [SLOW_WINDOWS])
+        await spare_is_ready(run)
+        await windows(run, [SLOW_WINDOWS + 1])
+        assert [run[0], run[2]] == run.spares[1:]
+
+    assert len(train(scenario, hosted_lighthouse=True).events(ReplicaReplaced)) == 1
 
 
 def test_hosts_for_a_replacement_are_released_when_the_replica_recovers():
