@@ -17,3 +17,4 @@ def test_random_failures_break_no_promise():
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=880, check=False)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
     assert int(re.search(r"4 schedules, (\d+) failures", done.stdout)[1]) >= 20, done.stdout
+    assert "windows of slow replicas" in done.stdout

@@ -92,6 +92,7 @@ def main():
     os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parents[2]), *sys.path])
     mutations.apply()
     window_limits.MIN_GRACE_SECONDS, replacement.SLOW_WINDOWS = 0.2, 1  # windows are short here, and runs have few
+    replacement.PROBATION_WINDOWS = 0
     upstream.set_monarch_environment()
     soak = Soak(options)
     with upstream.quiet_libraries():

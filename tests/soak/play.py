@@ -90,6 +90,7 @@ class Player:
         self._stopped, self._awaited, self._spoiled = False, {}, None
         async with Cluster(config, folder, self._client, self._at, self._slow).running() as self._cluster:
             self._controller = build_controller(self._cluster, config, RunCheckpoints(config, folder, first), self._log)
+            self._controller._replacement._starts_spare = not config.monarch.spares  # as on a cluster
             self._cluster.receive = self._controller.receive
             try:
                 async with asyncio.timeout(SILENCE_SECONDS) as self._deadline:
@@ -108,6 +109,8 @@ class Player:
         if committed or isinstance(event, ReplicaFailed | ReplicasDiffer):
             with contextlib.suppress(RuntimeError):  # the run has ended
                 self._deadline.reschedule(asyncio.get_running_loop().time() + SILENCE_SECONDS)
+        if committed and event.steps_cut:  # as if the controller had measured it
+            self._controller._records[event.replica].attempt.slow_windows += 1
         if committed and self._faults:
             self._commits.add(event.step // self.story.config.fault_tolerance.sync_steps)
             if len(self._commits) > 1:

@@ -23,7 +23,7 @@ import torchtitan.trainer
 
 from monarch_titan import titan, upstream
 from monarch_titan.control.checkpoint_files import RankManifest
-from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts
+from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, WindowLimit
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import SpareReady
 from monarch_titan.errors import one_line
@@ -162,7 +162,7 @@ class Rank:
         before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
         before(Callbacks, "begin", at(Moment.BACK))
         before(Callbacks, "step", lambda _: self._step())
-        before(Membership, "begin_step", lambda _: time.sleep(int(os.environ[SLOW]) * SLOW_SECONDS))
+        before(Membership, "begin_step", lambda _: self._be_slow())
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))
@@ -173,6 +173,13 @@ class Rank:
         before(BackgroundSaves, "_prepare", lambda _, step, folder, *__: self._begin_save(step, folder))
         write = RankManifest.write
         RankManifest.write = lambda manifest, folder: (write(manifest, folder), self._saved(manifest, folder))
+
+    def _be_slow(self):
+        """Failures are too dense here for the controller to measure many windows. So a slow rank limits itself, too."""
+        if int(os.environ[SLOW]) and (pace := self._trainer.membership._pace) is not None:
+            time.sleep(SLOW_SECONDS)
+            pace._warm = True
+            self._context.window_limit = WindowLimit(self._trainer.manager.current_step(), 4 * SLOW_SECONDS)
 
     def _step(self):
         time.sleep(STEP_SECONDS)

@@ -105,7 +105,7 @@ class Schedule:
         faults = (*_faults(dice),)
         options["monarch.state_transport"] = dice.choice(["auto", "tcp"])
         options["monarch.save_inner_optimizer"] = dice.choice(["each", "each", "once"])
-        share = dice.choice([0, 0.25, 0.25, 0.5])
+        share = dice.choice([0, 0.3, 0.5, 0.5])
         slow = tuple(dice.random() < share for _ in range(CHAINS))
         return cls(options=options | {"dataloader.infinite": not finite}, documents=documents, faults=faults, slow=slow)
 
