@@ -1,4 +1,4 @@
-"""The ``monarch-titan`` command line, with one function per command. It is long because it has them all.
+"""The ``monarch-titan`` command line, with one function per command.
 
 Exit codes: 0 success, 1 the run failed, 2 invalid arguments or configuration, 128 + N stopped by signal N (130 for
 Ctrl-C).

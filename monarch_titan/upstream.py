@@ -1,7 +1,7 @@
 """Private and version-pinned APIs of Monarch, TorchFT, torch and datasets. Those of TorchTitan are in ``titan``.
 
 Each entry gives its reason and the affected version. A contract test, usually in ``tests/unit/test_upstream.py``, fails
-when it is no longer needed. The file is long because they all belong in one place.
+when it is no longer needed.
 """
 
 from __future__ import annotations

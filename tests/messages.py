@@ -1,4 +1,4 @@
-"""The package's messages, read from its source for ``docs/errors.md``. Variable parts become ``...``."""
+"""The package's messages, read from its source for ``docs/troubleshooting.md``. Variable parts become ``...``."""
 
 from __future__ import annotations
 

@@ -31,9 +31,10 @@ SECTIONS = {
 }
 INTRODUCTION = """# Options
 
-All options of this package's sections, with their defaults. Each is a key of a TOML file, `section.option=value` on the
-command line of `monarch-titan`, and `--section.option value` on TorchTitan's. TorchTitan's sections keep their options,
-and `monarch-titan validate` reports how each key of a file is applied.
+The options of this package's sections, with their defaults. Each is a key of a TOML file, `section.option=value` on the
+command line of `monarch-titan`, and `--section.option value` on that of TorchTitan 0.3. TorchTitan's sections keep their
+options. [Configuration](configuration.md) has `extends` and `activation_checkpoint.mode`, and [Data](data.md) has the
+options of `[dataloader]`.
 """
 
 
@@ -123,12 +124,17 @@ def timeout_page() -> str:
 
 
 def errors() -> str:
-    """``docs/errors.md``, with a new row for each unlisted failure message. Its advice is written on the page."""
-    page = (ROOT / "docs" / "errors.md").read_text()
+    """``docs/troubleshooting.md``, with a new row for each unlisted failure message. Write its advice on the page."""
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
     return page + "".join(f"| `{_sentences(message)}` |  |\n" for message in messages.unlisted(page))
 
 
-PAGES = {"timeouts.md": timeout_page, "options.md": options, "architecture.md": architecture, "errors.md": errors}
+PAGES = {
+    "timeouts.md": timeout_page,
+    "options.md": options,
+    "architecture.md": architecture,
+    "troubleshooting.md": errors,
+}
 
 if __name__ == "__main__":
     for name, page in PAGES.items():

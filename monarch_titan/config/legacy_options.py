@@ -1,7 +1,7 @@
 """Every option of TorchTitan 0.1 to 0.2.2 and its equivalent in TorchTitan 0.3.
 
 The tables cover all keys of ``JobConfig`` in 0.2.2, of ``config_manager.py`` in 0.1.0, and of TorchTitan's Flux and
-TorchFT extensions. The file is long because it has a line for each of them.
+TorchFT extensions.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Runs every replica to completion, restarts failed ones, and compares their final states.
-
-This module is long because it connects all other parts of ``control``.
-"""
+"""Runs every replica to completion, restarts failed ones, and compares their final states."""
 
 from __future__ import annotations
 

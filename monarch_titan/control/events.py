@@ -4,8 +4,7 @@ Every line of ``events.jsonl`` is one :class:`Event` as a JSON object with ``tim
 float) and ``event`` (the class name in snake case) followed by the fields below. Fields are only ever added,
 never renamed or removed, because other tools read them. Steps count from 1, ranks and replicas from 0.
 
-Trainers also send :class:`Report` objects, which only the controller reads and which never reach the file. This module
-is long because it is the single list of all events.
+Trainers also send :class:`Report` objects, which only the controller reads and which never reach the file.
 """
 
 from __future__ import annotations

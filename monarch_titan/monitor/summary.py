@@ -1,7 +1,7 @@
 """The state of a run, folded from its events.
 
 The fold also produces the messages for users (:class:`Note`), so that the terminal, the report and all other views use
-the same wording. This module is long because it handles every kind of event.
+the same wording.
 """
 
 from __future__ import annotations

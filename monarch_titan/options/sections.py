@@ -50,7 +50,8 @@ class Base:
 
     optimizer: Literal["adamw", "muon"] = "adamw"
     """``muon`` trains the matrices of the blocks with TorchTitan's Muon, at the learning rate and weight decay of the
-    configured optimizer, which keeps all other parameters. ``adamw`` leaves the configuration's optimizers alone."""
+    configured optimizer, which keeps all other parameters. It cannot run with tensor parallelism, offloading or LoRA.
+    ``adamw`` leaves the configuration's optimizers as they are."""
 
     tokenization: Literal["transformers", "torchtitan"] | None = None
     """Whose ids a Hugging Face tokenizer gives. ``torchtitan`` applies a saved truncation or padding, and begins each
@@ -190,12 +191,12 @@ class Float8Comm(metaclass=OldNames):
     """Quantize the tokens sent to experts on other ranks. The results return in bfloat16."""
 
     format: Literal["e4m3", "int8"] = "e4m3"
-    """Element format. ``int8`` is more accurate at the same size; ``e4m3`` preserves small values next to large
-    ones."""
+    """Element format. ``int8`` is more accurate for values of similar sizes; ``e4m3`` preserves small values next to
+    large ones."""
 
     error_feedback: bool = True
-    """Add the quantization error of each exchange between replicas to the next one. Costs 4 bytes per parameter of a
-    fragment."""
+    """Add the quantization error of each exchange between replicas to the next one. Costs 4 bytes per
+    parameter."""
 
     min_numel: int = 65_536
     """Minimum number of elements to quantize. Smaller messages are bound by latency."""

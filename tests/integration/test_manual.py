@@ -34,10 +34,10 @@ def _code(page: str, language: str, heading: str = "") -> str:
 def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "my_trainer.py").write_text(_code("trainer.md", "python"))
-    (tmp_path / "my_callbacks.py").write_text(_code("callbacks.md", "python"))
-    section = _code("callbacks.md", "toml").replace("[monarch]\n", "")  # which the other file has, too, as its last one
-    (tmp_path / "my.toml").write_text(_code("trainer.md", "toml") + section)
+    (tmp_path / "my_trainer.py").write_text(_code("your_code.md", "python", "## Your own trainer"))
+    (tmp_path / "my_callbacks.py").write_text(_code("your_code.md", "python", "## Callbacks"))
+    section = _code("your_code.md", "toml", "## Callbacks").replace("[monarch]\n", "")  # the file ends with it
+    (tmp_path / "my.toml").write_text(_code("your_code.md", "toml", "## Your own trainer") + section)
     options = (
         "training.steps=4",
         "monarch.num_replicas=2",
@@ -65,7 +65,7 @@ def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
 
 
 def test_parts_of_the_manual_train_and_the_second_model_survives_its_replica(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "extending.md").read_text()
+    page = (ROOT / "docs" / "your_code.md").read_text().partition("## Your own loss")[2].partition("\n## ")[0]
     for file, language in (("my_parts.py", "python"), ("my.toml", "toml")):
         (tmp_path / file).write_text("\n".join(re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL)))
     rows = ({"question": f"What is {number} and {number}?", "answer": f"{2 * number}."} for number in range(300))

@@ -59,7 +59,9 @@ def test_exclusive_job_can_access_gpus_only_if_it_requests_them(cluster, tmp_pat
 
 
 def test_documented_example_avoids_a_bad_node_and_gives_each_rank_a_gpu(cluster, environment, tmp_path):
-    example = re.search(r"```toml\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.DOTALL)[1]
+    example = re.search(
+        r"```toml\n(.*?)```", (ROOT / "docs/clusters.md").read_text().partition("## SLURM")[2], re.DOTALL
+    )[1]
     (config := tmp_path / "run.toml").write_text(f'extends = "{SMALL}"\n{example}')
     options = (
         *("monarch.num_replicas=1", "monarch.procs_per_host=2", "training.steps=10"),

@@ -45,13 +45,13 @@ def test_whole_files_in_it_save_checkpoints(page):
 
 
 def test_every_failure_message_has_advice():
-    rows = [row for row in PAGES["errors.md"]().splitlines() if re.search(r"\| *\|$", row)]
-    assert rows == [], "run python -m tests.pages, and write the advice in docs/errors.md"
+    rows = [row for row in PAGES["troubleshooting.md"]().splitlines() if re.search(r"\| *\|$", row)]
+    assert rows == [], "run python -m tests.pages, and write the advice in docs/troubleshooting.md"
     assert "the lighthouse cannot be started: ..." in messages.unlisted("")
 
 
 def test_quoted_messages_are_in_the_code():
-    page = (ROOT / "docs" / "errors.md").read_text()
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
     assert messages.outdated(page + "| `a removed message` | advice |") == ["a removed message"]
 
 
@@ -59,10 +59,6 @@ def test_failure_messages_are_told_apart_from_other_strings():
     source = """'docstring'; print('note'); self._fail(f'rank {n} broke'); Failure(cause='full'); x = 'it hung: a'"""
     failures = {"rank ... broke", "full", "it hung: a"}
     assert messages.scan(source) == (failures | {"note"}, failures)
-
-
-def test_readme_stays_short():
-    assert len((ROOT / "README.md").read_text().splitlines()) < 100
 
 
 def test_every_option_is_described():

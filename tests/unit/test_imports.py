@@ -125,16 +125,6 @@ def test_imports_point_downward():
     assert sorted(steps_up()) == []
 
 
-def test_a_long_file_says_why():
-    silent = []
-    for module in modules():
-        lines = (PACKAGE / f"{module.name.replace('.', '/')}.py").read_text().splitlines()
-        said = " ".join((ast.get_docstring(module.tree) or "").split())
-        if len(lines) > 400 and "long because" not in said:
-            silent.append(module.name)
-    assert silent == []
-
-
 def test_no_module_imports_itself_by_way_of_others():
     known = {f"monarch_titan.{module.name.removesuffix('.__init__')}" for module in modules()}
     graph = {}

@@ -246,7 +246,7 @@ def metrics(port):
 
 def test_the_manual_has_all_metrics(metrics):
     rows = re.findall(
-        r"^\| `(monarch_titan_\w+)` \| (.*?) ?\| .*? ?\| (.*) \|$", (DOCS / "telemetry.md").read_text(), re.M
+        r"^\| `(monarch_titan_\w+)` \| (.*?) ?\| .*? ?\| (.*) \|$", (DOCS / "watching.md").read_text(), re.M
     )
     told = {name: (set(re.findall(r"`(\w+)`", labels)), meaning) for name, labels, meaning in rows}
     labels = {name: {label for sample in metrics[name].samples for label in sample.labels} for name in metrics}
