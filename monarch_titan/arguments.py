@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from monarch_titan import versions
-from monarch_titan.control.files import escape_unencodable
 from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.runtime.files import escape_unencodable
 
 PROGRAM = "monarch-titan"
 
@@ -213,7 +213,7 @@ def choices(**_: Any) -> list[str]:
 
 def saved_steps(parsed_args: argparse.Namespace, **_: Any) -> list[str]:
     """List the steps of a run's checkpoints."""
-    from monarch_titan.control.checkpoints import checkpoint_steps
+    from monarch_titan.control.folder.checkpoints import checkpoint_steps
 
     return [str(step) for step in checkpoint_steps(parsed_args.run_dir.glob("replica_*/checkpoint"))]
 

@@ -105,7 +105,7 @@ def load_or_exit(name: str, overrides: list[str]) -> MonarchTrainer.Config:
     found = []
 
     def load(options: argparse.Namespace) -> int:
-        with _described(options, notes=False) as config:
+        with _loaded_config(options, notes=False) as config:
             found.append(config)
         return 0
 
@@ -124,7 +124,7 @@ def train(options: argparse.Namespace) -> int:
     """
     if "TORCHELASTIC_RUN_ID" in os.environ:
         return _train_as_rank(options)
-    with _described(options, notes=options.dry_run, trains=not options.dry_run) as config:
+    with _loaded_config(options, notes=options.dry_run, trains=not options.dry_run) as config:
         if options.dry_run:
             from monarch_titan.run import planned
 
@@ -142,7 +142,7 @@ def manifests(options: argparse.Namespace) -> int:
     """
     from monarch_titan.run import kubernetes_manifests
 
-    with _described(options, hardware="monarch.scheduler=kubernetes") as config:
+    with _loaded_config(options, hardware="monarch.scheduler=kubernetes") as config:
         print(kubernetes_manifests(config, storage=options.storage), end="")
     return 0
 
@@ -156,11 +156,9 @@ def validate(options: argparse.Namespace) -> int:
 
     given = find(options.config, options.overrides)
     validation = validate_options(given)
-    print_validation(validation, given.source, Console(highlight=False))
+    print_validation(validation, given.source, Console(highlight=False), all_keys=options.all)
     for error in validation.errors:
         fail(error, 2)
-    if validation.host_error:
-        print(f"It cannot be trained here: {validation.host_error}")
     return 2 if validation.errors else 0
 
 
@@ -177,7 +175,7 @@ def plan(options: argparse.Namespace) -> int:
     rates = read_rates(options.rates)
     if options.disk is not None:
         rates = dataclasses.replace(rates, disk=options.disk * 1e9, measured=rates.measured - {"disk"})
-    with _described(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
+    with _loaded_config(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
         from monarch_titan.estimate.plan import Assumptions, alternatives, plan  # loads torch, which a typo need not
         from monarch_titan.estimate.plan_view import render
 
@@ -204,7 +202,7 @@ def check(options: argparse.Namespace) -> int:
             raise ConfigError(
                 f"--table must be used without CONFIG, because it measures this host, got {options.config}."
             )
-        with _described(options, notes=False) as config:
+        with _loaded_config(options, notes=False) as config:
             from monarch_titan.run import check_hosts
 
             return check_hosts(config, options.output)
@@ -239,8 +237,8 @@ def demo(options: argparse.Namespace) -> int:
 
 def chaos(options: argparse.Namespace) -> int:
     """Train with random faults and check the recovery."""
-    from monarch_titan.control.checkpoints import saved_step
     from monarch_titan.control.events import Step
+    from monarch_titan.control.folder.checkpoints import saved_step
     from monarch_titan.monitor.chaos_verdict import Soak, print_verdict
 
     soak, over, judged = Soak(), threading.Event(), True
@@ -259,7 +257,7 @@ def chaos(options: argparse.Namespace) -> int:
         if isinstance(event, Step) and timer.ident is None:
             timer.start()
 
-    with _described(options, notes=False, trains=True) as config:
+    with _loaded_config(options, notes=False, trains=True) as config:
         facts = titan.facts(config)
         if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
@@ -297,7 +295,7 @@ def _train_as_rank(options: argparse.Namespace) -> int:
     """Train as one of torchrun's ranks."""
     titan.install_cpu_device()  # before TorchTitan is imported
     titan.start_logging()
-    with _described(options, notes=os.environ.get("RANK") == "0") as config:
+    with _loaded_config(options, notes=os.environ.get("RANK") == "0") as config:
         trainer = config.build()
         try:
             trainer.train()
@@ -310,7 +308,7 @@ def _train_as_rank(options: argparse.Namespace) -> int:
 
 
 @contextlib.contextmanager
-def _described(
+def _loaded_config(
     options: argparse.Namespace, *, notes: bool = True, hardware: str = "", trains: bool = False
 ) -> Generator[MonarchTrainer.Config]:
     """Load a file or recipe, report options that are not applied, and add file and line to later errors.
@@ -322,7 +320,7 @@ def _described(
     """
     from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.config.published import setting_line
-    from monarch_titan.options.given import ASKS_NOTHING, located
+    from monarch_titan.options.given import NO_EFFECT, located
 
     given = find(options.config, options.overrides)
     if hardware and names_model(given):
@@ -330,7 +328,7 @@ def _described(
     with _early_server(given) if trains else contextlib.nullcontext():
         loaded = load_given(given)
         for row in loaded.rows:
-            if row.status == "not applied" and row.reason != ASKS_NOTHING:
+            if row.status == "not applied" and row.reason != NO_EFFECT:
                 print(f"{PROGRAM}: {row.where}: {row.old} is not applied: {row.reason}", file=sys.stderr)
         for row in loaded.settings if os.environ.get("RANK", "0") == "0" else ():
             print(f"{PROGRAM}: chose {setting_line(row)}", file=sys.stderr)
@@ -342,7 +340,7 @@ def _described(
 
 def _early_server(given: SourcedValue) -> contextlib.AbstractContextManager[None]:
     """Start the fork server before this process imports TorchTitan, unless the options show that it is not used."""
-    from monarch_titan.actors.forkserver_early import early_server
+    from monarch_titan.host.forkserver_early import early_server
     from monarch_titan.options.given import leaves
 
     values = {key: item.value for key, item in leaves(given)}
@@ -391,6 +389,8 @@ def _parser() -> argparse.ArgumentParser:
         if function is train:
             command.add_argument("--dry-run", action="store_true", help="print the jobs without submitting them")
             command.add_argument("--d", dest="dry_run", action="store_true", help=argparse.SUPPRESS)  # not --data
+        if function is validate:
+            command.add_argument("--all", action="store_true", help="also list the keys that are applied as they are")
         if function is manifests:
             command.add_argument("--storage", action="store_true", help="print only the claim for the runs' volume")
         if function is plan:

@@ -13,24 +13,81 @@ from abc import ABCMeta
 from collections.abc import Callable
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 VERSION = "0.2.0"
 """The same as in pyproject.toml."""
 
 MOVED = {
+    "monarch_titan.actors.dataloader_worker": "monarch_titan.host.dataloader_worker",
+    "monarch_titan.actors.forkserver": "monarch_titan.host.forkserver",
+    "monarch_titan.actors.forkserver_client": "monarch_titan.host.forkserver_client",
+    "monarch_titan.actors.forkserver_main": "monarch_titan.host.forkserver_main",
+    "monarch_titan.actors.host": "monarch_titan.host.host_agent",
+    "monarch_titan.actors.host_agent": "monarch_titan.host.host_agent",
+    "monarch_titan.actors.host_check": "monarch_titan.host.host_check",
+    "monarch_titan.actors.monarch_worker": "monarch_titan.host.monarch_worker",
+    "monarch_titan.actors.orphans": "monarch_titan.host.orphans",
+    "monarch_titan.actors.preload": "monarch_titan.host.preload",
+    "monarch_titan.actors.probe_server": "monarch_titan.host.probe_server",
+    "monarch_titan.actors.stacks": "monarch_titan.host.stacks",
     "monarch_titan.config.sections": "monarch_titan.options.sections",
-    "monarch_titan.control.signals": "monarch_titan.control.requests",
+    "monarch_titan.control.addresses": "monarch_titan.runtime.addresses",
+    "monarch_titan.control.checkpoints": "monarch_titan.control.folder.checkpoints",
+    "monarch_titan.control.event_backlog": "monarch_titan.control.folder.event_backlog",
+    "monarch_titan.control.event_log": "monarch_titan.control.folder.event_log",
+    "monarch_titan.control.files": "monarch_titan.runtime.files",
+    "monarch_titan.control.import_path": "monarch_titan.runtime.import_path",
+    "monarch_titan.control.requests": "monarch_titan.control.folder.requests",
+    "monarch_titan.control.signals": "monarch_titan.control.folder.requests",
+    "monarch_titan.control.stragglers": "monarch_titan.control.slow.stragglers",
+    "monarch_titan.control.tasks": "monarch_titan.runtime.tasks",
+    "monarch_titan.control.timeouts": "monarch_titan.runtime.timeouts",
     "monarch_titan.data.byte_tokenizer": "monarch_titan.titan.byte_tokenizer",
     "monarch_titan.data.local_text": "monarch_titan.titan.text_loader",
+    "monarch_titan.launch.agent_connection": "monarch_titan.launch.agents.agent_connection",
+    "monarch_titan.launch.agent_hosts": "monarch_titan.launch.agents.agent_hosts",
+    "monarch_titan.launch.bad_hosts": "monarch_titan.launch.agents.bad_hosts",
+    "monarch_titan.launch.data_network": "monarch_titan.launch.network.data_network",
+    "monarch_titan.launch.host_network": "monarch_titan.launch.network.host_network",
+    "monarch_titan.launch.host_watch": "monarch_titan.launch.agents.host_watch",
+    "monarch_titan.launch.interfaces": "monarch_titan.launch.network.interfaces",
+    "monarch_titan.launch.job_queue": "monarch_titan.launch.agents.job_queue",
+    "monarch_titan.launch.kubernetes": "monarch_titan.launch.schedulers.kubernetes",
+    "monarch_titan.launch.leases": "monarch_titan.launch.agents.leases",
+    "monarch_titan.launch.links": "monarch_titan.launch.network.links",
+    "monarch_titan.launch.manifests": "monarch_titan.launch.schedulers.manifests",
+    "monarch_titan.launch.own_job": "monarch_titan.launch.schedulers.own_job",
+    "monarch_titan.launch.probe": "monarch_titan.launch.network.probe",
+    "monarch_titan.launch.session": "monarch_titan.launch.agents.session",
+    "monarch_titan.launch.skypilot": "monarch_titan.launch.schedulers.skypilot",
+    "monarch_titan.launch.slurm": "monarch_titan.launch.schedulers.slurm",
+    "monarch_titan.launch.ssh": "monarch_titan.launch.schedulers.ssh",
+    "monarch_titan.launch.yaml_file": "monarch_titan.launch.schedulers.yaml_file",
     "monarch_titan.options.errors": "monarch_titan.errors",
     "monarch_titan.options.watching": "monarch_titan.options.sections",
+    "monarch_titan.titan.architecture": "monarch_titan.titan.hf.architecture",
+    "monarch_titan.titan.checkpoint_checks": "monarch_titan.titan.checks.checkpoint_checks",
+    "monarch_titan.titan.common_parallelism": "monarch_titan.titan.checks.common_parallelism",
+    "monarch_titan.titan.common_rules": "monarch_titan.titan.checks.common_rules",
+    "monarch_titan.titan.export": "monarch_titan.titan.hf.export",
+    "monarch_titan.titan.hub": "monarch_titan.titan.hf.hub",
+    "monarch_titan.titan.hugging_face": "monarch_titan.titan.hf.hugging_face",
+    "monarch_titan.titan.published_model": "monarch_titan.titan.hf.published_model",
+    "monarch_titan.titan.published_weights": "monarch_titan.titan.hf.published_weights",
+    "monarch_titan.titan.v4.float8_layers": "monarch_titan.titan.v4.float8.float8_layers",
+    "monarch_titan.titan.v4.functions": "monarch_titan.titan.v4.from_v3.functions",
+    "monarch_titan.titan.v4.migration": "monarch_titan.titan.v4.from_v3.migration",
+    "monarch_titan.titan.v4.param_groups": "monarch_titan.titan.v4.from_v3.param_groups",
+    "monarch_titan.titan.v4.quantization": "monarch_titan.titan.v4.float8.quantization",
+    "monarch_titan.titan.v4.settings": "monarch_titan.titan.v4.from_v3.settings",
+    "monarch_titan.titan.v4.translation": "monarch_titan.titan.v4.from_v3.translation",
     "monarch_titan.training.data": "monarch_titan.titan.text_loader",
     "monarch_titan.training.tokenizer": "monarch_titan.titan.byte_tokenizer",
     "monarch_titan.view.summary": "monarch_titan.monitor.summary",
 }
-"""Former homes of the classes that the public API takes, returns or raises."""
+"""Former homes of modules. Queued jobs of an earlier version run two of them with ``python -m``."""
 
 STALE_OVERRIDES = "monarch_titan.training.cpu."
 """Prefix of entries of ``override.imports`` in a stored ``config.toml``. Trainers add their successors themselves."""
@@ -82,6 +139,11 @@ class MovedModules(MetaPathFinder, Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return what ``python -m`` runs for an old name."""
+        source = f"import runpy; runpy.run_module({MOVED[fullname]!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, fullname, "exec")
 
 
 def new_path(path: str) -> str:

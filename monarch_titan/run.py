@@ -16,7 +16,6 @@ from typing import Any
 from rich.console import Console
 
 from monarch_titan import titan, upstream, versions
-from monarch_titan.actors.forkserver_early import discard_server
 from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
 from monarch_titan.config.data import RunData, list_data
 from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
@@ -24,33 +23,34 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control import requests
-from monarch_titan.control.checkpoint_files import step_folder
-from monarch_titan.control.checkpoints import ResumePoint
 from monarch_titan.control.contracts import Cluster
 from monarch_titan.control.controller import Controller
-from monarch_titan.control.event_backlog import merge_backlogs
-from monarch_titan.control.event_log import EventLog
 from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
 from monarch_titan.control.faults import Injector
-from monarch_titan.control.files import output_to, write_atomically
-from monarch_titan.control.requests import Interrupted, interruptible, terminable
-from monarch_titan.control.tasks import alongside, suspend_running_loop
+from monarch_titan.control.folder import requests
+from monarch_titan.control.folder.checkpoint_files import step_folder
+from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.control.folder.event_backlog import merge_backlogs
+from monarch_titan.control.folder.event_log import EventLog
+from monarch_titan.control.folder.requests import Interrupted, interruptible, terminable
 from monarch_titan.control.time_limit import time_to_save
-from monarch_titan.control.timeouts import LOCK_SECONDS
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.estimate.job import check_memory
-from monarch_titan.launch import manifests, own_job
+from monarch_titan.host.forkserver_early import discard_server
+from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
+from monarch_titan.launch.agents.session import monarch_timeouts
 from monarch_titan.launch.gpu_variables import set_gpu_environment
-from monarch_titan.launch.leases import Lease, end_previous_run, keeping_hosts
-from monarch_titan.launch.session import monarch_timeouts
+from monarch_titan.launch.schedulers import manifests, own_job
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.prometheus import parse_address
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import messages, shown
 from monarch_titan.options.given import require
-from monarch_titan.titan.export import is_exportable
+from monarch_titan.runtime.files import output_to, write_atomically
+from monarch_titan.runtime.tasks import alongside, suspend_running_loop
+from monarch_titan.runtime.timeouts import LOCK_SECONDS
+from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.training.trainer import MonarchTrainer
 
 PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
@@ -251,7 +251,7 @@ def _run_with_event_log(
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         raise
     finally:
-        events.part()
+        events.detach_failed_observers()
         events(RunFinished(status=status, seconds=round(time.time() - began, 3), reason=reason))
         events.close()
     return summary

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan, upstream
 from monarch_titan.arguments import PROGRAM, add, completed, saved_steps, write_new
-from monarch_titan.control import requests
-from monarch_titan.control.checkpoint_files import PARTIAL
+from monarch_titan.control.folder import requests
+from monarch_titan.control.folder.checkpoint_files import PARTIAL
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
     from rich.console import Console
 
     from monarch_titan.monitor.dashboard import Dashboard
-    from monarch_titan.titan.export import Export
+    from monarch_titan.titan.hf.export import Export
 
 PORT = 8650
 
@@ -116,8 +116,8 @@ def join(options: argparse.Namespace) -> int:
     """
     import asyncio
 
-    from monarch_titan.actors.host_agent import serve
-    from monarch_titan.control.files import lossy
+    from monarch_titan.host.host_agent import serve
+    from monarch_titan.runtime.files import lossy
 
     if not options.run_dir.is_dir():
         raise ConfigError(f"{options.run_dir} must be the dump_folder of a run, under the same path on all its hosts.")
@@ -169,15 +169,15 @@ def export(options: argparse.Namespace) -> int:
     from monarch_titan.config.earlier_starts import tokenization_of
     from monarch_titan.config.resume import checkpoint_folders
     from monarch_titan.config.writer import load_for_export
-    from monarch_titan.control.checkpoint_files import MODELS, read_options
-    from monarch_titan.control.checkpoints import checkpoint_steps, newest_part
+    from monarch_titan.control.folder.checkpoint_files import MODELS, read_options
+    from monarch_titan.control.folder.checkpoints import checkpoint_steps, newest_part
 
     run, console = _run_folder(options), Console(stderr=True)
     if options.output is not None:
         _require_empty(options.output)
     with upstream.quiet_libraries():
         config = load_for_export(run / "config.toml")
-    from monarch_titan.titan.export import INSTEAD, Export, require_exportable
+    from monarch_titan.titan.hf.export import INSTEAD, Export, require_exportable
     from monarch_titan.titan.trained_model import RECORD
 
     require_exportable(config)

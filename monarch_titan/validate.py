@@ -1,4 +1,4 @@
-"""``monarch-titan validate``: report the status of every key, then check the configuration and estimate its memory."""
+"""``monarch-titan validate``: check every key and the whole configuration, and estimate its memory."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, located, nested, with_location
-from monarch_titan.titan import hub
+from monarch_titan.titan.hf import hub
 from monarch_titan.titan.names import dialect_of
 
 if TYPE_CHECKING:
@@ -163,13 +163,17 @@ def _host_error(config: MonarchTrainer.Config) -> str:
     return ""
 
 
-def print_validation(result: Validation, source: str, console: Console) -> None:
-    """Print the status of each key, with problems last, then the estimate, the notes and a summary line."""
+def print_validation(result: Validation, source: str, console: Console, *, all_keys: bool = False) -> None:
+    """Print the answer, the keys that need attention or ``all_keys``, the estimate and the notes."""
     model = ""
     if result.config is not None and (name := titan.facts(result.config).model_name):
         model = f", {name}"
-    console.print(Text(f"{source}: {result.dialect}{model}", style="bold"), soft_wrap=True)
-    for row in sorted(result.rows, key=lambda row: row.status in ("not applied", "refused")):
+    answer = "is not valid" if result.errors else "is valid"
+    answer += f", but cannot be trained here: {result.host_error}" if result.host_error else ""
+    console.print(Text(f"{source} {answer}", style="bold red" if result.errors else "bold"), soft_wrap=True)
+    console.print(Text(f"written for {result.dialect}{model}"), soft_wrap=True)
+    shown = [row for row in result.rows if all_keys or row.status != "applied" or row.reason]
+    for row in sorted(shown, key=lambda row: row.status in ("not applied", "refused")):
         console.print(_format_row(row), soft_wrap=True)
     if result.config is not None and (sync := result.config.fault_tolerance).enable:
         method = f"{sync.semi_sync_method} every {sync.sync_steps} steps"
@@ -186,7 +190,8 @@ def print_validation(result: Validation, source: str, console: Console) -> None:
     for note in result.notes:
         console.print(Text.assemble(("note        ", "yellow"), note), soft_wrap=True)
     count = {status: sum(row.status == status for row in result.rows) for status in STYLES}
-    console.print(Text(", ".join(f"{number} {status}" for status, number in count.items()) + "."), soft_wrap=True)
+    counts = ", ".join(f"{number} {status}" for status, number in count.items() if number)
+    console.print(Text(f"keys: {counts}" + ("" if len(shown) == len(result.rows) else "; --all lists them")))
 
 
 def _format_row(row: OptionStatus) -> Text:

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.control import timeouts
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+from monarch_titan.runtime import timeouts
 from tests import messages
 from tests.unit.test_imports import LAYERS
 
@@ -32,9 +32,9 @@ SECTIONS = {
 INTRODUCTION = """# Options
 
 The options of this package's sections, with their defaults. Each is a key of a TOML file, `section.option=value` on the
-command line of `monarch-titan`, and `--section.option value` on that of TorchTitan 0.3. TorchTitan's sections keep their
-options. [Configuration](configuration.md) has `extends` and `activation_checkpoint.mode`, and [Data](data.md) has the
-options of `[dataloader]`.
+command line of `monarch-titan`, and `--section.option value` on that of TorchTitan 0.3. TorchTitan's sections keep
+their options. [Configuration](configuration.md) has `extends` and `activation_checkpoint.mode`, and [Data](data.md) has
+the options of `[dataloader]`.
 """
 
 

@@ -16,20 +16,20 @@ import cloudpickle
 import monarch.actor
 
 from monarch_titan import titan, upstream
-from monarch_titan.actors.forkserver import PRELOADED, ForkServer, ForkServerError
-from monarch_titan.actors.forkserver_early import take_server
 from monarch_titan.actors.grace_time import GraceTime
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
-from monarch_titan.actors.watchdog import Watchdog
-from monarch_titan.control import sigterm
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
 from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
-from monarch_titan.control.tasks import first_result
+from monarch_titan.host.forkserver import PRELOADED, ForkServer, ForkServerError
+from monarch_titan.host.forkserver_early import take_server
+from monarch_titan.host.watchdog import Watchdog
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
+from monarch_titan.runtime import sigterm
+from monarch_titan.runtime.tasks import first_result
 from monarch_titan.training.state.store import Store
 
 if TYPE_CHECKING:

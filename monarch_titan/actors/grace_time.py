@@ -10,11 +10,11 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from monarch_titan.control import checkpoints
 from monarch_titan.control.contracts import EndEarly, Order, SaveNow
-from monarch_titan.control.tasks import first_result, run_in_thread
-from monarch_titan.control.timeouts import SIGTERM_SPREAD_SECONDS
+from monarch_titan.control.folder import checkpoints
 from monarch_titan.launch.contracts import MeshAllocation
+from monarch_titan.runtime.tasks import first_result, run_in_thread
+from monarch_titan.runtime.timeouts import SIGTERM_SPREAD_SECONDS
 
 POLL_SECONDS = 0.5
 

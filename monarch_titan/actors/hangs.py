@@ -13,10 +13,10 @@ from monarch.actor import Channel
 
 from monarch_titan import upstream
 from monarch_titan.actors.process_exit import awaited
-from monarch_titan.actors.stacks import MISSING, dump_stacks
-from monarch_titan.control.tasks import first_result, run_in_thread
-from monarch_titan.control.timeouts import FLIGHT_RECORDER_SECONDS, LINK_SECONDS, STACK_SECONDS
-from monarch_titan.launch.probe import Probe
+from monarch_titan.host.stacks import MISSING, dump_stacks
+from monarch_titan.launch.network.probe import Probe
+from monarch_titan.runtime.tasks import first_result, run_in_thread
+from monarch_titan.runtime.timeouts import FLIGHT_RECORDER_SECONDS, LINK_SECONDS, STACK_SECONDS
 from monarch_titan.training.progress import Heartbeat
 
 # Interval at which each rank sends a heartbeat.

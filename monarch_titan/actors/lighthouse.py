@@ -12,19 +12,14 @@ from monarch.actor import Actor, concurrent_endpoint, this_host
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
-from monarch_titan.actors.process_exit import (
-    ActorDied,
-    ProcessExits,
-    awaited,
-    pid_namespace,
-    stop_mesh,
-)
+from monarch_titan.actors.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
 from monarch_titan.actors.relay import Relay, guard
-from monarch_titan.actors.watchdog import send_heartbeats
-from monarch_titan.control.tasks import first_result
-from monarch_titan.control.timeouts import IMPORT_SECONDS, START_SECONDS, TELL_SECONDS
+from monarch_titan.host.processes import pid_namespace
+from monarch_titan.host.watchdog import send_heartbeats
 from monarch_titan.launch.contracts import MeshAllocation, reserved_port
 from monarch_titan.options.sections import Lighthouse
+from monarch_titan.runtime.tasks import first_result
+from monarch_titan.runtime.timeouts import IMPORT_SECONDS, START_SECONDS, TELL_SECONDS
 
 
 class LighthouseProcess:

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from monarch_titan.actors.lighthouse import LighthouseProcess
-from monarch_titan.control.tasks import ConditionSignal, cancel, first_result
 from monarch_titan.launch.contracts import MeshAllocation
+from monarch_titan.runtime.tasks import ConditionSignal, cancel, first_result
 
 Route = Callable[[int, tuple[str, int]], Awaitable[None]]
 """Directs a replica to a lighthouse, given its attempt and its address and port."""

@@ -18,8 +18,8 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 from monarch_titan import upstream
-from monarch_titan.control.tasks import first_result
 from monarch_titan.launch.contracts import ADDRESS
+from monarch_titan.runtime.tasks import first_result
 
 T = TypeVar("T")
 

@@ -21,24 +21,18 @@ from setproctitle import setproctitle
 
 from monarch_titan import upstream
 from monarch_titan.actors.hangs import collect_flight_records, collect_stacks, hung_rank, silent_ranks
-from monarch_titan.actors.process_exit import (
-    DeadProcess,
-    MemoryKills,
-    awaited,
-    last_lines,
-    pid_namespace,
-    watched,
-)
+from monarch_titan.actors.process_exit import DeadProcess, awaited
 from monarch_titan.actors.relay import Relay, guard, run_tls
-from monarch_titan.actors.stacks import STOPPED, compare, innermost
 from monarch_titan.actors.trainer import Cause, Setup, TrainerActor, log_path
-from monarch_titan.actors.watchdog import send_heartbeats
 from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRestarts, Order, RankDied
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.events import ReplicaStarted, SpareReady, SpareStarted
-from monarch_titan.control.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
+from monarch_titan.host.processes import MemoryKills, last_lines, pid_namespace, watched
+from monarch_titan.host.stacks import STOPPED, compare, innermost
+from monarch_titan.host.watchdog import send_heartbeats
 from monarch_titan.launch.contracts import ADDRESS, reserved_port
+from monarch_titan.runtime.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
 
 HUNG = "it hung: it does not answer"
 

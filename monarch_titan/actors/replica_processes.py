@@ -10,18 +10,13 @@ from typing import Any
 from monarch.actor import Channel
 
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
-from monarch_titan.actors.process_exit import (
-    ActorDied,
-    ProcessExits,
-    awaited,
-    stop_mesh,
-)
+from monarch_titan.actors.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
 from monarch_titan.actors.replica import ReplicaActor, RootCause
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
-from monarch_titan.control.tasks import cancel, first_result
-from monarch_titan.control.timeouts import START_SECONDS
 from monarch_titan.launch.contracts import MeshAllocation
+from monarch_titan.runtime.tasks import cancel, first_result
+from monarch_titan.runtime.timeouts import START_SECONDS
 
 
 class ReplicaProcesses:

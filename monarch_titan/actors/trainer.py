@@ -23,22 +23,22 @@ from setproctitle import setproctitle
 
 from monarch_titan import titan, upstream
 from monarch_titan.actors.hangs import save_flight_record
-from monarch_titan.actors.orphans import AGENT_SOCKET, answers, follow_agent
-from monarch_titan.actors.process_exit import pid_namespace
 from monarch_titan.actors.relay import through_guard
-from monarch_titan.actors.stacks import enable_dumps
 from monarch_titan.control.contracts import DataPositions, EndEarly, Launch, LighthouseRestarts, Order
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.data_positions import KnownPositions, of_rank
-from monarch_titan.control.event_backlog import EventBacklog
 from monarch_titan.control.events import Event, QuorumFormed, QuorumRequested, Report, TrainerFinished
-from monarch_titan.control.files import Log, lossy
-from monarch_titan.control.tasks import run_in_thread
-from monarch_titan.control.timeouts import RETRANSMIT_SECONDS
+from monarch_titan.control.folder.event_backlog import EventBacklog
 from monarch_titan.errors import one_line
+from monarch_titan.host.orphans import AGENT_SOCKET, answers, follow_agent
+from monarch_titan.host.processes import pid_namespace
+from monarch_titan.host.stacks import enable_dumps
 from monarch_titan.launch.contracts import ADDRESS
-from monarch_titan.launch.probe import Probe
+from monarch_titan.launch.network.probe import Probe
+from monarch_titan.runtime.files import Log, lossy
+from monarch_titan.runtime.tasks import run_in_thread
+from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -241,7 +241,7 @@ class TrainerActor(Actor):
         sys.stdout, sys.stderr = lossy(1), lossy(2)
 
     def _build(self, folder: Path) -> Any:
-        import monarch_titan.actors.preload  # noqa: F401
+        import monarch_titan.host.preload  # noqa: F401
         from monarch_titan.training.context import Assignment
         from monarch_titan.training.progress import Progress
 
@@ -250,7 +250,7 @@ class TrainerActor(Actor):
         else:
             upstream.hide_manager_server(self.setup.manager_port)
             upstream.reach_managers(through_guard)
-        multiprocessing.set_forkserver_preload(["monarch_titan.actors.dataloader_worker"])
+        multiprocessing.set_forkserver_preload(["monarch_titan.host.dataloader_worker"])
         # Use the run's socket folder: a killed trainer cannot clean up, and socket paths must be short.
         sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]

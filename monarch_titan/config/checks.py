@@ -20,10 +20,10 @@ from monarch_titan.config.data import list_data, local_sources
 from monarch_titan.control.faults import KINDS, Fault
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.errors import ConfigError, one_line
-from monarch_titan.launch.interfaces import is_network
-from monarch_titan.launch.kubernetes import pod_template
 from monarch_titan.launch.local import local_devices
-from monarch_titan.launch.skypilot import check_task
+from monarch_titan.launch.network.interfaces import is_network
+from monarch_titan.launch.schedulers.kubernetes import pod_template
+from monarch_titan.launch.schedulers.skypilot import check_task
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.options.variables import expand_variables
 from monarch_titan.training import callbacks

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.control.checkpoints import saved_options
+from monarch_titan.control.folder.checkpoints import saved_options
 from monarch_titan.data.inventory import Inventory, take_inventory
 from monarch_titan.data.manifest import FOLDER, ListedSource, read_manifest, write_manifest
 from monarch_titan.data.sources import Configured

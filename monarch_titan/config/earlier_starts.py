@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan import titan
-from monarch_titan.control.checkpoints import last_config, saved_options
-from monarch_titan.control.files import write_atomically
-from monarch_titan.control.retention import KEEP, exempt_all
+from monarch_titan.control.folder.checkpoints import last_config, saved_options
+from monarch_titan.control.folder.retention import KEEP, exempt_all
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import hub
-from monarch_titan.titan.safetensors_folder import digest
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.titan.hf import hub
+from monarch_titan.titan.hf.safetensors_folder import digest
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

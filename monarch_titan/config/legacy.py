@@ -20,7 +20,7 @@ from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, did_you_mean
-from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, merge, nested
+from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, give, leaves, merge, nested
 
 LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
 """The source that messages name for a legacy default."""
@@ -150,7 +150,7 @@ class _Translator:
             return self._refuse(key, item, rule.reason)
         if not rule.to:
             asks_nothing = value in (None, False, "", []) or rule.only is not None
-            return self._not_applied(key, item, ASKS_NOTHING if asks_nothing else rule.reason)
+            return self._not_applied(key, item, NO_EFFECT if asks_nothing else rule.reason)
         if rule.value is not None:
             try:
                 changed = rule.value(value)

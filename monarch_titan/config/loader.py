@@ -20,7 +20,7 @@ from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.config.timeouts import extend_collective_timeouts
-from monarch_titan.control.checkpoints import last_config, saved_options
+from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, require
 from monarch_titan.options.overlay import apply

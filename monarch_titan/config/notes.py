@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from monarch_titan import titan, upstream
 from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
-from monarch_titan.launch import kubernetes, skypilot
+from monarch_titan.launch.schedulers import kubernetes, skypilot
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

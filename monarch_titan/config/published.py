@@ -15,14 +15,15 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from monarch_titan import titan, upstream
-from monarch_titan.control import timeouts
-from monarch_titan.control.checkpoints import last_config, saved_step
+from monarch_titan.control.folder.checkpoints import last_config, saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, nested, stack
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
-from monarch_titan.titan import hub, names
-from monarch_titan.titan.architecture import Architecture
+from monarch_titan.runtime import timeouts
+from monarch_titan.titan import names
+from monarch_titan.titan.hf import hub
+from monarch_titan.titan.hf.architecture import Architecture
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -65,7 +65,7 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
 
 def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
     """Yield the options of ``EDIT_FIRST`` that a recipe usually leaves to TorchTitan's configuration function."""
-    from monarch_titan.titan.checkpoint_checks import recorded
+    from monarch_titan.titan.checks.checkpoint_checks import recorded
 
     facts, groups = titan.facts(config), recorded(config)["optimizer"].get("param_groups", [])
     yield "hf_assets_path", facts.tokenizer_folder or BYTE_TOKENIZER

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
-from monarch_titan.control.checkpoint_files import step_folder
-from monarch_titan.control.checkpoints import (
+from monarch_titan.control.data_positions import DataLedger
+from monarch_titan.control.folder.checkpoint_files import step_folder
+from monarch_titan.control.folder.checkpoints import (
     ResumePoint,
     checkpoint_steps,
     is_model,
@@ -18,10 +19,9 @@ from monarch_titan.control.checkpoints import (
     newest_worth_keeping,
     set_aside,
 )
-from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.restart import Checkpoint
-from monarch_titan.control.tasks import run_in_thread
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime.tasks import run_in_thread
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -63,7 +63,9 @@ def _with_changes(
     ``max_replicas`` is the value that the user set. Raises ConfigError if a change prevents loading.
     """
     folders = checkpoint_folders(config, folder)
-    previous = titan.options_then(folder, [step_folder(folders[replica], point.step) for replica in point.replicas])
+    previous = titan.checkpoint_options(
+        folder, [step_folder(folders[replica], point.step) for replica in point.replicas]
+    )
     titan.check_changes(previous, config)
     notes = titan.change_notes(previous, config, point)
     if max_replicas not in (None, config.monarch.max_replicas):

@@ -1,4 +1,4 @@
-"""Compare the timeouts of a configuration with the order that ``control/timeouts.py`` requires."""
+"""Compare the timeouts of a configuration with the order that ``runtime/timeouts.py`` requires."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
-from monarch_titan.control import timeouts
 from monarch_titan.options.sections import DAY
+from monarch_titan.runtime import timeouts
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

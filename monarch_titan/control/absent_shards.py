@@ -12,7 +12,7 @@ from monarch_titan.control.contracts import DataPositions
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import ShardOpened
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.tasks import ConditionSignal, broadcast
+from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 
 ABSENT_LAG = 2
 """Outer steps that a replica must lag to count as absent. A lag of one is normal: reports arrive at different times."""

@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.fingerprint import difference, right_members
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.runtime.tasks import ConditionSignal
 
 # Number of recent outer steps kept for comparison. A month of them would exhaust the memory.
 KEPT_OUTER_STEPS = 2

@@ -10,7 +10,7 @@ from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import Positions
 from monarch_titan.control.recovery import Action
 from monarch_titan.control.sources import Sources
-from monarch_titan.control.tasks import cancel
+from monarch_titan.runtime.tasks import cancel
 
 
 class LaunchError(Exception):

@@ -49,20 +49,20 @@ from monarch_titan.control.events import (
     TrainerFinished,
     WriteFailed,
 )
+from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.replacement import Replacement
 from monarch_titan.control.replica_launcher import ReplicaLauncher
 from monarch_titan.control.replica_record import Origin, ReplicaRecord
-from monarch_titan.control.requests import Refused
 from monarch_titan.control.restart import Checkpoints, Restart
 from monarch_titan.control.scaling import Scaling
+from monarch_titan.control.slow.replacement import Replacement
+from monarch_titan.control.slow.stragglers import Stragglers
+from monarch_titan.control.slow.window_limits import WindowLimits
 from monarch_titan.control.spares import Spares
-from monarch_titan.control.stragglers import Stragglers
-from monarch_titan.control.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 from monarch_titan.control.time_limit import move_or_save
-from monarch_titan.control.window_limits import WindowLimits
 from monarch_titan.errors import RunFailed, one_line
+from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 
 T = TypeVar("T")
 

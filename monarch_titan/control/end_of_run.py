@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Leave
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.tasks import ConditionSignal, broadcast
-from monarch_titan.control.timeouts import ALIGN_SECONDS
+from monarch_titan.runtime.tasks import ConditionSignal, broadcast
+from monarch_titan.runtime.timeouts import ALIGN_SECONDS
 
 # A replica that requested a quorum reports when it has one. Without that report after this long, the quorum formed
 # without it, and the held replicas join another.

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from monarch_titan.control.contracts import LighthouseServer
 from monarch_titan.control.events import Event, LighthouseFailed
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
-from monarch_titan.control.timeouts import LAST_ANSWER_SECONDS
 from monarch_titan.errors import one_line
+from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.runtime.timeouts import LAST_ANSWER_SECONDS
 
 
 class Lighthouse:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from enum import Enum
 
-from monarch_titan.control.import_path import imported
 from monarch_titan.released import OldNames
+from monarch_titan.runtime.import_path import imported
 
 
 class Action(Enum):

@@ -25,8 +25,8 @@ from monarch_titan.control.recovery import Action
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Sources
 from monarch_titan.control.spares import Launched, Spares
-from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
-from monarch_titan.control.timeouts import QUEUE_SECONDS
+from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 
 MAX_PEERS = 4
 """Number of peers that a returning replica asks for their state and progress."""

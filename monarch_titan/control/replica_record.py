@@ -48,7 +48,7 @@ class Attempt:
     moves: bool = False
     """Whether it has to leave its hosts soon."""
     slow_windows: int = 0
-    """Windows in a row in which it was slow, see ``control.window_limits``."""
+    """Windows in a row in which it was slow, see ``control.slow.window_limits``."""
     speed: float = 1.0
     """Its speed in the last of them, as a share of the usual one."""
     gives_way: bool = False
@@ -114,7 +114,7 @@ class ReplicaRecord:
     by scaling counts from when it has a state until it leaves."""
     lost: bool = False
     probation: int = 0
-    """Windows of the usual speed that it must train before it may be replaced, see ``control.replacement``."""
+    """Windows of the usual speed that it must train before it may be replaced, see ``control.slow.replacement``."""
     attending: bool = False
     """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0

@@ -14,7 +14,7 @@ from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.events import Event, Restarted
 from monarch_titan.control.replica_record import Origin, ReplicaRecord
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.runtime.tasks import ConditionSignal
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

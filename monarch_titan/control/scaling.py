@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from monarch_titan.control.events import Event, Scaled
+from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.requests import Refused
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.runtime.tasks import ConditionSignal
 
 
 class Scaling:

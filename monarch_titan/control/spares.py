@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from monarch_titan.control.contracts import Allocation, Cluster, Failure, HostsLost, Launch, LaunchError, Pool, Replica
 from monarch_titan.control.events import Event, SpareFailed, SpareLeft
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.control.tasks import ConditionSignal, cancel, finish_uncancelled
-from monarch_titan.control.timeouts import ASSIGN_SECONDS
 from monarch_titan.errors import one_line
+from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.runtime.timeouts import ASSIGN_SECONDS
 
 
 @dataclass(slots=True)

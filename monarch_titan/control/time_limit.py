@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable
 
 from monarch_titan.control.contracts import Allocation, Order, SaveNow
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.control.tasks import ConditionSignal, first_result
-from monarch_titan.control.timeouts import SAVE_MARGIN_SECONDS
+from monarch_titan.runtime.tasks import ConditionSignal, first_result
+from monarch_titan.runtime.timeouts import SAVE_MARGIN_SECONDS
 
 
 def save_margin(left: float, longest: float) -> float:

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from monarch_titan.control.files import write_atomically
 from monarch_titan.data.files import File, Format
+from monarch_titan.runtime.files import write_atomically
 
 FOLDER = "data_manifests"
 """The folder of the manifests, in the folder of the run."""

@@ -15,18 +15,18 @@ from typing import Any, TextIO, cast
 from monarch_titan import upstream
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, HostsLent
-from monarch_titan.control.files import output_to
-from monarch_titan.control.requests import interruptible
-from monarch_titan.control.tasks import cancel
+from monarch_titan.control.folder.requests import interruptible
 from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, verdict
-from monarch_titan.launch.agent_hosts import AgentLauncher
+from monarch_titan.launch.agents.agent_hosts import AgentLauncher
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
-from monarch_titan.launch.host_network import HostNetwork, probes
 from monarch_titan.launch.launcher import launcher
-from monarch_titan.launch.links import LinkReport, LinkTest
-from monarch_titan.launch.probe import gigabits
+from monarch_titan.launch.network.host_network import HostNetwork, probes
+from monarch_titan.launch.network.links import LinkReport, LinkTest
+from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.monitor.terminal import terminal
 from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime.files import output_to
+from monarch_titan.runtime.tasks import cancel
 
 SHOWN_LINKS = 10
 """Bad links that get a line each. The report file has all."""

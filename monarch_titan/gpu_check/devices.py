@@ -19,9 +19,9 @@ from typing import Any
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.actors.host_check import CHECKS_EXPERTS
 from monarch_titan.errors import one_line
 from monarch_titan.gpu_check.names import gpu_names
+from monarch_titan.host.host_check import CHECKS_EXPERTS
 
 PRODUCT = 4096
 """Matrix size for the multiplication test; slow devices use ``SMALL_PRODUCT``."""

@@ -11,9 +11,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
-from monarch_titan.actors.process_exit import describe_exit
 from monarch_titan.errors import one_line
 from monarch_titan.gpu_check import devices
+from monarch_titan.host.processes import describe_exit
 
 T = TypeVar("T")
 

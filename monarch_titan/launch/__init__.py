@@ -1,1 +1,1 @@
-"""Allocation of hosts for replicas, with one module per scheduler."""
+"""Allocation of hosts for replicas: ``schedulers``, their ``agents``, and the ``network`` between them."""

@@ -13,12 +13,12 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from monarch_titan.control.contracts import Allocation, HostsLost, Launcher, LaunchError
-from monarch_titan.control.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
+from monarch_titan.runtime.timeouts import COMMAND_SECONDS, MAX_POLL_SECONDS, POLL_SECONDS
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
-    from monarch_titan.launch.probe import Probe
+    from monarch_titan.launch.network.probe import Probe
 
 
 ADDRESS = "MONARCH_TITAN_ADDRESS"

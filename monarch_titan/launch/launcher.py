@@ -12,21 +12,21 @@ from typing import Any
 import psutil
 
 from monarch_titan import upstream
-from monarch_titan.control.addresses import address_towards, is_external
 from monarch_titan.control.events import Event
-from monarch_titan.control.tasks import run_in_thread
-from monarch_titan.control.timeouts import RESOLVE_SECONDS
-from monarch_titan.launch.agent_hosts import AgentLauncher
+from monarch_titan.launch.agents.agent_hosts import AgentLauncher
+from monarch_titan.launch.agents.job_queue import agent_command
 from monarch_titan.launch.contracts import MeshLauncher, Scheduler
-from monarch_titan.launch.job_queue import agent_command
-from monarch_titan.launch.kubernetes import Kubernetes, label
 from monarch_titan.launch.local import LocalLauncher, local_devices
-from monarch_titan.launch.monarch_job import MonarchJobs
-from monarch_titan.launch.skypilot import SkyPilot
-from monarch_titan.launch.slurm import Slurm
-from monarch_titan.launch.ssh import Ssh
+from monarch_titan.launch.schedulers.kubernetes import Kubernetes, label
+from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
+from monarch_titan.launch.schedulers.skypilot import SkyPilot
+from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options.schedulers import BUILT_IN, PLUGINS
 from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime.addresses import address_towards, is_external
+from monarch_titan.runtime.tasks import run_in_thread
+from monarch_titan.runtime.timeouts import RESOLVE_SECONDS
 
 DEFAULT_ROUTE = ("192.0.2.1", "2001:db8::1")
 """Addresses reserved for documentation. They are only used to look up a route; no packet is sent."""

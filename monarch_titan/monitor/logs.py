@@ -17,10 +17,10 @@ from pathlib import Path
 from rich.console import Console
 
 from monarch_titan.control import events
-from monarch_titan.control.files import COLOURS, Log, older_part
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
+from monarch_titan.runtime.files import COLOURS, Log, older_part
 
 POLL_SECONDS = 0.25
 

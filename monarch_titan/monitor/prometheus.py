@@ -15,11 +15,11 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from monarch_titan.control import events
-from monarch_titan.control.timeouts import LAST_VALUES_SECONDS
 from monarch_titan.errors import ConfigError
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import ReplicaSummary, RunSummary, State
 from monarch_titan.options.given import require
+from monarch_titan.runtime.timeouts import LAST_VALUES_SECONDS
 
 if TYPE_CHECKING:
     from prometheus_client import Metric

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-import textwrap
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from monarch_titan.control.checkpoints import is_within_window, saved_step
+from monarch_titan.control.folder.checkpoints import is_within_window, saved_step
 from monarch_titan.monitor.summary import Failure, ReplicaSummary, RunSummary, first_line, loss_text, plural
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 
@@ -30,11 +29,10 @@ FILES = {
     "wandb": "for W&B",
     "controller.log": "output of the controller",
 }
-CAUSE_WIDTH = 50
 VERDICT_STYLES = {"succeeded": "bold green", "failed": "bold red"}
 
-MAX_FAILURES_SHOWN = 5
-"""Number of recent failures that the report describes."""
+MAX_FAILURES_SHOWN, MAX_NOTES = 5, 6
+"""The report has the newest of the failures of earlier parts, and of the notes of this part."""
 
 
 def report(run_dir: Path, console: Console) -> int:
@@ -46,7 +44,7 @@ def report(run_dir: Path, console: Console) -> int:
         return _usage_error(f"RUN_DIR must be the dump folder of a run: {path}: {error.strerror}.")
     if summary.started is None:
         return _usage_error(f"{path} holds no run: it has no run_started event.")
-    print_report(console, summary, run_dir)
+    print_report(console, summary, run_dir, whole=True)
     return 0
 
 
@@ -55,8 +53,8 @@ def _usage_error(message: str) -> int:
     return 2
 
 
-def print_report(console: Console, summary: RunSummary, dump_folder: Path | str) -> None:
-    """Print the report of a run, fitted to the width of the console."""
+def print_report(console: Console, summary: RunSummary, dump_folder: Path | str, *, whole: bool = False) -> None:
+    """Print the report of a run, fitted to the width of the console. Unless ``whole``, it has only the newest notes."""
     console.print()
     if summary.started is not None:
         console.print(Text(headline(summary.started), style="bold"))
@@ -70,8 +68,10 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str)
     if summary.finished is not None:
         notes.pop()  # the last note is the verdict, which is printed separately
     if notes:
-        console.print(Text("What happened", style="bold"))
-        for note in notes:
+        shown = notes if whole else notes[-MAX_NOTES:]
+        more = f": the last {len(shown)} of {len(notes)} lines of monarch-titan report" * (len(shown) < len(notes))
+        console.print(Text(f"What happened{more}", style="bold"))
+        for note in shown:
             console.print(note_line(note))
         console.print()
     print_failures(console, summary)
@@ -99,18 +99,11 @@ def _replicas(summary: RunSummary) -> Table:
     table.add_column("state")
     for name in ("attempts", "steps", "outer\nsteps", "loss"):
         table.add_column(name, justify="right", no_wrap=True)
-    table.add_column("failures", overflow="fold")
+    table.add_column("failures", justify="right")
     table.add_column("recovery", justify="right", overflow="fold")
     for replica in sorted(summary.replicas.values(), key=lambda replica: replica.replica):
-        causes: dict[str, list[Failure]] = {}
-        for failure in replica.failures:
-            causes.setdefault(failure.cause, []).append(failure)
-        rows = [(_cause_cell(len(same), cause), _recovery(same, summary)) for cause, same in causes.items()] or [
-            ("-", "-")
-        ]
-        for index, (cause, recovery) in enumerate(rows):
-            cells = [""] * 6 if index else _cells(replica)
-            table.add_row(*cells, Text(cause), recovery)
+        failures = replica.failures
+        table.add_row(*_cells(replica), str(len(failures) or "-"), _recovery(failures, summary) if failures else "-")
     return table
 
 
@@ -125,13 +118,8 @@ def _cells(replica: ReplicaSummary) -> list[str | Text]:
     ]
 
 
-def _cause_cell(count: int, cause: str) -> str:
-    """Shorten a cause to fit a table cell. The notes have the full text."""
-    return ("" if count == 1 else f"{count} x ") + textwrap.shorten(cause, CAUSE_WIDTH, placeholder=" ...")
-
-
 def _recovery(failures: list[Failure], summary: RunSummary) -> str:
-    """Seconds from fault to recovery, as a range for several failures of one cause."""
+    """Seconds from fault to recovery, as a range for several failures."""
     seconds = [failure.recovery_seconds for failure in failures if failure.recovery_seconds is not None]
     if not seconds:
         return "not yet" if summary.finished is None else "never"
@@ -210,19 +198,13 @@ def _files(run_dir: Path) -> Table:
 
 
 def print_failures(console: Console, summary: RunSummary) -> None:
-    """Print a paragraph and the last log lines for each recent failure."""
+    """Print what the notes lack: the newest failures of earlier parts, and the end of the newest failure's log."""
     failures = summary.all_failures
-    if not failures:
-        return
-    console.print(Text("Failures", style="bold"))
-    if len(failures) > MAX_FAILURES_SHOWN:
-        console.print(Text(f"The newest {MAX_FAILURES_SHOWN} of {len(failures)}; all are in events.jsonl."))
-    for failure, part in failures[-MAX_FAILURES_SHOWN:]:
-        console.print(Text(paragraph(failure, part, earlier=part is not summary)))
-        if failure.event.last_lines:
-            console.print(Text(f"Its log, {failure.event.log}, ended with:"))
-            console.print(Padding(Text("\n".join(failure.event.last_lines), style="dim"), (0, 0, 0, 4)))
-        console.print()
+    for failure, part in [each for each in failures if each[1] is not summary][-MAX_FAILURES_SHOWN:]:
+        console.print(Text(paragraph(failure, part, earlier=True)), end="\n\n")
+    if failures and (event := failures[-1][0].event).last_lines:
+        console.print(Text(f"Before the last failure, {event.log} ended with:"))
+        console.print(Padding(Text("\n".join(event.last_lines), style="dim"), (0, 0, 1, 4)))
 
 
 def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -> str:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from monarch_titan.errors import ConfigError
 
-ASKS_NOTHING = "it has no effect"
+NO_EFFECT = "it has no effect"
 """Reason for not applying a value that would change nothing."""
 
 

@@ -6,8 +6,8 @@ import importlib.metadata
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from monarch_titan.control.timeouts import SSH_CONNECT_SECONDS, SSH_KEEPALIVE_SECONDS
 from monarch_titan.released import OldNames
+from monarch_titan.runtime.timeouts import SSH_CONNECT_SECONDS, SSH_KEEPALIVE_SECONDS
 
 BUILT_IN = ("local", "slurm", "ssh", "kubernetes", "skypilot", "monarch")
 

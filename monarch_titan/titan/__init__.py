@@ -1,6 +1,6 @@
 """The only folder that imports TorchTitan or reads its options by name.
 
-Other rooms use the names below, as ``titan.facts(config)``, and the types of ``port.py``. Each name is imported on
+Other folders use the names below, as ``titan.facts(config)``, and the types of ``port.py``. Each name is imported on
 first use, because TorchTitan takes seconds to load. A folder per version provides them: ``v3``, ``v4``.
 """
 
@@ -13,16 +13,17 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import versions
 
 if TYPE_CHECKING:
-    from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then, recorded
-    from monarch_titan.titan.common_rules import check_ids
-    from monarch_titan.titan.muon import allocate_state, check_muon
-    from monarch_titan.titan.optimizers import scale_learning_rate
-    from monarch_titan.titan.published_weights import (
+    from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
+    from monarch_titan.titan.checks.common_rules import check_ids
+    from monarch_titan.titan.checks.weight_checks import check_continued, check_weights, first_weights, model_notes
+    from monarch_titan.titan.hf.published_weights import (
         check_published,
         fetch_published,
         published_notes,
         use_published_weights,
     )
+    from monarch_titan.titan.muon import allocate_state, check_muon
+    from monarch_titan.titan.optimizers import scale_learning_rate
     from monarch_titan.titan.v3.base_config import base_config, debug_config, extend_config
     from monarch_titan.titan.v3.checkpoint_format import CheckpointFormat
     from monarch_titan.titan.v3.compat import install_cpu_device, main, start_logging
@@ -57,7 +58,6 @@ if TYPE_CHECKING:
     )
     from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
     from monarch_titan.titan.v3.trainer import Checkpointer, Trainer, canonical_fqn, init_optim_state, prepare
-    from monarch_titan.titan.weight_checks import check_continued, check_weights, first_weights, model_notes
 
 MODULES = {
     # Configurations
@@ -81,12 +81,12 @@ MODULES = {
 """The modules of a version's folder, and the names that each provides."""
 
 SHARED = {
-    "checkpoint_checks": "change_notes check_changes options_then recorded",
-    "weight_checks": "check_continued check_weights first_weights model_notes",
-    "common_rules": "check_ids",
+    "checks.checkpoint_checks": "change_notes check_changes checkpoint_options recorded",
+    "checks.weight_checks": "check_continued check_weights first_weights model_notes",
+    "checks.common_rules": "check_ids",
     "muon": "allocate_state check_muon",
     "optimizers": "scale_learning_rate",
-    "published_weights": "check_published fetch_published published_notes use_published_weights",
+    "hf.published_weights": "check_published fetch_published published_notes use_published_weights",
 }
 """The same for the modules of this folder, which serve every version."""
 

@@ -21,7 +21,7 @@ class Hooks:
     The hooks are not methods, so that a user's subclass cannot replace one by accident.
     """
 
-    on_meet: Callable[[], None]
+    on_process_group: Callable[[], None]
     """The ranks of the replica have formed their process group. No model and no dataloader exist yet."""
     on_loaded: Callable[[], None]
     """The checkpoint, if there is one, is loaded, and no step has been taken."""

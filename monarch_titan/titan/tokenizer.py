@@ -16,8 +16,8 @@ from typing import Any
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.hub import TOKENIZER_CONFIG
-from monarch_titan.titan.hugging_face import read_json, token_text
+from monarch_titan.titan.hf.hub import TOKENIZER_CONFIG
+from monarch_titan.titan.hf.hugging_face import read_json, token_text
 
 TORCHTITAN = 'torchtitan.tokenization = "torchtitan"'
 

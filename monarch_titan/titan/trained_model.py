@@ -19,9 +19,9 @@ from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.compat import owner
-from monarch_titan.titan.hugging_face import write_json
-from monarch_titan.titan.safetensors_folder import DOWN, UP
-from monarch_titan.titan.transformers_config import try_describe
+from monarch_titan.titan.hf.hugging_face import write_json
+from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
+from monarch_titan.titan.hf.transformers_config import try_describe
 
 RECORD = "trained_model"
 """The key among a checkpoint's options."""

@@ -25,7 +25,9 @@ class ReplicaServices:
     """The arguments of ``build_as_replica``."""
 
     def build_as_replica(self, open_data: Callable[[BuildShard], Any], checkpointer: type) -> None:
-        """Replace the dataloader and the checkpointer, and hold back TensorBoard and W&B. Call it in ``on_meet``.
+        """Replace the dataloader and the checkpointer, and hold back TensorBoard and W&B.
+
+        Call it in ``on_process_group``.
 
         Args:
             open_data: returns the dataloader. It is called after model and optimizers are built, so a spare can wait

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
-from monarch_titan.control.import_path import imported
+from monarch_titan.runtime.import_path import imported
 from monarch_titan.training.sync.global_request import GlobalRequest
 
 if TYPE_CHECKING:

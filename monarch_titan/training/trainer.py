@@ -18,9 +18,9 @@ import torch
 from monarch_titan import titan, upstream
 from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import WriteFailed
-from monarch_titan.control.timeouts import FAILING_SAVE_SECONDS
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
 from monarch_titan.titan.port import BuildShard, Hooks
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
@@ -97,7 +97,9 @@ class MonarchTrainer(titan.Trainer):
         self._stepped, wandb = False, facts.wandb
         if place is not None and config.fault_tolerance.enable:
             upstream.disable_nccl_monitor()
-        hooks = Hooks(on_meet=self._connect_early, on_loaded=self._take_role, on_gradients=self._after_backward)
+        hooks = Hooks(
+            on_process_group=self._connect_early, on_loaded=self._take_role, on_gradients=self._after_backward
+        )
         super().__init__(config, hooks)
         if self.context is not None and config.monarch.tracker.replicas:
             self._start_replica_trackers(self.context, wandb=wandb)

@@ -26,7 +26,7 @@ import psutil
 import monarch_titan as mt
 from monarch_titan import upstream
 from monarch_titan.control.events import Event, LighthouseStarted, Metrics, ReplicaStarted, Step
-from monarch_titan.control.requests import Interrupted
+from monarch_titan.control.folder.requests import Interrupted
 from tests.bench import members
 from tests.bench.common import DEBUG, Tables, run, short_run
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaStarted
 from monarch_titan.gpu_check.cluster import link_findings
-from monarch_titan.launch.data_network import DataNetwork
-from monarch_titan.launch.links import LinkTest
+from monarch_titan.launch.network.data_network import DataNetwork
+from monarch_titan.launch.network.links import LinkTest
 from tests.bench.common import Tables
 from tests.integration import warm
 from tests.integration.harness import TrainingRun, kill

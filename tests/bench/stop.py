@@ -14,8 +14,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from monarch_titan.control import requests
 from monarch_titan.control.events import OuterStep, ReplicaStarted, Resumed, RunEnding, RunFinished, Step
+from monarch_titan.control.folder import requests
 from tests.bench.common import Tables, spread
 from tests.integration import warm
 from tests.integration.harness import SMALL, TrainingRun

@@ -136,4 +136,4 @@ def test_recipes_come_with_the_package(program, tmp_path):
     )
     assert package.startswith(str(program.parents[1]))
     assert "deepseek_v3_671b_float8" in run(program, "recipes", folder=tmp_path)
-    assert "0 refused." in run(program, "validate", "deepseek_v3_debug_float8", folder=tmp_path)
+    assert " is valid" in run(program, "validate", "deepseek_v3_debug_float8", folder=tmp_path)

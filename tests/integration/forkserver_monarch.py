@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from monarch_titan.actors.forkserver import ForkServer
+from monarch_titan.host.forkserver import ForkServer
 from monarch_titan.upstream import set_monarch_environment
 
 set_monarch_environment()

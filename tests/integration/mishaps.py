@@ -12,7 +12,7 @@ from pathlib import Path
 import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
-from monarch_titan.control.checkpoint_files import RankManifest
+from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.state import rdma, transfer
 from monarch_titan.training.state.memory import Memory

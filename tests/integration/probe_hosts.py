@@ -12,8 +12,8 @@ from collections.abc import Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from monarch_titan.actors.probe_server import ProbeServer
-from monarch_titan.launch.probe import Probe
+from monarch_titan.host.probe_server import ProbeServer
+from monarch_titan.launch.network.probe import Probe
 from tests.integration.network import SWITCH, address, enter, ip, transmitted
 
 T = TypeVar("T")

@@ -55,7 +55,7 @@ class Ranks:
 
 
 def main() -> None:
-    import monarch_titan.actors.preload  # noqa: F401 (the CPU device comes before anything of TorchTitan)
+    import monarch_titan.host.preload  # noqa: F401 (the CPU device comes before anything of TorchTitan)
 
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # what the libraries print is not an answer

@@ -7,9 +7,9 @@ import shutil
 import pytest
 import torch
 
-from monarch_titan.control.checkpoint_files import manifest_path
-from monarch_titan.control.checkpoints import newest
 from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, Resumed, Step
+from monarch_titan.control.folder.checkpoint_files import manifest_path
+from monarch_titan.control.folder.checkpoints import newest
 from tests.integration.harness import PEER_WAITS, TrainingRun, load_checkpoint
 from tests.integration.mishaps import SAVE_STAGES, mishap
 

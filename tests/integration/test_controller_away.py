@@ -20,7 +20,7 @@ from monarch_titan.control.events import (
     Resumed,
     RunFinished,
 )
-from monarch_titan.launch.agent_connection import ControllerEndpoint
+from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
 from tests.integration.harness import kill
 from tests.integration.network import address, ip

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.actors.stacks import HEADING
 from monarch_titan.control.events import HostsLeftOut, HostsLent, OuterStep, ReplicaFailed
-from monarch_titan.launch.data_network import DataNetwork
-from monarch_titan.launch.probe import Probe
+from monarch_titan.host.stacks import HEADING
+from monarch_titan.launch.network.data_network import DataNetwork
+from monarch_titan.launch.network.probe import Probe
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import INTERFACE, SWITCH, address, ip, network
 from tests.integration.openssh import over_ssh

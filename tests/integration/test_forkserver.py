@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from monarch_titan.actors.forkserver import ForkServer, ForkServerError
+from monarch_titan.host.forkserver import ForkServer, ForkServerError
 
 pytestmark = pytest.mark.integration
 
@@ -142,7 +142,7 @@ def test_stop_leaves_nothing(server):
 
 CONTROLLER = """
 import asyncio, subprocess, sys
-from monarch_titan.actors.forkserver import ForkServer
+from monarch_titan.host.forkserver import ForkServer
 server = ForkServer([sys.argv[1]])
 server.start()
 print(server.pid, server.client_command[-1], flush=True)

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted, RunFinished
-from monarch_titan.launch.agent_connection import ControllerEndpoint
-from monarch_titan.launch.job_queue import agent_command
+from monarch_titan.control.folder.checkpoints import saved_step
+from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
+from monarch_titan.launch.agents.job_queue import agent_command
 from tests.integration.harness import PEER_WAITS, SMALL, TrainingRun, kill
 from tests.integration.network import INTERFACE, PREFIX, SWITCH, address, ip, network
 from tests.integration.openssh import over_ssh
@@ -162,7 +162,7 @@ def test_program_starts_one_run_after_another(tmp_path: Path) -> None:
 
 def _is_host_program(pid: int, job: str) -> bool:
     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-    return b"monarch_titan.actors.host_agent" in words and any(word.startswith(job.encode()) for word in words)
+    return b"monarch_titan.host.host_agent" in words and any(word.startswith(job.encode()) for word in words)
 
 
 def test_unknown_host_key_ends_the_run_with_the_message_of_ssh(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import HostsLent, ReplicaFailed, ReplicaStarted
-from monarch_titan.launch.monarch_job import MonarchJobs
+from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
 from monarch_titan.options.schedulers import Job
 from tests.integration.harness import PEER_WAITS, TrainingRun, kill
 

@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from monarch_titan.control.checkpoints import newest_part
 from monarch_titan.control.events import (
     CopyRestored,
     OuterStep,
@@ -18,6 +17,7 @@ from monarch_titan.control.events import (
     RunFinished,
     Step,
 )
+from monarch_titan.control.folder.checkpoints import newest_part
 from tests.integration.cues import cues
 from tests.integration.harness import TrainingRun
 

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
-from monarch_titan.control.replacement import SLOW_WINDOWS
+from monarch_titan.control.slow.replacement import SLOW_WINDOWS
 from monarch_titan.monitor.summary import RunSummary
 from tests.integration.harness import TrainingRun
 from tests.integration.network import SWITCH, network

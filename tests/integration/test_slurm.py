@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.control.checkpoints import ResumePoint, newest
 from monarch_titan.control.events import (
     HostsLent,
     OuterStep,
@@ -28,8 +27,9 @@ from monarch_titan.control.events import (
     RunStarted,
     Step,
 )
+from monarch_titan.control.folder.checkpoints import ResumePoint, newest
 from monarch_titan.launch.contracts import CommandFailed
-from monarch_titan.launch.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm import Slurm
 from monarch_titan.options import schedulers
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import SWITCH, address, ip

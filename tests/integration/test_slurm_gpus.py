@@ -10,7 +10,7 @@ from collections.abc import Generator
 import pytest
 
 from monarch_titan.control.events import HostsLeftOut, HostsLent, ReplicaStarted
-from monarch_titan.launch.slurm import Slurm
+from monarch_titan.launch.schedulers.slurm import Slurm
 from monarch_titan.options import schedulers
 from tests.integration.harness import SMALL, TrainingRun
 from tests.integration.network import SWITCH

@@ -55,7 +55,7 @@ def tried(namespace, ports, *attempts, **variables):
 
 
 def is_worker(pid):
-    return "monarch_titan.actors.monarch_worker" in psutil.Process(pid).cmdline()
+    return "monarch_titan.host.monarch_worker" in psutil.Process(pid).cmdline()
 
 
 def test_client_without_the_secret_is_refused_at_every_port(tmp_path):

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan import upstream
-from monarch_titan.actors.forkserver import ForkServer
+from monarch_titan.host.forkserver import ForkServer
 
 ROOT = Path(__file__).parents[2]
 PATH = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])

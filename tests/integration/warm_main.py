@@ -9,7 +9,7 @@ import sys
 import time
 from types import SimpleNamespace
 
-import monarch_titan.actors.preload  # the CPU device, before anything of TorchTitan
+import monarch_titan.host.preload  # the CPU device, before anything of TorchTitan
 
 # isort: split
 import torchtitan.trainer
@@ -19,9 +19,9 @@ import monarch_titan.monitor.report
 import monarch_titan.monitor.terminal
 import monarch_titan.run  # noqa: F401
 from monarch_titan import upstream
-from monarch_titan.actors import forkserver, watchdog
 from monarch_titan.gpu_check import devices, runs
-from monarch_titan.launch import job_queue
+from monarch_titan.host import forkserver, watchdog
+from monarch_titan.launch.agents import job_queue
 from monarch_titan.launch.local import LocalLauncher
 from tests.integration.network import address, enter
 from tests.integration.warm import CLIENT, FROZEN_SECONDS, NAMESPACE

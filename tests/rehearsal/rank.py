@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-import monarch_titan.actors.preload  # noqa: F401 (before anything of TorchTitan)
+import monarch_titan.host.preload  # noqa: F401 (before anything of TorchTitan)
 
 # isort: split
 import torch

@@ -31,7 +31,7 @@ class Broken(Exception):
 
 
 class Disk:
-    """Checkpoints that were written to their end, and which of them a run goes on from: as ``control.checkpoints``."""
+    """Complete checkpoints, and the one that a run continues from, as in ``control.folder.checkpoints``."""
 
     def __init__(self) -> None:
         self._parts: dict[int, dict[int, Part]] = {}
@@ -50,7 +50,7 @@ class Disk:
         self._parts.pop(replica, None)
 
     def ledger(self, step: int) -> DataLedger:
-        """Where the shards stood when their readers saved last up to a step, as ``control.checkpoints.ledger``."""
+        """Return the shards' positions at their readers' last checkpoints up to a step, as the real ``ledger`` does."""
         until = {
             reader: [part for _, part in sorted(parts.items()) if part.windows_trained <= step]
             for reader, parts in self._parts.items()

@@ -18,13 +18,13 @@ import time
 from collections import Counter
 from pathlib import Path
 
-import monarch_titan.actors.preload  # noqa: F401 (the CPU device, before anything of TorchTitan)
+import monarch_titan.host.preload  # noqa: F401 (the CPU device, before anything of TorchTitan)
 
 # isort: split
 from monarch_titan import upstream
-from monarch_titan.actors.forkserver import ForkServer
-from monarch_titan.control import replacement, window_limits
 from monarch_titan.control.events import OuterStep, ReplicaReplaced, Restarted, SourceUsed
+from monarch_titan.control.slow import replacement, window_limits
+from monarch_titan.host.forkserver import ForkServer
 from tests.soak import mutations, process
 from tests.soak.play import Player
 from tests.soak.promises import broken

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import monarch_titan as mt
-from monarch_titan.control.files import write_atomically
+from monarch_titan.runtime.files import write_atomically
 
 KNOWN_BATCHES = 500
 """Batches of each shard whose content is listed: more than any schedule trains."""

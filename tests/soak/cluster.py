@@ -14,11 +14,11 @@ import subprocess
 import cloudpickle
 
 from monarch_titan import upstream
-from monarch_titan.actors.forkserver import MODULE_VARIABLE
 from monarch_titan.control.contracts import Failure
 from monarch_titan.control.events import Event, ReplicaStarted, Report
-from monarch_titan.control.tasks import first_result
+from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.launch.contracts import reserved_port
+from monarch_titan.runtime.tasks import first_result
 from monarch_titan.training.state.store import Store
 from tests.soak import process, rank
 

@@ -16,7 +16,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.resume import RunCheckpoints, resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicasDiffer, to_json
-from monarch_titan.control.requests import Refused
+from monarch_titan.control.folder.requests import Refused
 from monarch_titan.errors import RunFailed
 from monarch_titan.run import build_controller
 from tests.soak import audit

@@ -15,17 +15,17 @@ import traceback
 from multiprocessing.connection import Client
 from types import SimpleNamespace
 
-import monarch_titan.actors.preload  # noqa: F401 (the CPU device, before anything of TorchTitan)
+import monarch_titan.host.preload  # noqa: F401 (the CPU device, before anything of TorchTitan)
 
 # isort: split
 import torch
 import torchtitan.trainer
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.checkpoint_files import RankManifest
 from monarch_titan.control.contracts import DataPositions, Failure, Launch, LighthouseRestarts, WindowLimit
 from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import SpareReady
+from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.errors import one_line
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import files

@@ -96,7 +96,7 @@ def _train(config: Any, rank: int, ranks: int, port: int) -> None:
 
 
 def main() -> None:
-    import monarch_titan.actors.preload  # noqa: F401 (the CPU device comes before anything of TorchTitan)
+    import monarch_titan.host.preload  # noqa: F401 (the CPU device comes before anything of TorchTitan)
 
     for folder, module, flavor, ranks, overrides in json.loads(sys.argv[1]):
         config = configured(Path(folder), module, flavor, f"monarch.procs_per_host={ranks}", *overrides)

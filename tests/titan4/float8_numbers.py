@@ -32,7 +32,7 @@ ROWS = torch.tensor([16, 32, 16, 16, 48, 16, 16, 16])
 """Per expert."""
 CAPABILITY = {
     "v3": "torchtitan.components.quantization.float8.has_cuda_capability",
-    "v4": "monarch_titan.titan.v4.quantization.has_cuda_capability",
+    "v4": "monarch_titan.titan.v4.float8.quantization.has_cuda_capability",
 }
 """The function with which the converters ask for a GPU."""
 

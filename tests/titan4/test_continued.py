@@ -12,14 +12,14 @@ from torchtitan.components.optim import EMA
 from monarch_titan import titan
 from monarch_titan.cli import main
 from monarch_titan.config.loader import load
-from monarch_titan.control.checkpoint_files import read_options
-from monarch_titan.control.checkpoints import ResumePoint
 from monarch_titan.control.events import Resumed, Step
+from monarch_titan.control.folder.checkpoint_files import read_options
+from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.checkpoint_checks import recorded
 from monarch_titan.titan.checkpoint_reader import VERSION
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
-from monarch_titan.titan.v4.migration import MigratingReader
+from monarch_titan.titan.v4.from_v3.migration import MigratingReader
 from tests.integration.harness import TrainingRun
 from tests.integration.warm import ROOT
 
@@ -83,7 +83,7 @@ def test_outer_state_is_fused_like_its_parameters(released, kind):
 
 
 def test_other_model_is_refused_before_the_start(released):
-    titan.options_then(released, [released / SAVED])
+    titan.checkpoint_options(released, [released / SAVED])
     with pytest.raises(ConfigError, match=r"w13.weight is \[2, 16, 8\] and not \[2, 24, 8\]"):
         titan.check_continued(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
 

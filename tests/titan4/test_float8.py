@@ -24,10 +24,11 @@ from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.errors import ConfigError
 from monarch_titan.float8 import fsdp
 from monarch_titan.options.sections import Float8Comm
-from monarch_titan.titan.v4 import compat, quantization
+from monarch_titan.titan.v4 import compat
+from monarch_titan.titan.v4.float8 import quantization
+from monarch_titan.titan.v4.float8.float8_layers import REGION
 from monarch_titan.titan.v4.float8_dispatch import float8_dispatch
-from monarch_titan.titan.v4.float8_layers import REGION
-from monarch_titan.titan.v4.migration import names_in_0_3
+from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from tests.integration.test_dialects import SMALL, train
 from tests.titan4 import float8_numbers as numbers
 from tests.titan4.float8_numbers import LINEAR, converted, float8_layers, gpu_kernels, values

@@ -14,8 +14,8 @@ from torchtitan.models.common.activation import Sigmoid
 
 from monarch_titan import titan
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.export import Export
-from monarch_titan.titan.v4.migration import MigratingReader
+from monarch_titan.titan.hf.export import Export
+from monarch_titan.titan.v4.from_v3.migration import MigratingReader
 from tests.integration.warm import ROOT, warmed
 from tests.titan4.either_version import configured
 

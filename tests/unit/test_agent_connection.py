@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from monarch_titan.launch import agent_connection
-from monarch_titan.launch.agent_connection import ControllerEndpoint, Host
+from monarch_titan.launch.agents import agent_connection
+from monarch_titan.launch.agents.agent_connection import ControllerEndpoint, Host
 
 
 class AgentConnection:

@@ -11,9 +11,14 @@ import sys
 
 import pytest
 
-from monarch_titan.actors import host_agent
-from monarch_titan.control.requests import lock_folder
-from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint, NotOurController
+from monarch_titan.control.folder.requests import lock_folder
+from monarch_titan.host import host_agent
+from monarch_titan.launch.agents.agent_connection import (
+    AgentConnection,
+    ConnectionLost,
+    ControllerEndpoint,
+    NotOurController,
+)
 
 SECRET = "the-secret-of-the-run"
 
@@ -109,9 +114,8 @@ def test_agent_of_a_job_leaves_if_the_run_ended_before_it_connected(tmp_path, mo
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
 def test_colleague_who_can_only_read_sees_that_a_run_is_alive(tmp_path):
-    code = (
-        "import os, pathlib, monarch_titan.control.requests as r; os.setuid(65534); print(r.is_running(pathlib.Path()))"
-    )
+    code = "import os, pathlib, monarch_titan.control.folder.requests as r; "
+    code += "os.setuid(65534); print(r.is_running(pathlib.Path()))"
     tmp_path.chmod(0o755)
     with lock_folder(tmp_path):
         assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, timeout=60) == b"True\n"

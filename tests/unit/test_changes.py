@@ -10,9 +10,9 @@ from monarch_titan import ConfigError
 from monarch_titan.config.loader import load
 from monarch_titan.config.resume import resume_point
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.checkpoint_files import read_options
-from monarch_titan.control.checkpoints import ResumePoint
-from monarch_titan.titan.checkpoint_checks import change_notes, check_changes, options_then, recorded
+from monarch_titan.control.folder.checkpoint_files import read_options
+from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
 from tests.unit.test_checkpoints import save
 
 ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
@@ -120,11 +120,11 @@ def test_options_of_an_old_checkpoint_are_those_of_its_configuration(tmp_path):
     """They stay when a start that saves nothing replaces config.toml."""
     step, old = tmp_path / "step-20", config("training.steps=20", f"{ARGUMENTS}.betas=[0.8,0.9]")
     step.mkdir()
-    assert options_then(tmp_path, [step]) == {}
+    assert checkpoint_options(tmp_path, [step]) == {}
     (tmp_path / "config.toml").write_text(to_toml(old))
-    assert options_then(tmp_path, [step]) == read_options(step) == recorded(old)
+    assert checkpoint_options(tmp_path, [step]) == read_options(step) == recorded(old)
     (tmp_path / "config.toml").write_text(to_toml(config()))
-    assert options_then(tmp_path, [step]) == recorded(old)
+    assert checkpoint_options(tmp_path, [step]) == recorded(old)
 
 
 def test_other_number_of_shards_is_named(tmp_path):

@@ -20,11 +20,18 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.components.checkpointer import CheckpointManager
 
-from monarch_titan.control import tasks
-from monarch_titan.control.checkpoint_files import RankManifest, manifest_path, positions_path, step_folder
-from monarch_titan.control.checkpoints import ResumePoint, is_model, ledger, newest, newest_worth_keeping, set_aside
 from monarch_titan.control.events import CheckpointSaved, WriteFailed
+from monarch_titan.control.folder.checkpoint_files import RankManifest, manifest_path, positions_path, step_folder
+from monarch_titan.control.folder.checkpoints import (
+    ResumePoint,
+    is_model,
+    ledger,
+    newest,
+    newest_worth_keeping,
+    set_aside,
+)
 from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
 from monarch_titan.training.checkpoints.background import failure_reason

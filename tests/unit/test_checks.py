@@ -23,7 +23,7 @@ from monarch_titan.config.notes import (
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
-from monarch_titan.titan.common_rules import schedule_notes
+from monarch_titan.titan.checks.common_rules import schedule_notes
 from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.v3.cpu import adapt_to_device
 from monarch_titan.titan.v3.trainer import adapt_float8_comm

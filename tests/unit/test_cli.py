@@ -16,12 +16,12 @@ import pytest
 from monarch_titan import run
 from monarch_titan.cli import main, run_and_report
 from monarch_titan.config import loader
-from monarch_titan.control import checkpoints, requests
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
 from monarch_titan.control.faults import Fault, Faults
-from monarch_titan.control.requests import interruptible, terminable
-from monarch_titan.control.timeouts import SIGTERM_ECHO_SECONDS
+from monarch_titan.control.folder import checkpoints, requests
+from monarch_titan.control.folder.requests import interruptible, terminable
 from monarch_titan.errors import ConfigError
+from monarch_titan.runtime.timeouts import SIGTERM_ECHO_SECONDS
 from monarch_titan.training.trainer import MonarchTrainer
 
 STARTED = RunStarted(
@@ -51,7 +51,16 @@ def file(tmp_path):
 
 
 def test_characters_that_the_terminal_lacks_are_spelled_out(file):
-    command = [sys.executable, "-m", "monarch_titan", "validate", file, "training.stepz=1", "dump_folder=\u6f22"]
+    command = [
+        sys.executable,
+        "-m",
+        "monarch_titan",
+        "validate",
+        "--all",
+        file,
+        "training.stepz=1",
+        "dump_folder=\u6f22",
+    ]
     environment = os.environ | {"PYTHONIOENCODING": "ascii"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr.count("error: "), "Traceback" in done.stderr) == (2, 1, False), done.stderr

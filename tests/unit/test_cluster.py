@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from monarch_titan.actors.cluster import ProcessStarter, concurrent_launches
-from monarch_titan.actors.forkserver import ForkServer, ForkServerError
-from monarch_titan.actors.forkserver_main import reseed
+from monarch_titan.host.forkserver import ForkServer, ForkServerError
+from monarch_titan.host.forkserver_main import reseed
 from monarch_titan.options.sections import Monarch
 
 

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from monarch_titan.actors import host_agent
-from monarch_titan.control.event_backlog import EventBacklog, merge_backlogs
 from monarch_titan.control.events import ReplicaBehind, to_json
-from monarch_titan.launch import leases
+from monarch_titan.control.folder.event_backlog import EventBacklog, merge_backlogs
+from monarch_titan.host import host_agent
+from monarch_titan.launch.agents import leases
 
 
 def test_idle_host_waits_for_as_long_as_a_controller_verifies_checkpoints(tmp_path, monkeypatch):

@@ -13,7 +13,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
-from monarch_titan.titan.checkpoint_checks import check_changes, recorded
+from monarch_titan.titan.checks.checkpoint_checks import check_changes, recorded
 from tests.unit.test_text_dataset import TOKENIZER, lists, loader
 from tests.unit.test_text_files import write_jsonl, write_parquet
 

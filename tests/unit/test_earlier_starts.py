@@ -13,12 +13,12 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.checkpoint_files import RankManifest, write_options
-from monarch_titan.control.checkpoints import ResumePoint
-from monarch_titan.control.retention import retire
+from monarch_titan.control.folder.checkpoint_files import RankManifest, write_options
+from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.control.folder.retention import retire
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import OuterOptimizer
-from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.published import save_model
 from tests.unit.test_weight_checks import configured
 

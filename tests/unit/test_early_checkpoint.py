@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan.control.time_limit import time_to_save
-from monarch_titan.launch import own_job
+from monarch_titan.launch.schedulers import own_job
 from monarch_titan.training.step_vote import KEPT_VOTES, StepVote
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
 from tests.simulation.clock import VirtualTime, now

@@ -6,9 +6,9 @@ import os
 import pytest
 
 from monarch_titan import upstream
-from monarch_titan.actors import forkserver_early
-from monarch_titan.actors.forkserver_early import early_server, take_server
-from monarch_titan.control import sigterm
+from monarch_titan.host import forkserver_early
+from monarch_titan.host.forkserver_early import early_server, take_server
+from monarch_titan.runtime import sigterm
 
 
 @pytest.mark.parametrize(("changes", "printed"), [({}, "early\n"), ({"GREETING": "late"}, "late\n")])

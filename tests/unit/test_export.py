@@ -20,13 +20,13 @@ from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_
 
 from monarch_titan import upstream
 from monarch_titan.cli import main
-from monarch_titan.control.checkpoint_files import step_folder
-from monarch_titan.control.checkpoints import newest_part
+from monarch_titan.control.folder.checkpoint_files import step_folder
+from monarch_titan.control.folder.checkpoints import newest_part
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import export
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.export import Export, require_exportable
-from monarch_titan.titan.hugging_face import find_experts, for_transformers
+from monarch_titan.titan.hf import export
+from monarch_titan.titan.hf.export import Export, require_exportable
+from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
 
 RELEASED = Path(__file__).parents[1] / "integration" / "released_run.tar.xz"
 

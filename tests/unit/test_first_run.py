@@ -70,7 +70,7 @@ def test_help_lists_each_command_once_and_its_examples_parse():
 
 def test_validate_counts_a_missing_dataset_as_refused(capsys, tmp_path):
     assert cli.main(["validate", "llama3_debug", f"dataloader.dataset_path={tmp_path}/missing"]) == 2
-    assert "1 refused." in capsys.readouterr().out
+    assert "1 refused" in capsys.readouterr().out
 
 
 def test_validate_names_the_sync_method_and_suggests_local_text(capsys, tmp_path):

@@ -156,7 +156,7 @@ torch.version.hip, torch.version.cuda = ("7.2.0", None) if sys.argv[1] == "gfx94
 from monarch_titan import upstream
 from monarch_titan.float8 import compiled
 compiled.architecture = lambda: sys.argv[1]
-import monarch_titan.actors.preload
+import monarch_titan.host.preload
 assert asked == [] and "torchao" in sys.modules and torch.cuda.get_device_properties is properties, asked
 
 from torchao.float8.config import e4m3_dtype

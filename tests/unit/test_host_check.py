@@ -11,7 +11,7 @@ import pytest
 
 import monarch_titan as mt
 from monarch_titan import run
-from monarch_titan.actors.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.host.host_check import GpuCheck, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
 
 

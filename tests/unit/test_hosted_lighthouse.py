@@ -6,7 +6,7 @@ import pytest
 
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.relay import Relay
-from monarch_titan.control.tasks import cancel
+from monarch_titan.runtime.tasks import cancel
 
 
 class Hosts:

@@ -15,7 +15,7 @@ from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import hub
+from monarch_titan.titan.hf import hub
 from tests.published import save_model
 
 FIRST, SECOND, WEIGHTS = "a" * 40, "b" * 40, "model.safetensors"

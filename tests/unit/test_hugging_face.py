@@ -16,9 +16,9 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
 
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.common_rules import tokenizer_notes
-from monarch_titan.titan.hugging_face import complete, find_experts, for_transformers
-from monarch_titan.titan.transformers_config import describe
+from monarch_titan.titan.checks.common_rules import tokenizer_notes
+from monarch_titan.titan.hf.hugging_face import complete, find_experts, for_transformers
+from monarch_titan.titan.hf.transformers_config import describe
 from monarch_titan.titan.v3 import cpu
 from monarch_titan.training.trainer import as_monarch
 from tests.integration.tiny import shrink

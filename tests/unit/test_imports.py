@@ -1,4 +1,4 @@
-"""The house holds: imports point downward, rooms import only what they may, and private names stay in upstream.py."""
+"""Imports point downward, folders import only what they may, and private names stay in upstream.py."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from monarch_titan.options.sections import SECTIONS
 
 PACKAGE = Path(__file__).parents[2] / "monarch_titan"
 
-# From the roof down. control needs nothing from the others, so it lies below config, whose sections hold its policy.
+# From the top down. control needs nothing from the others, so it lies below config, whose sections hold its policy.
 LAYERS = [
     ["__init__"],
     ["__main__", "train", "config_registry"],
@@ -32,6 +32,7 @@ LAYERS = [
     ["config"],
     ["estimate"],
     ["actors"],
+    ["host"],
     ["launch"],
     ["training"],
     ["titan"],
@@ -39,13 +40,15 @@ LAYERS = [
     ["float8"],
     ["options"],
     ["control"],
+    ["runtime"],
     ["upstream", "versions", "kernels", "errors", "released", "titan_flags"],
 ]
-RANK = {room: rank for rank, rooms in enumerate(LAYERS) for room in rooms}
+RANK = {folder: rank for rank, folders in enumerate(LAYERS) for folder in folders}
 
-# Room -> the only packages and modules it may import besides the standard library.
+# Folder -> the only packages and modules it may import besides the standard library.
 CONFINED = {
-    "control": ("monarch_titan.control", "monarch_titan.errors", "monarch_titan.released"),
+    "control": ("monarch_titan.control", "monarch_titan.runtime", "monarch_titan.errors", "monarch_titan.released"),
+    "runtime": ("monarch_titan.runtime",),
 }
 
 # Packages that are not named after what they are installed as.
@@ -69,7 +72,7 @@ class Module:
     tree: ast.Module
 
     @property
-    def room(self) -> str:
+    def folder(self) -> str:
         return self.name.split(".")[0]
 
     def imports(self) -> Iterator[str]:
@@ -98,27 +101,27 @@ def modules() -> list[Module]:
     return [Module(name, ast.parse(path.read_text())) for name, path in zip(names, paths, strict=True)]
 
 
-def room_of(imported: str) -> str | None:
-    """The room an import reaches into; the package itself counts as its roof."""
+def folder_of(imported: str) -> str | None:
+    """The folder an import reaches into; the package itself counts as the top layer."""
     top, _, rest = imported.partition(".")
     if top != "monarch_titan":
         return None
-    room = rest.split(".")[0]
-    return room if room in RANK else "__init__"
+    folder = rest.split(".")[0]
+    return folder if folder in RANK else "__init__"
 
 
 def steps_up() -> set[tuple[str, str]]:
-    """All pairs of a module and the room above it that it imports."""
+    """All pairs of a module and the folder above it that it imports."""
     return {
-        (module.name, room)
+        (module.name, folder)
         for module in modules()
-        for room in map(room_of, module.imports())
-        if room is not None and RANK[room] < RANK[module.room]
+        for folder in map(folder_of, module.imports())
+        if folder is not None and RANK[folder] < RANK[module.folder]
     }
 
 
 def test_every_module_belongs_to_a_layer():
-    assert {module.room for module in modules()} <= RANK.keys()
+    assert {module.folder for module in modules()} <= RANK.keys()
 
 
 def test_imports_point_downward():
@@ -135,10 +138,10 @@ def test_no_module_imports_itself_by_way_of_others():
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names them
 
 
-@pytest.mark.parametrize("room", CONFINED)
-def test_room_imports_only_what_it_may(room):
-    imports = {(module.name, name) for module in modules() if module.room == room for name in module.imports()}
-    allowed = (*CONFINED[room], *sys.stdlib_module_names)
+@pytest.mark.parametrize("folder", CONFINED)
+def test_folder_imports_only_what_it_may(folder):
+    imports = {(module.name, name) for module in modules() if module.folder == folder for name in module.imports()}
+    allowed = (*CONFINED[folder], *sys.stdlib_module_names)
     assert sorted((who, what) for who, what in imports if not any(is_in(what, package) for package in allowed)) == []
 
 
@@ -182,8 +185,8 @@ def torchtitan_options(module: Module) -> list[str]:
 
 
 @pytest.mark.parametrize("uses", [torchtitan_imports, torchtitan_options])
-def test_only_one_room_knows_torchtitan(uses):
-    assert [(module.name, use) for module in modules() if module.room != "titan" for use in uses(module)] == []
+def test_only_one_folder_knows_torchtitan(uses):
+    assert [(module.name, use) for module in modules() if module.folder != "titan" for use in uses(module)] == []
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,11 @@ import pytest
 
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import HostsAwaited, HostsLeftOut
-from monarch_titan.control.tasks import ConditionSignal
-from monarch_titan.control.timeouts import COPY_HOLD_SECONDS, MAX_RETRY_SECONDS, REPLACEMENT_SECONDS
-from monarch_titan.launch.agent_connection import Job
+from monarch_titan.launch.agents.agent_connection import Job
+from monarch_titan.launch.agents.job_queue import JobQueue
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity
-from monarch_titan.launch.job_queue import JobQueue
+from monarch_titan.runtime.tasks import ConditionSignal
+from monarch_titan.runtime.timeouts import COPY_HOLD_SECONDS, MAX_RETRY_SECONDS, REPLACEMENT_SECONDS
 from tests.simulation.clock import VirtualTime, now
 
 

@@ -18,8 +18,8 @@ from monarch_titan.cli import main
 from monarch_titan.config.notes import scheduler_notes
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed
-from monarch_titan.launch.kubernetes import Kubernetes, label
-from monarch_titan.launch.manifests import render
+from monarch_titan.launch.schedulers.kubernetes import Kubernetes, label
+from monarch_titan.launch.schedulers.manifests import render
 from monarch_titan.options.schedulers import Kubernetes as Options
 from monarch_titan.options.sections import Monarch
 
@@ -171,7 +171,7 @@ def test_failing_image_pull_is_permanent_only_after_a_while(options, monkeypatch
     status = Mock(conditions=None, init_container_statuses=None, container_statuses=[container])
     scheduler = scheduler_with(options, [Mock(status=status, metadata=Mock(deletion_timestamp=None))])
     assert asyncio.run(scheduler.pending_reason("job")).endswith("ImagePullBackOff: rate limit")
-    monkeypatch.setattr("monarch_titan.launch.kubernetes.CONTAINER_RETRY_SECONDS", 1e-9)
+    monkeypatch.setattr("monarch_titan.launch.schedulers.kubernetes.CONTAINER_RETRY_SECONDS", 1e-9)
     with pytest.raises(LaunchError, match="rate limit"):
         asyncio.run(scheduler.pending_reason("job"))
 

@@ -13,7 +13,7 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.legacy_options import FLUX, TABLE
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import ASKS_NOTHING
+from monarch_titan.options.given import NO_EFFECT
 
 FILES = Path(__file__).parent / "legacy_files"
 MODEL = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -412,7 +412,7 @@ def test_refused(write, text, line, message):
     [
         ("[float8]\nenable_fsdp_float8_all_gather = true\n", "model.converters does not enable float8"),
         ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = true\n", "there is no per-tensor scale"),
-        ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = false\n", ASKS_NOTHING),
+        ("[float8]\nprecompute_float8_dynamic_scale_for_fsdp = false\n", NO_EFFECT),
         ("[parallelism]\ndisable_loss_parallel = true\n", "TorchTitan 0.3.0 decides this automatically"),
         ("[activation_checkpoint]\nselective_ac_option = '2'\n", "always selects by operator"),
         ("[activation_checkpoint]\nmode = 'none'\npreserve_rng_state = true\n", "it has no effect with activation_"),

@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from monarch_titan.actors.probe_server import ProbeServer
 from monarch_titan.control.data_interface import CHOICE_FILE, GLOO_INTERFACE, data_address, select_gloo_interface
 from monarch_titan.gpu_check.cluster import link_findings
-from monarch_titan.launch import host_network
-from monarch_titan.launch.agent_connection import Host, Job
-from monarch_titan.launch.data_network import Network, fastest
-from monarch_titan.launch.interfaces import Interface, NoInterface, initial_interface, is_network
-from monarch_titan.launch.links import MAX_ROUNDS, LinkReport, LinkTest, hosts_to_exclude, rounds
-from monarch_titan.launch.probe import Link, Probe, measure
+from monarch_titan.host.probe_server import ProbeServer
+from monarch_titan.launch.agents.agent_connection import Host, Job
+from monarch_titan.launch.network import host_network
+from monarch_titan.launch.network.data_network import Network, fastest
+from monarch_titan.launch.network.interfaces import Interface, NoInterface, initial_interface, is_network
+from monarch_titan.launch.network.links import MAX_ROUNDS, LinkReport, LinkTest, hosts_to_exclude, rounds
+from monarch_titan.launch.network.probe import Link, Probe, measure
 
 GOOD, SLOW, LATE = Link(latency=1e-4, rate=1e10), Link(latency=1e-4, rate=1e9), Link(latency=0.02, rate=1e10)
 BROKEN = Link(error="timed out")

@@ -8,7 +8,7 @@ from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v4.functions import FUNCTIONS
+from monarch_titan.titan.v4.from_v3.functions import FUNCTIONS
 
 ON_CPU = [
     (module, name)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
-from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 
 STEPS = 10

@@ -11,15 +11,9 @@ import pytest
 
 from monarch_titan.actors import process_exit
 from monarch_titan.actors.lighthouse import LighthouseProcess
-from monarch_titan.actors.process_exit import (
-    LAST_BYTES,
-    LAST_LINES,
-    DeadProcess,
-    MemoryKills,
-    ProcessExits,
-    last_lines,
-    out_of_memory_kills,
-)
+from monarch_titan.actors.process_exit import DeadProcess, ProcessExits
+from monarch_titan.host import processes
+from monarch_titan.host.processes import LAST_BYTES, LAST_LINES, MemoryKills, last_lines, out_of_memory_kills
 
 
 def test_last_lines_are_those_that_say_something(tmp_path):
@@ -47,8 +41,8 @@ def test_kernel_counts_the_processes_that_it_kills_for_memory():
 
 def test_process_that_dies_is_not_told_of_memory_that_ran_out_long_ago(monkeypatch: pytest.MonkeyPatch):
     counted = 3
-    monkeypatch.setattr(process_exit, "out_of_memory_kills", lambda: counted)
-    monkeypatch.setattr(process_exit, "MEMORY_SECONDS", 0.01)
+    monkeypatch.setattr(processes, "out_of_memory_kills", lambda: counted)
+    monkeypatch.setattr(processes, "MEMORY_SECONDS", 0.01)
     kills = MemoryKills()
     assert not kills.any, "before there was a replica here"
     counted = 4
@@ -104,7 +98,7 @@ def test_lighthouse_that_dies_while_it_starts_is_noticed_at_once():
             child.kill()
             await asyncio.Future()
 
-        process = AsyncMock(return_value=(process_exit.pid_namespace(), child.pid))
+        process = AsyncMock(return_value=(processes.pid_namespace(), child.pid))
         actor = SimpleNamespace(process=SimpleNamespace(call_one=process), start=SimpleNamespace(call_one=die))
         hosts = Mock(start=None, lost=asyncio.Future, **{"hosts.extent.labels": []})
         hosts.hosts.slice().spawn_procs.return_value = Mock(spawn=lambda *_: actor, stop=AsyncMock())
@@ -118,4 +112,4 @@ def test_lighthouse_that_dies_while_it_starts_is_noticed_at_once():
 def test_last_lines_omit_routine_lines_of_torchft(tmp_path):
     lines = ["step: 3", "0 - torchft.manager - INFO - should_commit=True", "0 - torchft.manager - ERROR - timed out"]
     (tmp_path / "log").write_text("\n".join(lines))
-    assert process_exit.last_lines(tmp_path / "log") == [lines[0], lines[2]]
+    assert last_lines(tmp_path / "log") == [lines[0], lines[2]]

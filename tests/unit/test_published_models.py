@@ -13,8 +13,8 @@ from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.export import Export
-from monarch_titan.titan.hub import INDEX
+from monarch_titan.titan.hf.export import Export
+from monarch_titan.titan.hf.hub import INDEX
 from tests import published
 from tests.published import MODELS, edit_config, reference_logits, save_model, titan_logits, titan_model
 

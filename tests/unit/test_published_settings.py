@@ -12,10 +12,10 @@ from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.published import COPIES, LR, REMAT
 from monarch_titan.config.writer import to_toml
-from monarch_titan.control.checkpoints import manifest_path
+from monarch_titan.control.folder.checkpoints import manifest_path
 from monarch_titan.estimate import job, throughput
 from monarch_titan.launch import local
-from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.published import edit_config, save_model
 
 

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan.control import tasks
 from monarch_titan.control.copies import CopyLocation
 from monarch_titan.control.events import ReplicaRejoined, SourceUsed
 from monarch_titan.control.sources import NextQuorum, PeerCopy, Peers, Sources
 from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state import board, healing, rejoin, server, sources
 from monarch_titan.training.state.connection import Refused
 from monarch_titan.training.state.memory import Memory

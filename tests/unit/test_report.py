@@ -10,7 +10,6 @@ import pytest
 from rich.console import Console
 
 from monarch_titan.config.sources import gather
-from monarch_titan.control.checkpoints import saved_step
 from monarch_titan.control.events import (
     Event,
     FaultInjected,
@@ -25,6 +24,7 @@ from monarch_titan.control.events import (
     Validation,
     to_json,
 )
+from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.monitor.report import print_report, report
 from monarch_titan.monitor.summary import RunSummary
 
@@ -102,7 +102,8 @@ def test_a_row_a_replica_tells_attempts_steps_failures_and_recovery():
     lines = printed(run(fault, FAILED))
     first, second = (line.split() for line in lines if line.strip()[:1] in {"0", "1"})
     assert first == ["0", "finished", "1", "40", "2", "5.0000", "-", "-"]
-    assert second == ["1", "finished", "2", "40", "2", "5.0000", "killed", "by", "SIGKILL", "5.9", "s"]
+    assert second == ["1", "finished", "2", "40", "2", "5.0000", "1", "5.9", "s"]
+    assert " ".join(lines).count("killed by SIGKILL") == 1
 
 
 def test_the_time_line_tells_each_failure_and_its_log():
@@ -177,10 +178,19 @@ def test_run_that_began_anew_in_between_is_no_part_of_it():
     assert "another run's" not in text
 
 
-def test_failures_of_one_cause_share_a_row():
+def test_failures_of_one_replica_share_a_row():
     second = dataclasses.replace(FAILED, time=START + 20, attempt=1)
     text = "\n".join(printed(run(FAILED, second), width=120))
-    assert "2 x killed by SIGKILL  3.0-5.6 s" in text
+    assert "2  3.0-5.6 s" in text
+
+
+def test_final_report_has_the_newest_notes_and_the_command_has_all(tmp_path):
+    events = list(run(*(dataclasses.replace(FAILED, attempt=number) for number in range(20))))
+    lines = printed(iter(events), width=200)
+    assert "What happened: the last 6 of 21 lines of monarch-titan report" in lines and len(lines) <= 24
+    (tmp_path / "events.jsonl").write_text("".join(f"{to_json(event)}\n" for event in events))
+    report(tmp_path, Console(file=(out := io.StringIO()), width=200))
+    assert out.getvalue().count("killed by SIGKILL") == 20
 
 
 def test_report_names_the_files_that_are_there_and_how_to_go_on(tmp_path):

@@ -8,7 +8,7 @@ import io
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted, RunFinished
-from monarch_titan.monitor.report import MAX_FAILURES_SHOWN, paragraph, print_failures
+from monarch_titan.monitor.report import paragraph, print_failures
 from tests.unit.test_summary import START, STARTED, failed, fold, outer
 
 KILLED = failed(40, replica=1)
@@ -58,12 +58,5 @@ def print_all(*events: object) -> str:
 def test_end_of_the_log_is_shown():
     with_log = dataclasses.replace(KILLED, last_lines=["Traceback", "ValueError: bad"])
     text = print_all(with_log)
-    assert f"Its log, {KILLED.log}, ended with:\n    Traceback\n    ValueError: bad" in text
-    assert "Its log" not in print_all(KILLED)
-
-
-def test_newest_failures_are_told_and_the_others_counted():
-    text = print_all(*(failed(40 + number, replica=1) for number in range(MAX_FAILURES_SHOWN + 2)))
-    assert text.count("failed 4") == MAX_FAILURES_SHOWN
-    assert f"The newest {MAX_FAILURES_SHOWN} of {MAX_FAILURES_SHOWN + 2}" in text
-    assert print_all() == ""
+    assert f"Before the last failure, {KILLED.log} ended with:\n    Traceback\n    ValueError: bad" in text
+    assert print_all(KILLED) == print_all() == ""

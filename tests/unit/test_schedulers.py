@@ -10,12 +10,13 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.launch import launcher, ssh
-from monarch_titan.launch import slurm as slurm_module
-from monarch_titan.launch.agent_connection import ControllerEndpoint
+from monarch_titan.launch import launcher
+from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, poll_interval
-from monarch_titan.launch.slurm import Slurm
-from monarch_titan.launch.ssh import Ssh
+from monarch_titan.launch.schedulers import slurm as slurm_module
+from monarch_titan.launch.schedulers import ssh
+from monarch_titan.launch.schedulers.slurm import Slurm
+from monarch_titan.launch.schedulers.ssh import Ssh
 from monarch_titan.options import schedulers
 from monarch_titan.options.sections import Monarch
 from tests.simulation.clock import VirtualTime, now
@@ -243,7 +244,7 @@ def test_dry_run_prints_what_would_be_submitted(tmp_path, capsys):
     assert main([*common, "monarch.scheduler=slurm", "monarch.num_replicas=2", "monarch.spares=1"]) == 0
     printed = capsys.readouterr().out
     assert printed.count("sbatch ") == 3
-    assert f"{sys.executable} -m monarch_titan.actors.host_agent {tmp_path}/out spare0" in printed
+    assert f"{sys.executable} -m monarch_titan.host.host_agent {tmp_path}/out spare0" in printed
     assert main(common) == 0
     assert capsys.readouterr().out == "Everything would run on this host.\n"
     assert not (tmp_path / "out").exists()

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from monarch_titan.control.events import ControllerCutOff, ControllerReconnected
-from monarch_titan.control.timeouts import CONNECT_SECONDS, LEASE_SECONDS, PROBE_SECONDS, REJOIN_SECONDS
-from monarch_titan.launch import host_watch, leases, session
-from monarch_titan.launch.agent_connection import AgentConnection, ConnectionLost
-from monarch_titan.launch.host_watch import HostSession, HostWatch
-from monarch_titan.launch.leases import Lease
-from monarch_titan.launch.session import DISMISSED, AgentSession
+from monarch_titan.launch.agents import host_watch, leases, session
+from monarch_titan.launch.agents.agent_connection import AgentConnection, ConnectionLost
+from monarch_titan.launch.agents.host_watch import HostSession, HostWatch
+from monarch_titan.launch.agents.leases import Lease
+from monarch_titan.launch.agents.session import DISMISSED, AgentSession
+from monarch_titan.runtime.timeouts import CONNECT_SECONDS, LEASE_SECONDS, PROBE_SECONDS, REJOIN_SECONDS
 from tests.simulation.clock import VirtualTime, now
 
 TIMEOUT, SAVE_SECONDS = 100, 90

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from monarch_titan.control import tasks
+from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints import files, final_model
 from monarch_titan.training.checkpoints.files import Activity, Item, Saver, Shares, divide, write_file
 from monarch_titan.training.sync.process_groups import member_name

@@ -10,7 +10,7 @@ import pytest
 from monarch_titan.config.notes import scheduler_notes
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity
-from monarch_titan.launch.skypilot import SkyPilot
+from monarch_titan.launch.schedulers.skypilot import SkyPilot
 from monarch_titan.options.schedulers import SkyPilot as Options
 from monarch_titan.options.sections import Monarch
 from tests.integration.stand_ins import sky

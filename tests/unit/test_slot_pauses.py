@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
-from monarch_titan.control import tasks
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state.slots import Place
 from monarch_titan.training.state.snapshot import Snapshot
 from monarch_titan.training.state.store import Label, Store

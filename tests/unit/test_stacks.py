@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from monarch_titan.actors import stacks
-from monarch_titan.actors.stacks import MISSING, STOPPED, compare, dump_stacks
+from monarch_titan.host import stacks
+from monarch_titan.host.stacks import MISSING, STOPPED, compare, dump_stacks
 
 RANK = """
 import ctypes, sys
-from monarch_titan.actors.stacks import enable_dumps
+from monarch_titan.host.stacks import enable_dumps
 def frozen(depth):
     if depth:
         frozen(depth - 1)

@@ -9,8 +9,8 @@ from datetime import timedelta
 import pytest
 import torch
 
-from monarch_titan.control import tasks
 from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state.connection import Refused
 from monarch_titan.training.state.memory import Memory
 from monarch_titan.training.state.server import StateServer

@@ -15,8 +15,8 @@ import psutil
 import pytest
 import torch
 
-from monarch_titan.control import tasks
 from monarch_titan.control.copies import StoreAddress
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state import memory, rdma, transfer
 from monarch_titan.training.state.connection import NONCE_BYTES, Refused, connect
 from monarch_titan.training.state.host_memory import cgroup_headroom

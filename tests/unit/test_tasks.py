@@ -2,7 +2,7 @@
 
 import asyncio
 
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.runtime.tasks import ConditionSignal
 
 
 def test_many_changes_are_looked_at_together_and_none_is_missed():

@@ -4,8 +4,8 @@ import pytest
 
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.timeouts import contradictions
-from monarch_titan.control import timeouts
 from monarch_titan.options.sections import Lighthouse, Monarch
+from monarch_titan.runtime import timeouts
 from tests.pages import timeout_page
 
 

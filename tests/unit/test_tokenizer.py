@@ -12,7 +12,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.data import long_documents
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.hugging_face import complete
+from monarch_titan.titan.hf.hugging_face import complete
 from monarch_titan.titan.tokenizer import tokenizer_config
 
 TEXTS = ["a", " Two  words\n", "# include <s> it</s>", "caf\u00e9 \u4f60\u597d 12345 " * 30, "<s>"]

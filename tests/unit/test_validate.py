@@ -95,7 +95,7 @@ def test_what_only_this_machine_lacks_is_no_error(write, capsys):
     file = write(NEW + '[monarch]\nscheduler = "skypilot"\nhosts_per_replica = 2\n')
     assert main(["validate", str(file)]) == 0
     lacks = 'monarch.scheduler "skypilot" needs its client: pip install skypilot'
-    assert f"It cannot be trained here: {lacks}" in capsys.readouterr().out
+    assert f"run.toml is valid, but cannot be trained here: {lacks}" in capsys.readouterr().out
     assert main(["train", str(file)]) == 2
     assert f"run.toml:5: {lacks}" in capsys.readouterr().err
 
@@ -106,10 +106,12 @@ def test_validate_writes_nothing(write, tmp_path, capsys):
 
 
 def test_printed(write, capsys):
-    main(["validate", str(write(OLD + "[training]\ndataset = 'c4'\n[validation]\nseq_len = 64\n"))])
-    lines = capsys.readouterr().out.splitlines()
-    assert lines[0].endswith("run.toml: TorchTitan 0.1 and 0.2, llama3 debugmodel")
-    assert 'applied     training.dataset -> dataloader.dataset = "c4"' in lines
+    main(["validate", file := str(write(OLD + "[training]\ndataset = 'c4'\n[validation]\nseq_len = 64\n"))])
+    lines, applied = capsys.readouterr().out.splitlines(), 'applied     training.dataset -> dataloader.dataset = "c4"'
+    assert "run.toml is valid" in lines[0] and lines[1] == "written for TorchTitan 0.1 and 0.2, llama3 debugmodel"
+    assert applied not in lines and lines[-1].endswith("; --all lists them")
+    main(["validate", file, "--all"])
+    assert applied in capsys.readouterr().out.splitlines()
     assert "not applied validation.seq_len = 64   0.3.0 validates with training.seq_len" in lines
     assert "default     training.disable_cuda_graphs = true   default of TorchTitan 0.1 and 0.2" in lines
 

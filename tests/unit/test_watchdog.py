@@ -12,14 +12,14 @@ import time
 
 import pytest
 
-from monarch_titan.actors import watchdog
-from monarch_titan.actors.watchdog import Watchdog
+from monarch_titan.host import watchdog
+from monarch_titan.host.watchdog import Watchdog
 
 LIMIT = 2.0
 
 PROCESS = """
 import asyncio, time
-from monarch_titan.actors.watchdog import send_heartbeats
+from monarch_titan.host.watchdog import send_heartbeats
 
 async def main():
     heartbeats = asyncio.create_task(send_heartbeats())

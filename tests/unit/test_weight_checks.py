@@ -12,11 +12,11 @@ from safetensors.torch import load_file, save_file
 
 from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
-from monarch_titan.control.checkpoint_files import write_options
+from monarch_titan.control.folder.checkpoint_files import write_options
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.export import Export, is_exportable
+from monarch_titan.titan.hf.export import Export, is_exportable
+from monarch_titan.titan.hf.transformers_config import moe_of
 from monarch_titan.titan.trained_model import model_record
-from monarch_titan.titan.transformers_config import moe_of
 from tests.published import edit_config, reference_logits, save_model, titan_logits, titan_model
 
 

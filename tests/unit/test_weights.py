@@ -7,8 +7,8 @@ import transformers
 
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.transformers_config import describe
-from monarch_titan.titan.weight_checks import check_weights
+from monarch_titan.titan.checks.weight_checks import check_weights
+from monarch_titan.titan.hf.transformers_config import describe
 
 BASES = {
     "llama3": ("llama3", "llama3_debugmodel"),

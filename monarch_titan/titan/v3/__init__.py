@@ -1,1 +1,1 @@
-"""The port's implementation for TorchTitan 0.3."""
+"""Adapter for TorchTitan 0.3."""

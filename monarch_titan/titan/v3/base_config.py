@@ -11,8 +11,8 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.architecture import Architecture
-from monarch_titan.titan.hub import model_folder
+from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.registry import (
     call_function,
     extended,

@@ -11,8 +11,8 @@ from torch.distributed.checkpoint import HuggingFaceStorageReader
 from torchtitan.components.optimizer import LRSchedulersContainer
 
 from monarch_titan.titan.checkpoint_reader import Reader
-from monarch_titan.titan.hugging_face import find_experts
-from monarch_titan.titan.safetensors_folder import for_loading
+from monarch_titan.titan.hf.hugging_face import find_experts
+from monarch_titan.titan.hf.safetensors_folder import for_loading
 
 
 class CheckpointFormat:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
-from monarch_titan.titan.common_parallelism import (
+from monarch_titan.titan.checks.common_parallelism import (
     check_chunked_loss,
     check_degrees,
     check_expert_count,

@@ -10,10 +10,10 @@ from torchtitan.models.gpt_oss.state_dict_adapter import GptOssStateDictAdapter
 
 from monarch_titan.options.given import require
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.architecture import Architecture
 from monarch_titan.titan.compat import FlavorParts
-from monarch_titan.titan.hugging_face import GptOssAdapter, find_experts
-from monarch_titan.titan.published_model import Builder, resized
+from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.hugging_face import GptOssAdapter, find_experts
+from monarch_titan.titan.hf.published_model import Builder, resized
 
 
 def model_spec(template: Any, file: Architecture, base: Base) -> Any:

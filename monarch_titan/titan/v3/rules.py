@@ -10,7 +10,7 @@ import torch
 
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import at_least, positive, require
-from monarch_titan.titan.common_rules import (
+from monarch_titan.titan.checks.common_rules import (
     NO_GRAPHS,
     check_buildable,
     check_checkpointer,

@@ -21,14 +21,14 @@ from torchtitan.distributed.utils import set_pg_timeouts
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
-from monarch_titan.titan.hugging_face import find_experts
+from monarch_titan.titan.hf.hugging_face import find_experts
+from monarch_titan.titan.hf.published_weights import use_published_weights
+from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
-from monarch_titan.titan.published_weights import use_published_weights
-from monarch_titan.titan.safetensors_folder import for_loading
 from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
@@ -121,7 +121,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
 
     def init_distributed(self) -> ParallelDims:
         dims = super().init_distributed()
-        self._port_hooks.on_meet()
+        self._port_hooks.on_process_group()
         spec = self.config.model_spec
         parallelize = spec.parallelize_fn
         spec.parallelize_fn = lambda model, **arguments: self._after_parallelize(parallelize(model, **arguments))

@@ -24,8 +24,8 @@ from torchtitan.trainer import Trainer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.architecture import Architecture
-from monarch_titan.titan.hub import model_folder
+from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.hub import model_folder
 from monarch_titan.titan.registry import (
     TORCHFT_TRAINER,
     call_function,
@@ -38,8 +38,8 @@ from monarch_titan.titan.registry import (
 )
 from monarch_titan.titan.v4 import compat, datasets, models, published
 from monarch_titan.titan.v4.components import BALANCERS, REMAT
-from monarch_titan.titan.v4.functions import FUNCTIONS, Function, function_of_0_3, short_name
-from monarch_titan.titan.v4.migration import as_in_0_3
+from monarch_titan.titan.v4.from_v3.functions import FUNCTIONS, Function, function_of_0_3, short_name
+from monarch_titan.titan.v4.from_v3.migration import as_in_0_3
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
 

@@ -9,7 +9,7 @@ from monarch_titan.titan.common_facts import CommonFacts, derived, option
 from monarch_titan.titan.names import name_in_0_4
 from monarch_titan.titan.port import Dataset, Facts
 from monarch_titan.titan.v4 import datasets, models
-from monarch_titan.titan.v4.quantization import compiles_model, enabled_converters
+from monarch_titan.titan.v4.float8.quantization import compiles_model, enabled_converters
 from monarch_titan.titan.v4.remat import recomputed_share
 
 

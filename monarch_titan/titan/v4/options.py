@@ -18,18 +18,19 @@ from typing import Any
 from torchtitan.distributed.activation_remat import ActivationRematConfig
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import ASKS_NOTHING, OptionStatus, SourcedValue, give, leaves, located
+from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, give, leaves, located
 from monarch_titan.options.overlay import changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
 from monarch_titan.titan import names
 from monarch_titan.titan.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
-from monarch_titan.titan.v4 import components, datasets, models, param_groups
+from monarch_titan.titan.v4 import components, datasets, models
 from monarch_titan.titan.v4.base_config import base_config
-from monarch_titan.titan.v4.functions import Function, function_of_0_3
-from monarch_titan.titan.v4.quantization import check_converters
-from monarch_titan.titan.v4.settings import Settings
-from monarch_titan.titan.v4.translation import translate
+from monarch_titan.titan.v4.float8.quantization import check_converters
+from monarch_titan.titan.v4.from_v3 import param_groups
+from monarch_titan.titan.v4.from_v3.functions import Function, function_of_0_3
+from monarch_titan.titan.v4.from_v3.settings import Settings
+from monarch_titan.titan.v4.from_v3.translation import translate
 
 
 def release() -> str:
@@ -163,7 +164,7 @@ def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> li
             for path, value in outcomes.items()
         ]
         if not outcomes and row.old:
-            result.append(dataclasses.replace(row, new="", status="not applied", reason=reason or ASKS_NOTHING))
+            result.append(dataclasses.replace(row, new="", status="not applied", reason=reason or NO_EFFECT))
     for path in ("checkpointer.enable", "validator.enable"):
         if path in settings.paths[""] and not settings.value(path):
             reason = "the other options of this table have no effect while it is false"

@@ -14,7 +14,7 @@ from torchtitan.models.common.moe.sharding import routed_expert_weight_placement
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
-from monarch_titan.titan import common_parallelism as common
+from monarch_titan.titan.checks import common_parallelism as common
 from monarch_titan.titan.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
 from monarch_titan.titan.port import Facts
 from monarch_titan.titan.v4 import compat, models

@@ -6,9 +6,9 @@ from typing import Any
 
 from torchtitan.models.common.activation import Sigmoid
 
-from monarch_titan.titan.architecture import Architecture
 from monarch_titan.titan.compat import FlavorParts
-from monarch_titan.titan.published_model import Builder, resized
+from monarch_titan.titan.hf.architecture import Architecture
+from monarch_titan.titan.hf.published_model import Builder, resized
 
 
 def model_config(template: Any, file: Architecture, *, seq_len: int, parallelism: Any, attn_backend: str) -> Any:

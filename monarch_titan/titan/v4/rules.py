@@ -8,14 +8,15 @@ from typing import Any
 from torchtitan.models.common.moe import token_dispatcher
 
 from monarch_titan.options.given import at_least, positive, require
-from monarch_titan.titan import common_rules
+from monarch_titan.titan.checks import common_rules
 from monarch_titan.titan.names import MICROBATCHES, OPTIMIZERS, REGIONS
 from monarch_titan.titan.registry import LOCAL_TEXT
-from monarch_titan.titan.v4 import compat, datasets, param_groups
+from monarch_titan.titan.v4 import compat, datasets
 from monarch_titan.titan.v4.facts import facts
-from monarch_titan.titan.v4.quantization import check_convertible, enabled_converters, unmatched_filter_notes
+from monarch_titan.titan.v4.float8.quantization import check_convertible, enabled_converters, unmatched_filter_notes
+from monarch_titan.titan.v4.from_v3 import param_groups
+from monarch_titan.titan.v4.from_v3.translation import PIPELINE_BATCH
 from monarch_titan.titan.v4.text_loader import samples_per_microbatch
-from monarch_titan.titan.v4.translation import PIPELINE_BATCH
 
 
 def check_training(config: Any) -> None:

@@ -27,13 +27,13 @@ from torchtitan.distributed.utils import set_pg_timeouts
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan.checkpoint_checks import recorded
+from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
+from monarch_titan.titan.hf.published_weights import use_published_weights
+from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.local_text import data_record
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.port import Hooks
-from monarch_titan.titan.published_weights import use_published_weights
-from monarch_titan.titan.safetensors_folder import for_loading
 from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
@@ -41,9 +41,9 @@ from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, inst
 from monarch_titan.titan.v4 import compat, cpu
 from monarch_titan.titan.v4.checkpointer import Checkpointer
 from monarch_titan.titan.v4.finite import FiniteClipper
-from monarch_titan.titan.v4.migration import names_in_0_3
+from monarch_titan.titan.v4.float8.quantization import convert_model, enabled_converters
+from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 from monarch_titan.titan.v4.muon_config import use_muon
-from monarch_titan.titan.v4.quantization import convert_model, enabled_converters
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 from monarch_titan.titan.warm_up import run_pass
 
@@ -132,7 +132,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         engine.has_quantization |= bool(enabled_converters(config))  # no bfloat16 MFU with FP8 layers
         engine.optim_step = functools.partial(self._update_parameters, engine.optim_step)
         compat.before_checkpointer(engine, self._after_optimizers)
-        self._port_hooks.on_meet()
+        self._port_hooks.on_process_group()
         if self.replica_parts is not None:
             # TorchTitan builds the dataloader before the model. It gets a BuildShard, which is called after the model.
             config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, lambda build: build)

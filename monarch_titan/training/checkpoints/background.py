@@ -24,10 +24,10 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
-from monarch_titan.control import tasks
-from monarch_titan.control.checkpoint_files import RankManifest, write_options, write_positions
 from monarch_titan.control.events import CheckpointSaved, SaveStarted, WriteFailed
+from monarch_titan.control.folder.checkpoint_files import RankManifest, write_options, write_positions
 from monarch_titan.options.sections import DAY
+from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.extra_state import REPLICA, RESIDUAL
 from monarch_titan.training.checkpoints.files import Activity, File, Saver, Shares

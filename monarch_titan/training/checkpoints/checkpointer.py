@@ -11,7 +11,7 @@ would save instead (``checkpoint.last_save_model_only``) goes to a separate fold
 A checkpoint that cannot be written, for example on a full disk, is reported and skipped so that training continues.
 Only the final checkpoint is retried, for up to an hour.
 
-``checkpoints.background`` writes them. ``control.checkpoints`` decides which are complete and which step the run
+``checkpoints.background`` writes them. ``control.folder.checkpoints`` decides which are complete and which step the run
 continues from.
 """
 
@@ -31,7 +31,8 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import titan
-from monarch_titan.control.checkpoint_files import (
+from monarch_titan.control.events import ExportRefused, WriteFailed
+from monarch_titan.control.folder.checkpoint_files import (
     MODELS,
     manifest_path,
     read_manifest,
@@ -39,11 +40,10 @@ from monarch_titan.control.checkpoint_files import (
     read_positions,
     step_folder,
 )
-from monarch_titan.control.events import ExportRefused, WriteFailed
-from monarch_titan.control.retention import retire
-from monarch_titan.control.timeouts import FINAL_SAVE_SECONDS
+from monarch_titan.control.folder.retention import retire
+from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
-from monarch_titan.titan.export import Export
+from monarch_titan.titan.hf.export import Export
 from monarch_titan.training.checkpoints.background import BackgroundSaves, failure_reason
 from monarch_titan.training.checkpoints.extra_state import REPLICA, ExtraState, random_state, set_random_state
 from monarch_titan.training.checkpoints.final_model import save_once

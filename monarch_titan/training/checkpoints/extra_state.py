@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.checkpoint_files import RankManifest
+from monarch_titan.control.folder.checkpoint_files import RankManifest
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

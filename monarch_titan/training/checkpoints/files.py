@@ -24,9 +24,9 @@ from typing import Any, BinaryIO, cast
 import torch
 import xxhash
 
-from monarch_titan.control import tasks
-from monarch_titan.control.files import write_atomically
-from monarch_titan.control.timeouts import SHARE_SILENCE_SECONDS
+from monarch_titan.runtime import tasks
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.timeouts import SHARE_SILENCE_SECONDS
 from monarch_titan.training.state.snapshot import as_bytes
 
 logger = logging.getLogger(__name__)

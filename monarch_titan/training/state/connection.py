@@ -20,7 +20,7 @@ from typing import Any, Self
 
 from monarch_titan import upstream
 from monarch_titan.control.copies import StoreAddress
-from monarch_titan.control.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
+from monarch_titan.runtime.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
 
 NONCE_BYTES, LENGTH_BYTES, SIGNATURE_BYTES = 16, 8, 32
 

@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.control import tasks
 from monarch_titan.control.copies import SLOTS, CopyLocation, StoreAddress, automatic_interval
 from monarch_titan.control.events import CopiesOff, CopyKept
 from monarch_titan.errors import one_line
+from monarch_titan.runtime import tasks
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.state.connection import Refused

@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 import xxhash
 
-from monarch_titan.control import tasks
-from monarch_titan.control.timeouts import RDMA_PIECE_SECONDS, RDMA_PROBE_SECONDS
 from monarch_titan.errors import one_line
+from monarch_titan.runtime import tasks
+from monarch_titan.runtime.timeouts import RDMA_PIECE_SECONDS, RDMA_PROBE_SECONDS
 from monarch_titan.training.state.connection import Connection, Refused
 from monarch_titan.training.state.memory import Mapping, Memory
 from monarch_titan.training.state.transfer import Move, Piece, in_parallel, pieces

@@ -16,9 +16,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
-from monarch_titan.control import tasks
 from monarch_titan.control.events import StateServed
 from monarch_titan.errors import one_line
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state import healing
 from monarch_titan.training.state.peer_status import (
     MIN_REMAINING_SECONDS,

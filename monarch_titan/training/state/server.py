@@ -23,8 +23,8 @@ from torchft.checkpointing.transport import CheckpointTransport
 from monarch_titan import upstream
 from monarch_titan.control.copies import StoreAddress
 from monarch_titan.control.data_interface import data_address
-from monarch_titan.control.timeouts import PEER_STATUS_SECONDS, RDMA_PIECE_SECONDS
 from monarch_titan.errors import one_line
+from monarch_titan.runtime.timeouts import PEER_STATUS_SECONDS, RDMA_PIECE_SECONDS
 from monarch_titan.training.state.board import Board, Order
 from monarch_titan.training.state.connection import Connection, Refused, Server, connect, listening_socket
 from monarch_titan.training.state.peer_status import Activity, PeerStatus

@@ -17,7 +17,7 @@ import torch
 
 from monarch_titan.control.copies import SLOTS, StoreAddress
 from monarch_titan.control.data_interface import data_address
-from monarch_titan.control.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
+from monarch_titan.runtime.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SECONDS
 from monarch_titan.training.state.connection import Connection, connect
 from monarch_titan.training.state.memory import Mapping, Memory
 from monarch_titan.training.state.rdma import Rdma

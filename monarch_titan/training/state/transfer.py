@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeAlias
 
 import xxhash
 
-from monarch_titan.control import tasks
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state.connection import Connection
 from monarch_titan.training.state.memory import Memory, round_up
 from monarch_titan.training.state.store import steps

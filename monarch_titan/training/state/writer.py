@@ -17,10 +17,10 @@ from concurrent.futures import Future, wait
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.control import tasks
 from monarch_titan.control.copies import SLOTS
 from monarch_titan.control.events import TransportLimited
 from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime import tasks
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.state.rdma import Rdma

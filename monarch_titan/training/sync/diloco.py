@@ -40,7 +40,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan import titan
-from monarch_titan.control import tasks
+from monarch_titan.runtime import tasks
 from monarch_titan.training.state.snapshot import identity
 from monarch_titan.training.sync.comparison import Comparison
 from monarch_titan.training.sync.exchange import Exchange, PendingSum

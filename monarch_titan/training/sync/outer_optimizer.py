@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.control.import_path import imported
+from monarch_titan.runtime.import_path import imported
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance

@@ -1,7 +1,7 @@
 """A replica's training time in each window, and the early end of a window that would exceed the controller's limit.
 
 As after rejoining, the steps that are left out lower the replica's weight, and their data is trained later.
-See ``control.window_limits`` for the limits.
+See ``control.slow.window_limits`` for the limits.
 """
 
 from __future__ import annotations

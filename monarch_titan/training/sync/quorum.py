@@ -12,13 +12,13 @@ from typing import Any
 import torchft
 
 from monarch_titan import upstream
-from monarch_titan.control.addresses import bracketed
 from monarch_titan.control.events import MembersDiffer, Quorum, QuorumFormed, QuorumRequested
 from monarch_titan.control.fingerprint import Fingerprint, difference
-from monarch_titan.control.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
+from monarch_titan.runtime.addresses import bracketed
+from monarch_titan.runtime.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.peer_status import Activity
 from monarch_titan.training.state.server import TORCHFT, StateServer
@@ -204,7 +204,8 @@ class ReplicaManager(torchft.Manager):
         self.healed = False
         self.server.board.end_window()
         if not self.held:
-            self.context.report(QuorumRequested(**self.end_window() | ids))
+            fields: dict[str, Any] = {**ids, **self.end_window()}
+            self.context.report(QuorumRequested(**fields))
         with self.server.receiving():
             super().start_quorum(allow_heal, shrink_only, timeout)
         if self.client.heal:

@@ -6,7 +6,8 @@ import gc
 
 import pytest
 
-from monarch_titan.control import end_of_run, lighthouse, tasks
+from monarch_titan.control import end_of_run, lighthouse
+from monarch_titan.runtime import tasks
 
 
 @pytest.fixture(scope="module", autouse=True)

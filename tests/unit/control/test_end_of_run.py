@@ -6,7 +6,7 @@ import asyncio
 
 from monarch_titan.control import end_of_run
 from monarch_titan.control.events import ReplicaFailed, ReplicaFinished
-from monarch_titan.control.tasks import ConditionSignal
+from monarch_titan.runtime.tasks import ConditionSignal
 from tests.unit.control.harness import RESPAWN, START, fail, policy, settle, train
 
 

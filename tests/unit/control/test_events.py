@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from monarch_titan.control import event_log, events
-from monarch_titan.control.event_log import EventLog
+from monarch_titan.control import events
 from monarch_titan.control.events import (
     Event,
     ObserverFailed,
@@ -24,6 +23,8 @@ from monarch_titan.control.events import (
     from_json,
     to_json,
 )
+from monarch_titan.control.folder import event_log
+from monarch_titan.control.folder.event_log import EventLog
 
 # Other tools read these names: they may be added to, never changed.
 NAMES = [
@@ -214,7 +215,7 @@ def test_nobody_waits_for_an_observer_that_is_slow(tmp_path, monkeypatch):
     log.watch(seen.append)
     for number in range(3):
         log(step(step=number))
-    log.part()
+    log.detach_failed_observers()
     log(RunFinished(time=2.0, status="succeeded", seconds=1.0))
     log.close()
     free.set()

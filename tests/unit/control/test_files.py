@@ -6,7 +6,7 @@ import sys
 PROGRAM = """\
 import logging, os, sys
 from pathlib import Path
-from monarch_titan.control.files import output_to
+from monarch_titan.runtime.files import output_to
 logging.getLogger().addHandler(logging.NullHandler())
 with output_to(Path(sys.argv[1])):
     print("printed")

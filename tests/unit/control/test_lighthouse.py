@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan.control import tasks
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import RecoveryPolicy
-from monarch_titan.control.tasks import ConditionSignal, first_result
+from monarch_titan.runtime import tasks
+from monarch_titan.runtime.tasks import ConditionSignal, first_result
 from tests.simulation.clock import VirtualTime
 from tests.unit.control.harness import RESPAWN, START, FakeReplica, fail, policy, settle, train
 

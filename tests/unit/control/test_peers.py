@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from monarch_titan.control import tasks
 from monarch_titan.control.events import ReplicaFinished
+from monarch_titan.runtime import tasks
 from tests.unit.control.harness import RESPAWN, START, fail, settle, train
 
 

@@ -11,8 +11,8 @@ import threading
 import pytest
 
 from monarch_titan.cli import main
-from monarch_titan.control import requests
-from monarch_titan.control.requests import Refused
+from monarch_titan.control.folder import requests
+from monarch_titan.control.folder.requests import Refused
 
 
 def ask(folder, obey, command=("scale", "3")) -> int:

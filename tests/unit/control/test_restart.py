@@ -16,7 +16,7 @@ from monarch_titan.control.events import (
     ShardOpened,
     TrainerFinished,
 )
-from monarch_titan.control.requests import Refused
+from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy, PeerCopy
 from tests.unit.control.harness import RESPAWN, Saved, fail, needs_copy, own_copy, policy, settle, train

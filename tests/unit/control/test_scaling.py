@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, ReplicaLeft, ReplicaLost, Scaled
+from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.recovery import Action
-from monarch_titan.control.requests import Refused
 from monarch_titan.options.sections import Monarch
 from tests.unit.control.harness import Run, Saved, fail, policy, settle, train
 

@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
-from monarch_titan.control import sigterm
+from monarch_titan.runtime import sigterm
 
 PREFIX = """
 import os, signal, subprocess, sys, time
-from monarch_titan.control import sigterm
+from monarch_titan.runtime import sigterm
 sigterm.SIGTERM_SPREAD_SECONDS = {spread}
 sigterm.defer_to_owner()
 """

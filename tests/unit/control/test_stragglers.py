@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from monarch_titan.control.events import OuterStep
-from monarch_titan.control.stragglers import Stragglers
+from monarch_titan.control.slow.stragglers import Stragglers
 
 
 def outer_step(number: int, replica: int, seconds: float, **changes: Any) -> OuterStep:

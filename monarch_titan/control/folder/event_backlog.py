@@ -1,0 +1,55 @@
+"""Events that a dead controller never received: ranks leave them in the run's folder for the next controller."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import secrets
+import threading
+from collections import deque
+from pathlib import Path
+
+from monarch_titan.control.events import Event, to_json
+from monarch_titan.control.folder.event_log import ends_within_a_line
+
+
+class EventBacklog:
+    """A rank's events of the last ``seconds``. Monarch does not tell which of them were delivered. Thread-safe."""
+
+    def __init__(self, folder: Path, seconds: float) -> None:
+        self._path, self._seconds = folder / "hosts" / f"{secrets.token_hex(8)}.events", seconds
+        self._events: deque[Event] = deque()
+        self._lock = threading.Lock()
+
+    def add(self, event: Event) -> None:
+        with self._lock:
+            self._events.append(event)
+            while self._events[0].time < event.time - self._seconds:
+                self._events.popleft()
+
+    def write(self) -> None:
+        """Move the events to this rank's file. They are dropped if the disk is full."""
+        with self._lock:
+            events, self._events = self._events, deque()
+        if events:
+            with contextlib.suppress(OSError), self._path.open("a", encoding="utf-8") as file:
+                file.writelines(to_json(event) + "\n" for event in events)
+
+
+def merge_backlogs(folder: Path) -> None:
+    """Append the events that ``events.jsonl`` lacks, in order of time, and remove the ranks' files."""
+    if not (files := list(folder.glob("hosts/*.events"))):
+        return
+    log, times = folder / "events.jsonl", {}
+    with contextlib.suppress(OSError), log.open("a+b") as logged:  # a gap in the history must not prevent a restart
+        for line in (line for file in files for line in file.read_bytes().splitlines()):
+            with contextlib.suppress(ValueError):  # the rank was killed while writing
+                times[line] = json.loads(line)["time"]
+        logged.seek(0)
+        for line in logged:
+            times.pop(line.rstrip(), None)
+        logged.write(b"\n" if ends_within_a_line(log) else b"")
+        logged.writelines(line + b"\n" for line in sorted(times, key=times.__getitem__))
+        logged.flush()
+        for file in files:
+            file.unlink()

@@ -1,0 +1,125 @@
+"""Writes a run's events to its event file and passes them to observers."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+
+from monarch_titan.control.events import Event, ObserverFailed, Step, WriteFailed, to_json
+from monarch_titan.errors import one_line
+
+KEEPS_UP_SECONDS = 5.0
+"""Maximum wait for an observer to catch up at the end of a run."""
+
+
+def ends_within_a_line(path: Path) -> bool:
+    """Return whether a file's last line is incomplete."""
+    with path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - 1))
+        return file.read() not in (b"", b"\n")
+
+
+class EventLog:
+    """Writes events to ``events.jsonl`` and passes them to observers, in order.
+
+    An observer added with ``react`` is called synchronously on the controller's thread. It may log further events, and
+    must not raise or block. An observer added with ``watch`` has its own thread. If it raises or falls behind, it is
+    detached and named in an event; training is unaffected.
+
+    While the disk is full, events are buffered in memory, and each new event retries the write. Step events, which are
+    the majority, are dropped once the buffer holds ``KEPT`` bytes.
+    """
+
+    KEPT = 64 * 2**20
+
+    def __init__(self, path: Path) -> None:
+        self._file = path.open("ab", buffering=0)
+        self._reacting: list[Callable[[Event], None]] = []
+        self._watching: list[_Watcher] = []
+        # A run that ended on a full disk may have left half a line.
+        self._unwritten = bytearray(b"\n" if ends_within_a_line(path) else b"")
+        self._write_failed = False
+
+    def __call__(self, event: Event) -> None:
+        if len(self._unwritten) < self.KEPT or not isinstance(event, Step):
+            self._unwritten += (to_json(event) + "\n").encode()
+        write_error = self._write()
+        for watcher in list(self._watching):
+            watcher.events.put(event)
+            if watcher.error:
+                self._detach(watcher, watcher.error)
+        for react in self._reacting:
+            react(event)
+        if write_error is not None and not self._write_failed:
+            self._write_failed = True
+            self(WriteFailed(replica=None, step=0, error=write_error))
+        self._write_failed = write_error is not None
+
+    def _write(self) -> str | None:
+        """Write the buffered events. Returns the error text if that fails."""
+        try:
+            while self._unwritten:
+                del self._unwritten[: self._file.write(self._unwritten)]
+        except OSError as error:
+            return error.strerror
+        return None
+
+    def react(self, observer: Callable[[Event], None]) -> None:
+        """Add a synchronous observer, called after the existing ones."""
+        self._reacting.append(observer)
+
+    def watch(self, observer: Callable[[Event], None]) -> None:
+        """Add an observer that runs on its own thread."""
+        self._watching.append(_Watcher(observer))
+
+    def detach_failed_observers(self) -> None:
+        """Detach observers that have failed or fallen behind. Called before the last event of a run."""
+        for watcher in list(self._watching):
+            if error := watcher.wait():
+                self._detach(watcher, error)
+
+    def _detach(self, watcher: _Watcher, error: str) -> None:
+        self._watching.remove(watcher)
+        watcher.events.put(None)
+        self(ObserverFailed(observer=watcher.name, error=error))
+
+    def close(self) -> None:
+        """Wait until each observer has handled the last event or timed out, then close the file."""
+        for watcher in self._watching:
+            watcher.wait()
+            watcher.events.put(None)
+        self._file.close()
+
+
+class _Watcher:
+    """An observer and its thread."""
+
+    def __init__(self, observer: Callable[[Event], None]) -> None:
+        self.events: queue.Queue[Event | None] = queue.Queue()
+        """Pending events; None ends the thread."""
+        self.name = getattr(observer, "__qualname__", type(observer).__qualname__)
+        self.error = ""
+        """The observer's exception, in one line."""
+        self._observer = observer
+        threading.Thread(target=self._watch, name=f"observer {self.name}", daemon=True).start()
+
+    def _watch(self) -> None:
+        while (event := self.events.get()) is not None:
+            if not self.error:
+                try:
+                    self._observer(event)
+                except Exception as error:  # noqa: BLE001 (an observer may raise anything)
+                    traceback.print_exc()
+                    self.error = one_line(error)
+            self.events.task_done()
+
+    def wait(self) -> str:
+        """Wait until the observer has caught up or timed out. Returns the reason to detach it, or an empty string."""
+        with self.events.all_tasks_done:
+            seen = lambda: not self.events.unfinished_tasks  # noqa: E731
+            in_time = self.events.all_tasks_done.wait_for(seen, KEEPS_UP_SECONDS)
+            behind = self.events.unfinished_tasks
+        return self.error or ("" if in_time else f"it is {behind} events behind")

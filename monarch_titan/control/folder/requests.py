@@ -1,0 +1,208 @@
+"""External requests to a running job: commands and signals.
+
+A lock file shows that the run is alive, and two files carry a command's request and answer. Files also work from other
+hosts that share the folder. The first signal lets the run save and end; a second one stops it immediately.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import signal
+import sys
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Generator
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.runtime import sigterm
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.timeouts import ANSWER_SECONDS, SIGTERM_ECHO_SECONDS
+
+logger = logging.getLogger(__name__)
+
+LOCK = "run.lock"
+
+# Interval at which a run checks for requests.
+POLL_SECONDS = 1.0
+
+
+class Refused(ValueError):
+    """A request cannot be carried out; the message says why."""
+
+
+class InUse(Exception):
+    """Another run is using the folder; the message names its process."""
+
+
+class Interrupted(KeyboardInterrupt):
+    """The user or the system asked the run to stop; ``signal`` says how."""
+
+    def __init__(self, number: signal.Signals, reason: str = "") -> None:
+        super().__init__(reason or number.name)
+        self.signal, self.exit_code = number, 128 + number
+
+
+@contextlib.contextmanager
+def lock_folder(folder: Path, wait: float = 0) -> Generator[None]:
+    """Lock the folder for this run. Raises InUse if another run still holds the lock after ``wait`` seconds."""
+    lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
+    try:
+        try:
+            _acquire(lock, folder, wait)
+        except BlockingIOError:
+            raise InUse(f"process {os.read(lock, 20).decode() or 'unknown'}") from None
+        except OSError as error:  # some network file systems have no locks
+            logger.warning("%s cannot be locked (%s): make sure that no other run writes there", folder, error.strerror)
+        os.ftruncate(lock, 0)
+        os.pwrite(lock, str(os.getpid()).encode(), 0)
+        yield
+    finally:
+        os.close(lock)  # releases the lock, as exiting would
+
+
+def _acquire(lock: int, folder: Path, wait: float) -> None:
+    deadline, announced = time.monotonic() + wait, False
+    while True:
+        try:
+            return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                raise
+        if not announced:
+            announced = True
+            print(f"waiting up to {wait:g} s for another controller to release {folder / LOCK}", file=sys.stderr)
+        time.sleep(POLL_SECONDS)
+
+
+def is_running(folder: Path) -> bool:
+    """Whether a run holds the folder's lock."""
+    try:
+        lock = os.open(folder / LOCK, os.O_RDONLY)  # enough for a shared lock, and allowed to a colleague
+    except FileNotFoundError:
+        return False
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return False
+    except OSError:  # locked, or locks are unsupported: then a request to a finished run times out
+        return True
+    finally:
+        os.close(lock)
+
+
+def ask(folder: Path, question: dict[str, object]) -> str:
+    """Send a request to the run in the folder and return its answer. Raises Refused."""
+    if not (folder / "events.jsonl").is_file():
+        raise Refused(f"{folder} must be the dump_folder of a run.")
+    if not is_running(folder):
+        raise Refused(f"the run in {folder} is over.")
+    request = folder / f"ask-{uuid.uuid4().hex}.request"
+    answer = request.with_suffix(".answer")
+    write_atomically(request, json.dumps(question))
+    deadline = time.monotonic() + ANSWER_SECONDS
+    try:
+        while not answer.exists():
+            if not is_running(folder) and not answer.exists():
+                raise Refused(f"the run in {folder} has just ended.")
+            if time.monotonic() > deadline:
+                raise Refused(f"the run in {folder} gave no answer within {ANSWER_SECONDS:g} s.")
+            time.sleep(0.05)
+        reply = json.loads(answer.read_text(encoding="utf-8"))
+    finally:
+        request.unlink(missing_ok=True)
+        answer.unlink(missing_ok=True)
+    if "refused" in reply:
+        raise Refused(reply["refused"])
+    return reply["answer"]
+
+
+async def serve(folder: Path, handle: Callable[[dict[str, Any]], str]) -> None:
+    """Answer new requests in the folder. Never returns.
+
+    Args:
+        handle: carries out a request and returns a one-line answer, or raises Refused.
+    """
+    for stale in folder.glob("ask-*"):
+        with contextlib.suppress(OSError):
+            stale.unlink()
+    while True:
+        with contextlib.suppress(OSError):  # the folder may be temporarily unreachable
+            for request in sorted(folder.glob("ask-*.request")):
+                # The request may have been withdrawn, or be unreadable.
+                with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+                    _answer(request, handle)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+def _answer(request: Path, handle: Callable[[dict[str, Any]], str]) -> None:
+    question = json.loads(request.read_text(encoding="utf-8"))
+    request.unlink()
+    try:
+        kind, reply = "answer", handle(question)
+    except Refused as refused:
+        kind, reply = "refused", str(refused)
+    write_atomically(request.with_suffix(".answer"), json.dumps({kind: reply}))
+
+
+async def interruptible(run: Awaitable[None], end: Callable[[signal.Signals], bool]) -> None:
+    """Await the run; raises Interrupted once it has ended because of a signal.
+
+    Args:
+        end: requests a clean stop and returns whether that is possible. If not, or on a second signal, the run is
+            cancelled.
+    """
+    loop, task = asyncio.get_running_loop(), asyncio.ensure_future(run)
+    received: list[signal.Signals] = []
+    echo_until = 0.0
+
+    def stop(number: signal.Signals) -> None:
+        nonlocal echo_until
+        if number == signal.SIGTERM:
+            if loop.time() < echo_until:
+                return
+            sigterm.announce()
+            echo_until = loop.time() + SIGTERM_ECHO_SECONDS
+        received.append(number)
+        if len(received) > 1 or not end(number):
+            task.cancel()
+
+    before = {number: signal.getsignal(number) for number in (signal.SIGINT, *_termination_signals())}
+    for number in before:
+        loop.add_signal_handler(number, stop, number)
+    try:
+        await task
+    except asyncio.CancelledError:
+        if not received:
+            raise
+    finally:
+        for number, handler in before.items():
+            loop.remove_signal_handler(number)
+            signal.signal(number, handler)  # asyncio restores the default handler, which would kill the run silently
+    if received:
+        raise Interrupted(received[0])
+
+
+@contextlib.contextmanager
+def terminable() -> Generator[None]:
+    """Raise Interrupted on SIGTERM and SIGHUP, like KeyboardInterrupt on SIGINT, even before the event loop starts."""
+
+    def interrupt(number: int, _: object) -> None:
+        raise Interrupted(signal.Signals(number))
+
+    before = {number: signal.signal(number, interrupt) for number in _termination_signals()}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _termination_signals() -> list[signal.Signals]:
+    """Return SIGTERM, and SIGHUP unless it is ignored, as under nohup."""
+    ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    return [signal.SIGTERM] if ignored else [signal.SIGTERM, signal.SIGHUP]

@@ -1,0 +1,1 @@
+"""Slow replicas: their detection, the limits on their windows, and their replacement."""

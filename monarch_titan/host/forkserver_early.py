@@ -1,0 +1,66 @@
+"""Start the fork server of a local run before its configuration is built, so that both processes import at once."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Generator, Sequence
+from pathlib import Path
+
+from monarch_titan import upstream
+from monarch_titan.host.forkserver import PRELOADED, ForkServer
+from monarch_titan.runtime import sigterm
+
+logger = logging.getLogger(__name__)
+
+SET_BY_IMPORTS = {"TORCHINDUCTOR_CACHE_DIR", "HYPERACTOR_EXECUTION_ID"}
+"""Variables that torch and Monarch set when they are imported. They are no reason to start a server again."""
+
+_waiting: list[tuple[ForkServer, dict[str, str]]] = []
+"""The server that no run has taken yet, with its environment."""
+
+
+@contextlib.contextmanager
+def early_server() -> Generator[None]:
+    """Start a server for ``take_server``, with the environment of a local run. It does not outlive the block."""
+    log = Path(upstream.socket_folder(), "forkserver.log")
+    server, before = ForkServer(PRELOADED, log), dict(os.environ)
+    try:
+        upstream.set_monarch_environment(forks=True, here=True)
+        with sigterm.owning(upstream.socket_folder()):
+            server.start()
+            _waiting.append((server, dict(os.environ)))
+    finally:
+        os.environ.clear()
+        os.environ.update(before)
+    try:
+        yield
+    finally:
+        _waiting.clear()
+        server.stop()
+        log.unlink(missing_ok=True)  # or this process's next run would get the rest of it
+
+
+def discard_server() -> None:
+    """Stop the early server, if there is one."""
+    while _waiting:
+        _waiting.pop()[0].stop()
+
+
+def take_server(modules: Sequence[str], log: Path) -> ForkServer:
+    """Return a started server: the early one, unless a new one would have other modules or variables.
+
+    A user's configuration function may have set a variable that a library reads at import.
+    """
+    if _waiting and _waiting[0][0].modules == tuple(modules):
+        server, environment = _waiting[0]
+        if not (changed := {name for name, _ in environment.items() ^ os.environ.items()} - SET_BY_IMPORTS):
+            _waiting.clear()
+            server.move_log(log)
+            return server
+        logger.warning("the fork server starts again, because these variables changed: %s", ", ".join(sorted(changed)))
+    discard_server()
+    server = ForkServer(modules, log)
+    server.start()
+    return server

@@ -1,0 +1,353 @@
+"""The host agent, which a scheduler runs on each host of a replica to start processes for the controller.
+
+The agent connects to the controller, so a job's hosts need not be known in advance. Training continues while the
+controller is unreachable. If it has died or stays away, the trainers save a checkpoint. The agent then kills them,
+keeps its fork server and waits for a new controller.
+
+After SIGTERM, an agent that the controller has told to stay serves on until a checkpoint is saved. Any other leaves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import io
+import os
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any, TextIO
+
+import psutil
+
+from monarch_titan import upstream
+from monarch_titan.float8 import compiled
+from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
+from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
+from monarch_titan.host.orphans import LocalRanks
+from monarch_titan.host.probe_server import ProbeServer
+from monarch_titan.host.processes import container_memory_kills, watched
+from monarch_titan.host.watchdog import HUNG, Watchdog
+from monarch_titan.launch.agents import certificates
+from monarch_titan.launch.agents.agent_connection import (
+    AgentConnection,
+    ConnectionLost,
+    ControllerEndpoint,
+    NotOurController,
+)
+from monarch_titan.launch.agents.leases import Lease, starting_stamp
+from monarch_titan.launch.agents.session import AgentSession, Session, monarch_timeouts
+from monarch_titan.launch.contracts import ADDRESS, job_log, job_owner, reserved_port
+from monarch_titan.launch.gpu_variables import set_gpu_environment
+from monarch_titan.launch.network.interfaces import NoInterface
+from monarch_titan.runtime import sigterm
+from monarch_titan.runtime.addresses import host_port
+from monarch_titan.runtime.files import lossy
+from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, RUN_OVER_SECONDS
+from monarch_titan.training.state.store import Store
+
+TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
+
+
+async def serve(folder: Path, job: str | None) -> int:
+    """Serve the run in ``folder`` and return the exit code. Without ``job``, join any job that lacks a host."""
+    if not folder.is_dir():
+        print(f"this host cannot find the run's folder {folder}", flush=True)
+        return 1
+    stop = asyncio.Event()
+
+    def on_sigterm() -> None:
+        sigterm.announce()
+        stop.set()
+
+    with sigterm.owning(upstream.socket_folder()):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, on_sigterm)
+        return await _serve_until(stop, folder, job)
+
+
+async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> int:
+    """Serve one controller after another, and return the exit code."""
+    agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
+    starting = starting_stamp(folder)
+    copies = Store(upstream.socket_folder(), shared=False)
+    try:
+        while not stop.is_set():
+            if (connected := await _connect(folder)) is not None:
+                if (reason := await agent.work(*connected)) is None:
+                    return 0
+                if reason != last_reason:
+                    print(time.strftime("%X"), reason, flush=True)
+                if agent.faulty and job is None:
+                    return 1  # it would join every new job and fail it
+                last_reason = reason
+                last_connected = time.monotonic()
+            elif last_reason and ControllerEndpoint.is_removed(folder):
+                return 0  # the run has ended, and this host missed its release
+            elif job and time.monotonic() - last_connected > RUN_OVER_SECONDS and ControllerEndpoint.is_removed(folder):
+                return 0  # the run was stopped while this host started
+            elif (stamp := starting_stamp(folder)) != starting:
+                starting, last_connected = stamp, time.monotonic()
+            elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
+                print(f"no controller answered for {CONTROLLER_WAIT_SECONDS:g} s, see {folder}/hosts.json", flush=True)
+                return 1
+            await asyncio.sleep(0.5)
+        return 0
+    finally:
+        agent.close()
+        copies.close()
+
+
+async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
+    """Connect to the controller; return None if there is none at the moment."""
+    if (endpoint := ControllerEndpoint.read(folder)) is None:
+        return None
+    try:
+        return await endpoint.connect(), endpoint
+    except NotOurController as error:
+        _print_once(str(error))
+        return None
+    except OSError:
+        return None
+
+
+@functools.cache
+def _print_once(line: str) -> None:
+    print(time.strftime("%X"), line, flush=True)
+
+
+class HostAgent:
+    """Runs the fork server and Monarch's worker on this host.
+
+    Args:
+        stop: set when the scheduler stops the job.
+    """
+
+    def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
+        self._folder, self._job, self._stop = folder, job, stop
+        log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
+        self._fork_server = ForkServer(["monarch_titan.host.preload"], log)
+        self._gpus, self._watchdog = GpuCheck(), Watchdog()
+        self.faulty = False
+        """Whether this host has failed its check."""
+        self._session = ""
+        """Name of the latest session with a controller."""
+
+    async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
+        """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
+        certificate = contextlib.ExitStack()
+        try:
+            connection.send(previous=self._session, **identity(self._job))
+            request = await connection.receive()
+            if "release" in request:
+                return None
+            if (missing := unmet_requirement(**request["needs"])) is not None:
+                connection.send(unfit=missing)
+                return missing
+            kills = container_memory_kills()
+            if not request["start"]["tls"]:
+                own = certificates.of_host(request["authority"], endpoint.token, connection.local_address)
+                request["start"]["tls"] = certificate.enter_context(own)
+            environment, start = await self._prepare(connection.local_address, **request["start"])
+            if container_memory_kills() > kills:
+                connection.send(unfit=TOO_SMALL)
+                return TOO_SMALL
+            devices, fault = await self._gpus.check(request, environment, start)
+            if fault is not None:
+                self.faulty = True
+                connection.send(ill=fault)
+                return fault
+            with ProbeServer(connection.local_address, request.get("network")) as server:
+                ready = {"start": start, "devices": devices} | ({"probe": server.probe} if "network" in request else {})
+                return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
+        except NoInterface as error:
+            self.faulty = True
+            connection.send(ill=error.fault)
+            return str(error)
+        except ConnectionLost as lost:
+            return f"the controller: {lost}"
+        finally:
+            connection.close()
+            certificate.close()
+
+    async def _run_session(
+        self,
+        connection: AgentConnection,
+        endpoint: ControllerEndpoint,
+        request: dict[str, Any],
+        environment: dict[str, str],
+        ready: dict[str, Any],
+    ) -> str | None:
+        """Start Monarch's worker, report this host as ``ready`` and follow orders. Raises ConnectionLost."""
+        # A controller of an older release sends neither key.
+        self._session, timeout = request.get("session") or secrets.token_hex(8), request.get("timeout", 0)
+        address, lease = connection.local_address, Lease(self._folder, self._session)
+        ranks = LocalRanks(self._folder, lease)
+
+        async def save(reason: str) -> None:
+            print(time.strftime("%X"), f"the controller: {reason}; the trainers save and stop", flush=True)
+            await ranks.save()
+
+        async with ranks.listening() as for_ranks, self._watchdog.watching(upstream.socket_folder()) as for_actors:
+            variables = for_ranks | for_actors | monarch_timeouts(timeout)
+            with lease.held(), _worker(address, environment | variables) as (port, worker):
+                connection.send(address=address, port=port, **ready)
+                session = AgentSession(
+                    connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save
+                )
+                with contextlib.closing(session):
+                    return await self._follow_orders(session, worker)
+
+    async def _prepare(
+        self, address: str, forks: bool | None, alone: bool, tls: dict[str, str], float8_experts: bool = False
+    ) -> tuple[dict[str, str], list[str]]:
+        """Start the fork server; return the environment and the command for new processes."""
+        set_gpu_environment()
+        upstream.set_monarch_environment(forks=True)
+        environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
+        environment.setdefault(compiled.CACHE, str(self._folder))
+        upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
+        if not alone:
+            environment.setdefault("OMP_NUM_THREADS", "1")
+        try:
+            await self._start_fork_server(preload=forks is not False)
+        except ForkServerError as error:
+            print(f"{error}. Each process imports its own libraries, which is slower.", flush=True)
+            await self._start_fork_server(preload=False)
+        *command, environment[SOCKET_VARIABLE] = self._fork_server.client_command
+        return environment, command
+
+    async def _start_fork_server(self, *, preload: bool) -> None:
+        """Start the server unless it runs. It is needed even without preloading: only a parent gets exit codes."""
+        if not preload and self._fork_server.modules:
+            self._fork_server.start_without_modules()
+        if self._fork_server.pid is None:
+            self._fork_server.start()
+        await self._fork_server.ready()
+
+    async def _follow_orders(self, connection: AgentSession, worker: subprocess.Popen[bytes]) -> str | None:
+        """Follow the controller's orders. Return None on release, else why this host has to leave."""
+        with contextlib.ExitStack() as stack:
+            stop, kills = _Stop(self._stop, connection), container_memory_kills()
+            stack.callback(asyncio.create_task(stop.follow()).cancel)
+            ends = {
+                "its Monarch worker exited": stack.enter_context(watched(worker.pid)),
+                "the job was stopped": stop.leave,
+            }
+            if self._fork_server.pid is not None:
+                ends["the fork server died"] = stack.enter_context(watched(self._fork_server.pid))
+            waits = {asyncio.create_task(event.wait()): reason for reason, event in ends.items()}
+            reporters: list[asyncio.Task[None]] = []
+            try:
+                while True:
+                    receiving = asyncio.create_task(connection.receive())
+                    done, _ = await asyncio.wait([receiving, *waits], return_when=asyncio.FIRST_COMPLETED)
+                    if receiving not in done:
+                        receiving.cancel()
+                        reason = next(reason for wait, reason in waits.items() if wait in done)
+                        reason += " (OOMKilled: its container's memory is full)" * (container_memory_kills() > kills)
+                        connection.send(leaves=reason)
+                        return reason
+                    order = receiving.result()
+                    if "release" in order:
+                        return None
+                    if "stay" in order:
+                        stop.obey(stay=order["stay"])
+                    if "watch" in order:
+                        reporters = [
+                            *(task for task in reporters if not task.done()),
+                            asyncio.create_task(self._report_exit(connection, order["watch"])),
+                        ]
+                    if "signal" in order:
+                        with contextlib.suppress(ProcessLookupError):
+                            os.kill(*order["signal"])
+            finally:
+                for task in (*waits, *reporters):
+                    task.cancel()
+
+    async def _report_exit(self, connection: Session, pid: int) -> None:
+        """Wait until a process exits, and send its exit code to the controller."""
+        with watched(pid) as ended:
+            await ended.wait()
+        connection.send(pid=pid, code=HUNG if pid in self._watchdog.killed else await self._fork_server.exit_code(pid))
+
+    def close(self) -> None:
+        """Stop the fork server and its processes."""
+        self._fork_server.stop()
+
+
+class _Stop:
+    """Decides when an agent that has had SIGTERM leaves its session."""
+
+    def __init__(self, signalled: asyncio.Event, session: AgentSession) -> None:
+        self._signalled, self._session = signalled, session
+        self._free = asyncio.Event()
+        self._free.set()
+        self.leave = asyncio.Event()
+        """Set when the agent has to leave."""
+
+    def obey(self, *, stay: bool) -> None:
+        """Follow the controller's order to stay after SIGTERM, or not to."""
+        if stay:
+            self._free.clear()
+        else:
+            self._free.set()
+
+    async def follow(self) -> None:
+        """Wait for SIGTERM, report it if the agent stays, and finally set ``leave``."""
+        await self._signalled.wait()
+        if not self._free.is_set():
+            print(time.strftime("%X"), "SIGTERM: this host stays for a checkpoint", flush=True)
+            self._session.send(stopping=True)
+            self._session.hurry()
+            await self._free.wait()
+        self.leave.set()
+
+
+@contextlib.contextmanager
+def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, subprocess.Popen[bytes]]]:
+    """Run Monarch's worker on a free port of this address. The processes that it starts end with it."""
+    port, reserved = reserved_port(address)
+    url = f"tls://{host_port(address, port)}"
+    command = [sys.executable, "-m", "monarch_titan.host.monarch_worker", url]
+    with reserved, subprocess.Popen(command, env=environment, start_new_session=True) as process:
+        try:
+            yield port, process
+        finally:
+            process.kill()
+            _kill_session(process.pid)
+
+
+def _kill_session(leader: int) -> None:
+    """Kill the processes that a worker has started. They outlive it, and would keep their GPUs."""
+    for pid in psutil.pids():
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if os.getsid(pid) == leader:
+                os.kill(pid, signal.SIGKILL)
+
+
+class _Tee(io.TextIOBase):
+    """Writes to a pod's log, which ends with the pod, and to the job's log in the run's folder."""
+
+    def __init__(self, *files: TextIO) -> None:
+        self._files = files
+
+    def write(self, text: str) -> int:
+        for file in self._files:
+            file.write(text)
+            file.flush()
+        return len(text)
+
+
+if __name__ == "__main__":
+    sys.stdout = lossy(1)  # the agent outlives a full disk or a closed connection
+    if "JOB_COMPLETION_INDEX" in os.environ and len(sys.argv) > 2:
+        with contextlib.suppress(OSError):
+            log = os.open(Path(sys.argv[1], job_log(sys.argv[2])), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+            sys.stdout = _Tee(sys.stdout, lossy(log))
+    sys.exit(asyncio.run(serve(Path(sys.argv[1]), sys.argv[2] if len(sys.argv) > 2 else None)))

@@ -1,0 +1,85 @@
+"""The identity of a host, and the checks that it must pass before it trains: files, versions and GPUs."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.metadata
+import json
+import os
+import socket
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from monarch_titan.host.forkserver import MODULE_VARIABLE
+from monarch_titan.host.processes import describe_exit
+from monarch_titan.launch.contracts import host_name
+from monarch_titan.runtime.timeouts import GPU_CHECK_SECONDS
+from monarch_titan.versions import running
+
+INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
+"""Environment variables in which schedulers give the index of a host within its job."""
+
+
+GPU_CHECK = "monarch_titan.gpu_check.devices"
+GPU_NAMES = "monarch_titan.gpu_check.names"
+CHECKS_EXPERTS = "MONARCH_TITAN_CHECKS_EXPERTS"
+"""Environment variable that adds the product of FP8 experts to the GPU check."""
+
+
+def identity(job: str | None) -> dict[str, Any]:
+    """Return the fields with which this host introduces itself to the controller."""
+    index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
+    name, hostname = host_name(), socket.gethostname()
+    # The index of a host that joins manually belongs to the user's allocation, not to a job of this run.
+    return {"job": job, "place": None if job is None else index, "host": name, "hostname": hostname}
+
+
+class GpuCheck:
+    """Checks this host's GPUs once, and keeps the result for later connections."""
+
+    def __init__(self) -> None:
+        self._report: dict[str, Any] | None = None
+
+    async def check(
+        self, request: dict[str, Any], environment: dict[str, str], start: list[str]
+    ) -> tuple[list[str], str | None]:
+        """Return the names of the GPUs, and the reason if they do not meet the controller's request."""
+        needed, required = request["accelerators"], request.get("require_gpus", False)
+        if not needed and not required:
+            return [], None
+        module = GPU_CHECK if needed else GPU_NAMES
+        report = self._report = self._report or await _check_gpus(module, environment, start)
+        devices = report["devices"]
+        if required and not devices and not report["wrong"]:
+            return [], f"torch {importlib.metadata.version('torch')} finds no GPU there (see monarch.require_gpus)"
+        if devices and len(devices) < needed:
+            return devices, f"it has {len(devices)} of the {needed} GPUs that a replica needs on a host"
+        return devices, "; ".join(report["wrong"]) or None
+
+
+async def _check_gpus(module: str, environment: dict[str, str], start: list[str]) -> dict[str, Any]:
+    """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
+    variables = {**environment, MODULE_VARIABLE: module}
+    process = await asyncio.create_subprocess_exec(*start, env=variables, stdout=subprocess.PIPE)
+    try:
+        output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
+        cause = describe_exit(process.returncode or 0)
+        if not process.returncode:
+            return dict(json.loads(output.splitlines()[-1]))
+    except TimeoutError:
+        process.kill()
+        cause = f"no answer within {GPU_CHECK_SECONDS:g} s"
+    return {"devices": [], "wrong": [f"its GPU check failed: {cause}"]}
+
+
+def unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:
+    """Describe the first missing file or mismatched package version; return None if there is none."""
+    for file in files:
+        if not Path(file).exists():
+            return f"it cannot find {file}"
+    for package, version in versions.items():
+        if (own := running(package)) != version:
+            has = f"{package} {own}" if own else f"no {package}"
+            return f"it has {has}, but the controller has {version}"
+    return None

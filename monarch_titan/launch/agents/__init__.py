@@ -1,0 +1,1 @@
+"""The controller's jobs, and its connections to their host agents."""

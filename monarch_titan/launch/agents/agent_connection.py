@@ -1,0 +1,263 @@
+"""Heartbeat connection between a host agent and the controller, and the controller's records of hosts and jobs.
+
+An agent finds the controller in ``hosts.json`` in the run's folder. Each message is a JSON object on one line, and an
+empty object is a heartbeat. The keys are released, because a job can outlive its controller:
+
+0. Agent: ``challenge``. Controller: its own ``challenge``, and a ``proof`` that it knows the token. Agent: ``proof``.
+   An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message.
+1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
+2. Controller: ``start``, ``authority``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
+3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
+4. Controller, at any time: ``watch``, ``signal``, ``stay`` (whether to serve on after SIGTERM) or ``release``.
+   Agent: ``pid`` with ``code``, ``stopping`` (it has had SIGTERM and stays), or ``leaves``.
+
+Message 2 also has ``session`` and ``timeout``, and message 1 the ``previous`` session, if any. To continue a session,
+the agent opens with ``resume`` and ``received``, and the controller answers ``received``: None if it is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import json
+import math
+import secrets
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan.launch.network.probe import Probe
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.timeouts import (
+    CONNECT_SECONDS,
+    EXIT_CODE_SECONDS,
+    HEARTBEAT_SECONDS,
+    PROBE_AFTER_SECONDS,
+    PROOF_SECONDS,
+    SILENCE_SECONDS,
+)
+
+if TYPE_CHECKING:
+    from monarch_titan.launch.agents.session import Session
+
+HOSTS_FILE = "hosts.json"
+
+
+class ConnectionLost(Exception):
+    """The connection was closed, broke or timed out; the message says which."""
+
+
+class ConnectionClosed(ConnectionLost):
+    """The other end has closed the connection, or its process has died."""
+
+
+class NotOurController(ConnectionError):
+    """The program at the controller's port has not proved that it knows the run's secret."""
+
+
+class AgentConnection:
+    """One end of the connection. Sends heartbeats until it is closed."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader, self._writer = reader, writer
+        self._heartbeats = asyncio.create_task(self._send_heartbeats())
+        self.last_received = asyncio.get_running_loop().time()
+        """The event loop's time at the last message or heartbeat."""
+        self.steady_since = self.last_received
+        """Time since which no heartbeat was overdue."""
+
+    @property
+    def local_address(self) -> str:
+        """Address of the local interface that the connection uses."""
+        return self._writer.get_extra_info("sockname")[0]
+
+    def send(self, **message: Any) -> None:
+        """Send a message. Errors are ignored here, because ``receive`` reports a lost connection."""
+        if not self._writer.is_closing():
+            self._writer.write(json.dumps(message).encode() + b"\n")
+
+    async def receive(self) -> dict[str, Any]:
+        """Return the next message. Raises ConnectionLost, or ValueError for a malformed message."""
+        while not (message := json.loads(await self._read_line())):
+            pass
+        return dict(message)
+
+    async def _read_line(self) -> bytes:
+        reading = asyncio.ensure_future(self._reader.readline())
+        try:
+            for _ in range(math.ceil(SILENCE_SECONDS / HEARTBEAT_SECONDS)):  # a suspension counts as one round
+                await asyncio.wait([reading], timeout=HEARTBEAT_SECONDS)
+                if reading.done():
+                    if not (data := reading.result()).endswith(b"\n"):
+                        raise ConnectionClosed("connection lost")
+                    before, self.last_received = self.last_received, asyncio.get_running_loop().time()
+                    if self.last_received - before >= PROBE_AFTER_SECONDS:
+                        self.steady_since = self.last_received
+                    return data
+            raise ConnectionLost(f"no heartbeat for {SILENCE_SECONDS:g} s")
+        except OSError as error:
+            raise ConnectionClosed(f"connection lost: {error.strerror}") from error
+        finally:
+            reading.cancel()
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            self.send()
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+
+    def close(self) -> None:
+        """Close the connection, which the other end notices at once."""
+        self._heartbeats.cancel()
+        self._writer.close()
+
+
+@dataclass(kw_only=True, slots=True)
+class ControllerEndpoint:
+    """Contents of ``hosts.json``, for host agents and for a restarted controller.
+
+    Only its owner can read the file, because the token authenticates agents.
+    """
+
+    address: str
+    port: int
+    token: str
+    jobs: dict[str, str] = field(default_factory=dict)
+    """Job name -> the scheduler's job id."""
+
+    @classmethod
+    def read(cls, folder: Path) -> ControllerEndpoint | None:
+        """Read the file in a run's folder; return None if it is missing or corrupt."""
+        try:
+            saved = dict(json.loads((folder / HOSTS_FILE).read_text(encoding="utf-8")))
+            token = saved.pop("word")
+            return cls(token=token, **saved)
+        except (OSError, ValueError, TypeError, KeyError):
+            return None
+
+    async def connect(self) -> AgentConnection:
+        """Connect to the controller, which must prove that it knows the token before we do. Raises OSError."""
+        async with asyncio.timeout(CONNECT_SECONDS):
+            connection = AgentConnection(*await asyncio.open_connection(self.address, self.port))
+        with contextlib.ExitStack() as unless_proved:
+            unless_proved.callback(connection.close)
+            connection.send(challenge=(ours := secrets.token_hex(16)))
+            with contextlib.suppress(ConnectionLost, ValueError, TypeError, KeyError):
+                async with asyncio.timeout(PROOF_SECONDS):
+                    answer = await connection.receive()
+                if hmac.compare_digest(answer["proof"], self._proof("controller", ours, answer["challenge"])):
+                    connection.send(proof=self._proof("agent", ours, answer["challenge"]))
+                    unless_proved.pop_all()
+                    return connection
+        raise NotOurController(f"{self.address} port {self.port} has not answered with a proof of the run's secret")
+
+    async def admit(self, connection: AgentConnection) -> dict[str, Any] | None:
+        """Return an agent's first message, or None if it does not know the token. Raises as ``receive`` does."""
+        async with asyncio.timeout(PROOF_SECONDS):
+            first = await connection.receive()
+            if "word" in first:
+                return first if hmac.compare_digest(first["word"], self.token) else None
+            theirs, ours = first["challenge"], secrets.token_hex(16)
+            connection.send(challenge=ours, proof=self._proof("controller", theirs, ours))
+            if not hmac.compare_digest((await connection.receive())["proof"], self._proof("agent", theirs, ours)):
+                return None
+        return await connection.receive()
+
+    def _proof(self, role: str, *challenges: str) -> str:
+        """Sign both challenges. With the port in it, a program at an earlier port cannot pass proofs on."""
+        text = json.dumps([role, self.address, self.port, *challenges])
+        return hmac.new(self.token.encode(), text.encode(), "sha256").hexdigest()
+
+    def write(self, folder: Path) -> None:
+        """Replace the file atomically."""
+        saved = {"address": self.address, "port": self.port, "word": self.token, "jobs": self.jobs}
+        write_atomically(folder / HOSTS_FILE, json.dumps(saved), mode=0o600)
+
+    @staticmethod
+    def is_removed(folder: Path) -> bool:
+        """Return whether the file is missing, rather than unreachable."""
+        try:
+            return not (folder / HOSTS_FILE).exists()
+        except OSError:
+            return False
+
+    @staticmethod
+    def remove(folder: Path) -> None:
+        """Remove the file, so that agents stop connecting."""
+        with contextlib.suppress(OSError):
+            (folder / HOSTS_FILE).unlink()
+
+
+@dataclass(eq=False, kw_only=True, slots=True)
+class Host:
+    """A host whose agent is connected and ready."""
+
+    name: str
+    """The scheduler's name for the host."""
+    hostname: str = ""
+    connection: Session
+    devices: list[str]
+    """Names of its GPUs; empty if they were not checked."""
+    address: str
+    port: int
+    """Port of its Monarch worker."""
+    start: list[str]
+    """Command that starts a process on the host."""
+    lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    """Set when the host has dropped off the data network."""
+    stopping: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when its agent has had SIGTERM and stays for a checkpoint."""
+    probe: Probe | None = None
+    """Its probe server; None if its agent is of an earlier version."""
+    exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
+    """Process id -> exit code, set when the agent reports the exit."""
+
+    def watch(self, pid: int) -> asyncio.Future[int | None]:
+        """Ask the agent to report the exit of a process. The result is None unless the fork server started it."""
+        exited = self.exits[pid] = asyncio.get_running_loop().create_future()
+        self.connection.send(watch=pid)
+        return exited
+
+    def record_exit(self, pid: int, code: int | None) -> None:
+        if (exited := self.exits.get(pid)) is not None and not exited.done():
+            exited.set_result(code)
+
+    async def exit_code(self, pid: int) -> int | None:
+        """Return the exit code of a dead process, or None if the agent does not know it."""
+        exited = self.exits.get(pid) or self.watch(pid)
+        with contextlib.suppress(TimeoutError):
+            code = await asyncio.wait_for(asyncio.shield(exited), EXIT_CODE_SECONDS)
+            del self.exits[pid]  # process ids are reused
+            return code
+        return None
+
+
+@dataclass(eq=False, slots=True)
+class Job:
+    """One submission to the scheduler, for as many hosts as a replica needs."""
+
+    name: str
+    number: str
+    hosts: dict[int, Host | None] = field(default_factory=dict)
+    """Hosts by index; None for a host that is connected but not ready yet."""
+    allocated: bool = False
+    lost: bool = False
+    """Whether its hosts were connected and have been lost since."""
+    unfit: str | None = None
+    """Message that names a host which lacks a file or a package version of this run."""
+    faulty: tuple[str, str] | None = None
+    """Name of a host that failed the GPU check, and the reason. Another host may pass."""
+    successor: Job | None = None
+    """Job that the replica moves to shortly before this job's time limit."""
+
+    def ready_hosts(self, count: int) -> list[Host]:
+        """Return the hosts in order if all ``count`` are ready, else an empty list."""
+        hosts = [host for index in range(count) if (host := self.hosts.get(index)) is not None]
+        return hosts if len(hosts) == count else []
+
+
+def describe_gpus(devices: list[str]) -> str:
+    """Summarize GPU names, as in ``8 x MI325X``."""
+    return ", ".join(f"{count} x {name}" for name, count in Counter(devices).items())

@@ -1,0 +1,1 @@
+"""Tests of the links between hosts, and the choice of the data network."""

@@ -1,0 +1,91 @@
+"""The controller's supervision of the network between a run's hosts. Heartbeats cover only the controller's network."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+from collections.abc import Callable, Iterable, Mapping
+
+from monarch_titan.launch.agents.agent_connection import Host, Job
+from monarch_titan.launch.network.data_network import DataNetwork
+from monarch_titan.launch.network.links import LinkTest, hosts_to_exclude, ring_is_broken
+from monarch_titan.launch.network.probe import Probe
+from monarch_titan.runtime.timeouts import LINK_WATCH_SECONDS
+
+COMMUNICATION_FAILURE = re.compile(r"Dist\w*Error|gloo|[nr]ccl|timed out|^it hung|SIGABRT", re.IGNORECASE)
+"""Causes of a failure that a bad link can explain. NCCL's watchdog ends a process with SIGABRT."""
+
+CHOICE_INTERVALS = 30
+"""Intervals of the watch after which the choice is repeated, so that a repaired network is used again."""
+
+
+def probes(hosts: Iterable[Host]) -> dict[Probe, str]:
+    """Return the probe servers of hosts, with the hosts' names."""
+    return {host.probe: host.name for host in hosts if host.probe is not None}
+
+
+class HostNetwork:
+    """Keeps a run on a data network that works, and excludes hosts with bad links.
+
+    Args:
+        option: the value of ``monarch.network``.
+        jobs: the run's jobs, kept current by the caller.
+        exclude: excludes hosts from future jobs, for a reason.
+    """
+
+    def __init__(self, option: str | None, jobs: Mapping[str, Job], exclude: Callable[[list[str], str], None]) -> None:
+        self.option, self._jobs, self._exclude = option, jobs, exclude
+        self.choice = DataNetwork()
+
+    @property
+    def hosts(self) -> list[Host]:
+        """All hosts that are ready."""
+        return [host for job in self._jobs.values() for host in job.hosts.values() if host is not None]
+
+    async def admit(self) -> None:
+        """If hosts have joined, choose the data network again."""
+        if self.option is None:
+            await self.choice.choose(lambda: probes(self.hosts))
+
+    def start_watching(self) -> None:
+        """Watch for a host that drops off the data network, which would fail every exchange."""
+        self._watching = asyncio.create_task(self._watch())
+
+    def stop_watching(self) -> None:
+        self._watching.cancel()
+
+    async def _watch(self) -> None:
+        for interval in itertools.count(1):
+            await asyncio.sleep(LINK_WATCH_SECONDS)
+            broken = await ring_is_broken(list(probes(self.hosts)))
+            if self.option is None and (broken or interval % CHOICE_INTERVALS == 0):
+                await self.choice.choose(lambda: probes(self.hosts), again=True)
+            elif broken:
+                hosts = probes(self.hosts)
+                faulty, _ = (await LinkTest(hosts).run(timed=False)).faults()
+                if len(faulty) == 1:  # several at once point to a switch
+                    ((index, text),) = faulty.items()
+                    self._reject(list(hosts)[index], f"link test: {text}")
+
+    async def diagnose(self, members: list[Host], cause: str) -> tuple[str, bool]:
+        """Test the links of a replica that failed before it trained.
+
+        Returns the cause with the result, and whether a host was excluded.
+        """
+        if len(probes(members)) < 2 or not COMMUNICATION_FAILURE.search(cause):
+            return cause, False
+        faulty, result = await hosts_to_exclude(probes(members), probes(self.hosts))
+        # The default choice avoids a network that misses a host, but NCCL still uses it.
+        unreached = [host for host in probes(members) if host in self.choice.unreached]
+        if not faulty and 0 < 2 * len(unreached) <= len(members):
+            faulty, result = unreached, self.choice.obstacle
+        if faulty:
+            self._exclude([probes(members)[host] for host in faulty], f"link test: {result}")
+        return f"{cause}; link test: {result}", bool(faulty)
+
+    def _reject(self, faulty: Probe, reason: str) -> None:
+        for host in self.hosts:
+            if host.probe == faulty and not host.rejected.done():
+                self._exclude([host.name], reason)
+                host.rejected.set_result(f"host {host.name}: {reason}")

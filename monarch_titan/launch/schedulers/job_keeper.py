@@ -1,0 +1,184 @@
+"""The process that creates one of Monarch's jobs, runs the host agent on its hosts, and kills the job afterwards.
+
+Its arguments are ``FOLDER NAME FACTORY HOSTS COMMAND...``. With only ``FOLDER NAME``, it kills the job of an earlier
+keeper. It is not part of the controller because Monarch's jobs block while they wait, choose the transport of their
+whole process, and end that process when a host fails.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import queue
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from monarch_titan import upstream
+from monarch_titan.errors import one_line
+from monarch_titan.launch.contracts import job_log
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.import_path import imported
+
+RUNNING, CANCELLED = "running", "it was cancelled"
+POLL_SECONDS = 2.0
+WRONG_MESH = "monarch.job.factory must make a mesh named"
+
+REFUSED = 2
+"""Exit code if the job could not be created, or is not what the factory must make."""
+
+LONGEST_TEMPORARY_PATH = 40
+"""``ProcessJob`` makes sockets below the temporary folder, and the path of a socket has at most 107 bytes."""
+
+# Monarch's variables describe the process that runs this script, and would mislead the agent's own worker.
+AGENT_SCRIPT = """
+for name in $(compgen -e HYPERACTOR_); do unset "$name"; done
+MONARCH_TITAN_HOST=$MONARCH_RANK_hosts exec "$@" >>"$0" 2>&1
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """The files through which any controller of the run can follow and kill a job."""
+
+    folder: Path
+    name: str
+
+    @property
+    def job_file(self) -> Path:
+        """The pickled job, for as long as it has to be killed."""
+        return self.folder / "hosts" / f"{self.name}.job"
+
+    @property
+    def stage_file(self) -> Path:
+        """Empty, ``RUNNING`` or the reason of the job's end. The keeper locks it."""
+        return self.folder / "hosts" / f"{self.name}.stage"
+
+    def stage(self) -> str:
+        with contextlib.suppress(OSError):
+            return self.stage_file.read_text(encoding="utf-8", errors="replace")
+        return ""
+
+    def is_kept(self) -> bool:
+        """Return whether a keeper lives."""
+        try:
+            with self.stage_file.open("rb") as file:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
+
+    def remove(self) -> None:
+        for file in (self.job_file, self.stage_file):
+            file.unlink(missing_ok=True)
+
+
+def environment() -> dict[str, str]:
+    """Return the variables of a keeper: those of this process, with only the timeouts among its settings for Monarch.
+
+    They let a job outlast an outage of this machine for as long as the run does.
+    """
+    timeouts = upstream.monarch_cluster_timeouts(cut=0, save=0)
+    return {name: value for name, value in os.environ.items() if name in timeouts or not name.startswith("HYPERACTOR_")}
+
+
+def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> int:
+    """Run a command on the hosts of a new job until it ends, a host fails or it is cancelled. Return the exit code."""
+    ends: queue.SimpleQueue[str] = queue.SimpleQueue()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a job may wait for its hosts while it is created
+    lock = os.open(record.stage_file, os.O_RDWR | os.O_CREAT)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    import monarch.actor
+
+    monarch.actor.unhandled_fault_hook = lambda fault: ends.put(f"a host has failed: {' '.join(str(fault).split())}")
+    with contextlib.ExitStack() as stack:
+        try:
+            job = _made(factory, record.name, hosts)
+            stack.callback(record.job_file.unlink, missing_ok=True)
+            stack.callback(_kill, job)
+            job.apply()
+            signal.signal(signal.SIGTERM, lambda *_: ends.put(CANCELLED))
+            write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
+        except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 (the user's code)
+            traceback.print_exc()
+            record.stage_file.write_text(f"{factory}: {one_line(error)}", encoding="utf-8")
+            return REFUSED
+        threading.Thread(target=lambda: ends.put(_run(job, record, hosts, command)), daemon=True).start()
+        threading.Thread(target=lambda: ends.put(_removed(record)), daemon=True).start()
+        os.ftruncate(lock, os.pwrite(lock, (reason := ends.get()).encode(), 0))  # a removed file stays removed
+    return REFUSED if reason.startswith(WRONG_MESH) else 0
+
+
+def _made(factory: str, name: str, hosts: int) -> Any:
+    from monarch.job import JobTrait
+
+    job = imported(factory)(name, hosts)
+    if not isinstance(job, JobTrait):
+        raise TypeError(f"monarch.job.factory must return a monarch.job.JobTrait, got {type(job).__name__}")
+    job.dumps()  # fails before the job holds any host
+    return job
+
+
+def _kill(job: Any) -> None:
+    try:
+        job.kill()
+    except Exception:  # noqa: BLE001 (it may be half created, or killed by another controller)
+        traceback.print_exc()
+
+
+def _removed(record: Record) -> str:
+    """Return once a later controller has killed the job and removed its record."""
+    while True:
+        time.sleep(POLL_SECONDS)
+        with contextlib.suppress(OSError):  # the file system may be away
+            if not record.job_file.exists():
+                return CANCELLED
+
+
+def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> str:
+    """Run a command on all hosts of a job, and return why it has ended."""
+    from monarch.job import exec_command
+
+    try:
+        mesh = getattr(job.state(cached_path=None), record.name, None)
+        if mesh is None or mesh.size() != hosts:
+            return f"{WRONG_MESH} {record.name} with {hosts} hosts, got {'none' if mesh is None else mesh.size()}"
+        record.stage_file.write_text(RUNNING, encoding="utf-8")
+        logged = ["bash", "-c", AGENT_SCRIPT, str(record.folder / job_log(record.name)), *command]
+        return f"the host agent has ended with exit code {exec_command(mesh.flatten('hosts'), logged).get()}"
+    except Exception as error:  # noqa: BLE001 (each kind of job has its own)
+        traceback.print_exc()
+        return one_line(error)
+
+
+def kill(record: Record) -> int:
+    """Kill the job of another keeper."""
+    from monarch.job import job_loads
+
+    with contextlib.suppress(FileNotFoundError):
+        job_loads(bytes.fromhex(record.job_file.read_text(encoding="ascii"))).kill()
+    return 0
+
+
+def main(folder: str, name: str, factory: str = "", hosts: str = "", *command: str) -> None:
+    record = Record(Path(folder), name)
+    if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
+        tempfile.tempdir = "/tmp"
+    sockets = os.environ["XDG_RUNTIME_DIR"] = upstream.socket_folder()  # the controller's ends with the controller
+    code = keep(record, factory, int(hosts), command) if factory else kill(record)
+    shutil.rmtree(sockets, ignore_errors=True)
+    sys.stderr.flush()
+    os._exit(code)  # Monarch's exit handlers would wait for the dead hosts
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

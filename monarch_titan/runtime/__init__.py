@@ -1,0 +1,1 @@
+"""What all processes of a run share: tasks, files, addresses, signals and timeouts. Standard library only."""

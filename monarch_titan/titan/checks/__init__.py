@@ -1,0 +1,1 @@
+"""Checks of options, checkpoints and weights that all versions of TorchTitan share."""

@@ -1,0 +1,239 @@
+"""Check a configuration against the options of the checkpoint that a run continues from.
+
+Some options are recorded with each checkpoint, so a restart can tell which ones changed. Most changes are applied
+silently. A change that is ignored or has a surprising effect gets a note. A change for which the checkpoint has no
+state is an error. Options are recorded by their names in TorchTitan 0.3, so that a run can change its version.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import logging
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from monarch_titan import titan, versions
+from monarch_titan.control.folder.checkpoint_files import read_options, write_options
+from monarch_titan.errors import ConfigError
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
+from monarch_titan.titan.local_text import continue_data
+
+if TYPE_CHECKING:
+    from monarch_titan.control.folder.checkpoints import ResumePoint
+    from monarch_titan.training.trainer import MonarchTrainer
+
+SECTIONS = ("torchtitan", "optimizer", "lr_scheduler")
+
+RECORDED = (
+    "training.steps",
+    "dataloader.dataset",
+    "dataloader.dataset_path",
+    "dataloader.num_workers",
+    "fault_tolerance.semi_sync_method",
+    "debug.seed",
+    "checkpoint.initial_load_path",
+)
+
+NOT_APPLIED = {
+    "debug.seed": "the random state comes from the checkpoint",
+    "checkpoint.initial_load_path": "the weights come from the checkpoint",
+}
+"""Options that apply only to the first start of a run, each with the reason."""
+
+DATA_PATH = "dataloader.dataset_path"
+
+EXCLUDED = "checkpoint.exclude_from_loading"
+
+LR_JUMP = 0.05
+"""The relative change of the learning rate above which a jump is reported."""
+
+
+def recorded(config: object) -> dict[str, Any]:
+    """Return the options to record with a checkpoint, as JSON values by full name.
+
+    Args:
+        config: a ``MonarchTrainer.Config``, or the content of its ``config.toml``.
+    """
+    extra = {}
+    if not isinstance(config, Mapping):
+        view = titan.CheckpointFormat(config)
+        config, extra = view.to_record(), view.extra_records()
+    sections = {name: _to_json(_value(config, name)) or {} for name in SECTIONS}
+    return sections | {name: _to_json(_value(config, name)) for name in RECORDED} | extra
+
+
+def _name(option: str) -> str:
+    return titan.CheckpointFormat.name(option)
+
+
+def _from_beginning() -> str:
+    return f"to read the data from its beginning, set {_name(EXCLUDED)} = ['dataloader']"
+
+
+def _value(tree: object, path: str) -> Any:
+    for name in path.split("."):
+        tree = tree.get(name) if isinstance(tree, Mapping) else getattr(tree, name, None)
+    return tree
+
+
+def _to_json(value: Any) -> Any:
+    """Convert a value to JSON types. As in ``config.toml``, empty entries are omitted and "null" means None."""
+    if dataclasses.is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, Mapping):
+        items = {str(name): _to_json(item) for name, item in value.items()}
+        return {name: item for name, item in items.items() if item not in (None, {})}
+    if isinstance(value, list | tuple):
+        return [_to_json(item) for item in value]
+    if value is None or value == "null":
+        return None
+    return value if isinstance(value, str | int | float | bool) else repr(value)
+
+
+def checkpoint_options(run: Path, steps: list[Path]) -> dict[str, Any]:
+    """Return the options that a checkpoint was written with, or an empty dict if they are unknown.
+
+    Older checkpoints do not record them. They are then copied to the checkpoint from the run's ``config.toml``, which
+    this restart is about to replace.
+
+    Args:
+        run: the dump folder.
+        steps: the checkpoint's folder of each replica that has one.
+    """
+    _keep_config_of_0_3(run)
+    for step in steps:
+        if options := read_options(step):
+            return options
+    try:
+        options = recorded(tomllib.loads((run / "config.toml").read_text(encoding="utf-8")))
+    except (OSError, ValueError):
+        return {}
+    for step in steps:
+        with contextlib.suppress(OSError):  # only later restarts need the copy
+            write_options(step, options)
+    return options
+
+
+def _keep_config_of_0_3(run: Path) -> None:
+    """Copy a ``config.toml`` of TorchTitan 0.3 that a newer version is about to replace, so that the run can return."""
+    if versions.torchtitan() > 3:
+        with contextlib.suppress(OSError, ValueError):
+            text = (run / "config.toml").read_text(encoding="utf-8")
+            if "checkpoint" in tomllib.loads(text):  # later versions have no such section
+                write_atomically(run / CONFIG_OF_0_3, text)
+
+
+def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError for an option with which the checkpoint cannot be loaded, and adopt its order of the data.
+
+    Args:
+        previous: the options that the checkpoint was written with, from ``checkpoint_options``.
+        config: the current configuration.
+    """
+    if not previous:
+        return
+    require_version(previous)
+    view = titan.CheckpointFormat(config)
+    view.check_changes(previous)
+    current, excluded = recorded(config), view.options.exclude_from_loading
+    if "dataloader" not in excluded:
+        for name in ("dataloader.dataset", "dataloader.num_workers"):
+            _require_same(name, previous.get(name), current[name], _from_beginning())
+        if isinstance(config.dataloader, titan.LocalTextDataLoader.Config):
+            continue_data(previous, config.dataloader)
+    if "optimizer" not in excluded:
+        remedy = f"to reset the optimizer's state, set {_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
+        before = previous.get("torchtitan", {}).get("optimizer", "adamw")
+        _require_same("torchtitan.optimizer", before, config.torchtitan.optimizer, remedy)
+        saved_states = list(_optimizer_states(previous))
+        for index, (name, amsgrad) in enumerate(_optimizer_states(current)):
+            path = f"optimizer.param_groups.{index}"
+            if saved_states and name not in {name for name, _ in saved_states}:
+                _require_same(f"{path}.optimizer_name", saved_states[0][0], name, remedy)
+            if saved_states and amsgrad and not any(amsgrad for _, amsgrad in saved_states):
+                _require_same(f"{path}.optimizer_kwargs.amsgrad", False, True, remedy)
+
+
+def _require_same(option: str, previous: Any, current: Any, remedy: str) -> None:
+    if None not in (previous, current) and previous != current:
+        option, before, value = _name(option), json.dumps(previous), json.dumps(current)
+        raise ConfigError(f"{option} must be {before}, as when the checkpoint was written, got {value}: {remedy}.")
+
+
+def _optimizer_states(options: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
+    """Yield the kind of optimizer state of each parameter group, and whether it uses AMSGrad. AdamW counts as Adam."""
+    for group in options["optimizer"].get("param_groups", []):
+        name = group["optimizer_name"]
+        yield "Adam" if name == "AdamW" else name, bool(group.get("optimizer_kwargs", {}).get("amsgrad"))
+
+
+def change_notes(previous: Mapping[str, Any], config: MonarchTrainer.Config, resume_point: ResumePoint) -> list[str]:
+    """Return a note for each changed option that is ignored or has a surprising effect.
+
+    ``previous`` and ``config`` are as in ``check_changes``.
+    """
+    view = titan.CheckpointFormat(config)
+    excluded, option = view.options.exclude_from_loading, _name(EXCLUDED)
+    notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
+    if "lr_scheduler" in excluded:
+        left = titan.facts(config).steps - resume_point.step
+        notes.append(
+            f"the learning-rate schedule starts again, and the {left} steps that remain cover only its beginning; to "
+            f"end with its decay, remove lr_scheduler from {option}"
+        )
+    if not previous:
+        return notes
+    current = recorded(config)
+    notes += view.change_notes(previous)
+    notes += [
+        f"{_name(name)} = {json.dumps(current[name])} is not applied: {reason}"
+        for name, reason in NOT_APPLIED.items()
+        if name in previous and current[name] not in (None, previous[name])
+    ]
+    if resume_point.saved_ranks != config.monarch.ranks_per_replica:
+        notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
+    if current[DATA_PATH] != previous[DATA_PATH] and "dataloader" not in excluded:
+        notes.append(f"{DATA_PATH} was changed: reading continues at the saved position; {_from_beginning()}")
+    if type(_value(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
+        notes += _lr_jump_notes(previous, current, resume_point.step)
+    return notes
+
+
+def _lr_jump_notes(previous: Mapping[str, Any], current: Mapping[str, Any], step: int) -> list[str]:
+    """Return a note if a new schedule length makes the learning rate jump."""
+    ends = [options["lr_scheduler"].get("total_steps") or options["training.steps"] for options in (previous, current)]
+    if ends[0] == ends[1] or None in ends:
+        return []
+    before, planned, after = (
+        _lr_factor(previous, ends[0], step - 1),
+        _lr_factor(previous, ends[0], step),
+        _lr_factor(current, ends[1], step),
+    )
+    if min(before, planned) * (1 - LR_JUMP) <= after <= max(before, planned) * (1 + LR_JUMP):
+        return []
+    return [
+        f"the learning rate jumps from {before:.2g} to {after:.2g} of its maximum, because its schedule now ends at "
+        f"step {ends[1]}, not {ends[0]}. To avoid this, give every start of a run the same "
+        f"{_name('lr_scheduler.total_steps')}"
+    ]
+
+
+def _lr_factor(options: Mapping[str, Any], end: int, step: int) -> float:
+    """Return the schedule's learning-rate factor for the step after ``step``."""
+    names = {field.name for field in dataclasses.fields(titan.CheckpointFormat.Schedule)}
+    arguments = {name: value for name, value in options["lr_scheduler"].items() if name in names}
+    schedule = titan.CheckpointFormat.Schedule(**arguments | {"total_steps": end})
+    disabled = logging.root.manager.disable
+    logging.disable(logging.WARNING)  # the trainers already warn if the warm-up is longer than the schedule
+    try:
+        container = schedule.build(optimizers=[torch.optim.SGD([torch.zeros(1)], lr=1.0)], training_steps=end)
+    finally:
+        logging.disable(disabled)
+    return container.schedulers[0].lr_lambdas[0](step)

@@ -1,0 +1,187 @@
+"""Checks and notes that hold for every version of TorchTitan, other than those of parallelism."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from monarch_titan.control.folder.checkpoint_files import MODELS
+from monarch_titan.control.folder.checkpoints import saved_step
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import at_least, positive, require
+from monarch_titan.titan.port import Facts
+from monarch_titan.titan.registry import BYTE_TOKENIZER
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+FLOAT8_BLOCK = 128
+"""Elements per FP8 scale."""
+
+NO_GRAPHS = "CUDA graphs are off unless fault_tolerance.enable is false, because they are untested with replicas"
+
+
+def check_intervals(facts: Facts) -> None:
+    """Check the logging interval, the learning-rate schedule and the timeouts."""
+    config = facts.config
+    at_least(1, config.metrics, "metrics", "log_freq")
+    schedule, path = facts.schedule, facts.option_name("lr_scheduler")
+    at_least(0, schedule, path, "warmup_steps")
+    rule = f"be at least training.steps ({config.training.steps}), or the learning rate falls below zero"
+    enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps
+    require(enough, f"{path}.total_steps", rule, schedule.total_steps)
+    for name in ("decay_ratio", "min_lr_factor"):
+        value = getattr(schedule, name)
+        require(value is None or 0 <= value <= 1, f"{path}.{name}", "be between 0 and 1", value)
+    positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
+
+
+def check_checkpointer(facts: Facts, checkpointer: Any, *, seed: bool) -> None:
+    """Check the class and the folder of a checkpointer's configuration. ``seed`` is ``create_seed_checkpoint``."""
+    rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
+    require(not seed, facts.option_name("checkpoint.create_seed_checkpoint"), rule, seed)
+    kind = type(checkpointer).__qualname__
+    supported = not facts.checkpoints or kind == "CheckpointManager.Config"
+    require(
+        supported,
+        facts.option_name("checkpoint"),
+        "be TorchTitan's CheckpointManager, which replicas can be resumed from",
+        kind,
+    )
+    folder = facts.checkpoint_folder
+    below = not (os.path.isabs(folder) or "://" in folder or ".." in Path(folder).parts)
+    require(below, facts.option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
+    distinct = os.path.normpath(folder) != MODELS
+    require(distinct, facts.option_name("checkpoint.folder"), "differ from the folder of the final model", folder)
+
+
+def check_pattern(option: str, pattern: str) -> None:
+    try:
+        re.compile(pattern)
+    except re.error as error:
+        raise ConfigError(f"{option} must be a regular expression ({error}), got {pattern!r}.") from error
+
+
+def check_optimizer_arguments(path: str, name: str, arguments: Mapping[str, Any]) -> None:
+    """Check each argument by passing it to torch's optimizer of this name."""
+    for option, value in arguments.items():
+        try:
+            getattr(torch.optim, name)([torch.zeros(1, requires_grad=True)], **{option: value})
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise ConfigError(f"{path}.{option} must be valid for {name} ({error}), got {value!r}.") from error
+
+
+def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
+    """Check that this host can build the converters."""
+    try:
+        for converter in converters():
+            converter.build()
+    except (ImportError, ValueError, NotImplementedError) as error:
+        raise ConfigError(f"torchtitan.converters: this host cannot convert the model: {error}") from error
+
+
+def check_dispatch(facts: Facts, kinds: ModuleType) -> None:
+    """Check ``float8_comm.expert_dispatch``. ``kinds`` is TorchTitan's module of token dispatchers."""
+    config, path = facts.config, "float8_comm.expert_dispatch"
+    dispatchers = [part for _, part, *_ in facts.model.traverse(kinds.LocalTokenDispatcher.Config)]
+    require(bool(dispatchers), path, f"be false for {facts.model_name}, which has no experts", True)
+    for dispatcher in dispatchers:
+        supported = type(dispatcher) in (kinds.AllToAllTokenDispatcher.Config, kinds.TorchAOTokenDispatcher.Config)
+        name = type(dispatcher).__qualname__.removesuffix(".Config")
+        require(supported, path, f'be false with {name}: it needs torchtitan.moe_comm_backend "standard"', True)
+    columns = getattr(facts.model, "dim", FLOAT8_BLOCK)
+    rule = f"be false for {facts.model_name}, whose width {columns} is not a multiple of {FLOAT8_BLOCK}"
+    require(columns % FLOAT8_BLOCK == 0, path, rule, True)
+    checked = config.debug.spmd_typechecking
+    require(not checked, "debug.spmd_typechecking", f"be false with {path}, which has no SPMD types", checked)
+
+
+def check_vocabulary(facts: Facts) -> None:
+    """Check that the tokenizer exists and fits the model's vocabulary."""
+    config = facts.config
+    if (tokenizer := _tokenizer(config)) is None:
+        return
+    ids, vocab_size = max(tokenizer.get_vocab().values()) + 1, getattr(facts.model, "vocab_size", None)
+    rule = f"hold a tokenizer with at most the {vocab_size} tokens of the model's vocabulary"
+    if vocab_size is not None and ids > vocab_size:
+        raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
+
+
+def check_ids(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError if a new run may not get the ids of ``transformers``. An update of it never stops a run."""
+    from monarch_titan.titan.tokenizer import require_known_ids
+
+    if not saved_step(Path(config.dump_folder)):
+        require_known_ids(_tokenizer(config))
+
+
+def _download_command(path: str) -> str:
+    """Return the command that downloads a tokenizer. TorchTitan names the folder after the model on the Hub."""
+    name = os.path.basename(os.path.normpath(path))
+    owners = {"llama-": "meta-llama", "qwen3": "Qwen", "deepseek-": "deepseek-ai", "gpt-oss-": "openai"}
+    model = next(
+        (f"{owner}/{name}" for start, owner in owners.items() if name.lower().startswith(start)), "OWNER/MODEL"
+    )
+    return f"hf download {model} tokenizer.json tokenizer_config.json --local-dir {shlex.quote(path)}"
+
+
+def _tokenizer(config: MonarchTrainer.Config) -> Any:
+    """Build the Hugging Face tokenizer. Returns None for other kinds, such as the byte tokenizer."""
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    from monarch_titan.titan.tokenizer import tokenizer_config
+
+    if not isinstance(config.tokenizer, HuggingFaceTokenizer.Config):
+        return None
+    path = config.hf_assets_path
+    rule = f'be a folder that exists, for the tokenizer, or "{BYTE_TOKENIZER}", which needs none'
+    if not os.path.exists(path):
+        raise ConfigError(f'hf_assets_path must {rule}, got "{path}". Download it: {_download_command(path)}')
+    try:
+        return tokenizer_config(config).build(tokenizer_path=path)
+    except Exception as error:
+        reason = str(error).strip().splitlines()[0]
+        raise ConfigError(f"hf_assets_path must hold a tokenizer, got {path!r}: {reason}") from error
+
+
+def schedule_notes(facts: Facts) -> list[str]:
+    """Return a note if the warm-up takes the whole run or shortens the decay."""
+    schedule, steps = facts.schedule, facts.steps
+    total, warmup = schedule.total_steps or steps, schedule.warmup_steps
+    if warmup >= steps:
+        return [
+            f"lr_scheduler.warmup_steps = {warmup}: the learning rate only rises in this run of {steps} steps "
+            "(training.steps)"
+        ]
+    ratio = schedule.decay_ratio
+    if ratio is None or not 0 <= ratio <= 1 or warmup + (decay_steps := round(total * ratio)) <= total:
+        return []
+    return [
+        f"lr_scheduler.decay_ratio = {ratio}: the learning rate falls in {total - warmup} steps, not in "
+        f"{decay_steps}, because {warmup} of {total} steps are for lr_scheduler.warmup_steps"
+    ]
+
+
+def tokenizer_notes(config: MonarchTrainer.Config) -> list[str]:
+    """Return a note if documents lack a BOS token that the settings ask for, or have no EOS token."""
+    from monarch_titan.titan.hf.hugging_face import document_delimiters, read_json
+    from monarch_titan.titan.tokenizer import begin_notes
+
+    file = Path(config.hf_assets_path or "") / "tokenizer_config.json"
+    try:
+        settings = read_json(file)
+        if settings.get("eos_token") and not settings.get("add_bos_token"):
+            return []
+        tokenizer = _tokenizer(config)
+    except ValueError:  # includes ConfigError, which check_tokenizer reports
+        return []
+    if tokenizer is None or settings.get("eos_token") or document_delimiters(tokenizer)[1] is not None:
+        return begin_notes(tokenizer)
+    return [f"hf_assets_path: no token ends a document, so the model never learns to stop: give {file} an eos_token"]

@@ -1,0 +1,173 @@
+"""Check the weights that a run loads against its model, in both directions, before any process starts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan import titan
+from monarch_titan.control.folder.checkpoint_files import read_options
+from monarch_titan.control.folder.checkpoints import saved_step
+from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.titan.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.hf.hub import INDEX
+from monarch_titan.titan.hf.hugging_face import read_json
+from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
+from monarch_titan.titan.trained_model import RECORD, changed_fields, model_record
+
+if TYPE_CHECKING:
+    from monarch_titan.training.trainer import MonarchTrainer
+
+FLOATS = ("F16", "BF16", "F32", "F64")
+
+SCALES = ("_scale_inv", "_scales")
+"""Endings of the names of the scales of quantized weights."""
+
+HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
+
+
+def _name(option: str) -> str:
+    return titan.CheckpointFormat.name(option)
+
+
+def first_weights(config: MonarchTrainer.Config) -> str | None:
+    """Return the local folder from which a run started now would load its initial weights.
+
+    Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
+    """
+    if not titan.facts(config).checkpoints:
+        return None
+    checkpoint = titan.CheckpointFormat(config).options
+    folder = checkpoint.initial_load_path or (config.hf_assets_path if checkpoint.initial_load_in_hf else None)
+    if folder is None or "://" in folder or saved_step(Path(config.dump_folder)):
+        return None
+    return folder
+
+
+def check_weights(config: MonarchTrainer.Config) -> None:
+    """Raise ConfigError if the initial weights cannot be read or belong to a different model."""
+    if (folder := first_weights(config)) is None:
+        return
+    view = titan.CheckpointFormat(config)
+    in_hf = view.options.initial_load_in_hf
+    option = _name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
+    if config.torchtitan.model and folder == config.hf_assets_path:
+        option = "torchtitan.model"
+    try:
+        _check_files(option, Path(folder), in_hf=in_hf)
+        (view.published_reader(folder) if in_hf else Reader(folder)).read_metadata()
+    except ConfigError:
+        raise
+    except Exception as error:  # a truncated file can raise any type of error
+        raise ConfigError(f"{option} must be readable, got {folder!r}: {one_line(error)}") from error
+    model = titan.facts(config).model_name
+    if difference := _difference(config, folder, in_hf=in_hf):
+        if ".lora_a." in difference:
+            difference += f": export the checkpoint, and load the export with {_name('checkpoint.initial_load_in_hf')}"
+        raise ConfigError(f"{option} must hold the weights of {model}, got {folder!r}, where {difference}.")
+
+
+def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
+    """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
+    Reader(step).read_metadata()
+    options, now = read_options(step), recorded(config)
+    previous, current = options.get("torchtitan"), now["torchtitan"]
+    names = ("module", "config", "flavor", "model", "revision")
+    same = not previous or all(previous.get(name, "") == current.get(name, "") for name in names)
+    if same and written_by(options) == written_by(now):
+        return
+    if difference := _difference(config, str(step), in_hf=False):
+        rule = f"be that of the checkpoint to continue, {str(step)!r}, where {difference}"
+        remedy = "use another dump_folder to start a new run"
+        if same:
+            remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
+        raise ConfigError(f"the model must {rule}, got {titan.facts(config).model_name}: {remedy}.")
+
+
+def model_notes(config: MonarchTrainer.Config, step: Path) -> list[str]:
+    """Return a note for each change since a checkpoint with which its weights compute something else."""
+    if (before := read_options(step).get(RECORD)) is None or not titan.facts(config).is_language_model:
+        return []
+    now = model_record(titan.facts(config).model)[RECORD]
+    changes = changed_fields(before["config"], now["config"])
+    scales = [sorted({*record["adapters"].values()}) for record in (before, now)]
+    changes += [("LoRA's alpha / rank", *scales)] * (scales[0] != scales[1])
+    return [f"the model's {name} was {old} and is now {new}, so the loss may jump" for name, old, new in changes]
+
+
+def _difference(config: MonarchTrainer.Config, folder: str, *, in_hf: bool) -> str:
+    """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
+    if not titan.facts(config).is_language_model:
+        return ""  # MetaModel can only build language models
+    view, model = titan.CheckpointFormat(config), titan.MetaModel(config).whole
+    expected = view.published(model.state_dict()) if in_hf else model.state_dict()
+    reader = view.published_reader(folder) if in_hf else view.reader(folder, [model])
+    stored = reader.read_metadata().state_dict_metadata
+    for name, tensor in expected.items():
+        if (shape := getattr(stored.get(name), "size", None)) != tensor.shape:
+            problem = "is missing" if shape is None else f"is {list(shape)} and not {list(tensor.shape)}"
+            return f"{name} {problem}"
+    quantized = in_hf and view.options.initial_load_in_hf_quantized
+    return next(_misread(Path(folder), expected, quantized=quantized), "") if in_hf else ""
+
+
+def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> Iterator[str]:
+    """Describe the stored tensors that loading would drop, take from the wrong file, or take for plain numbers."""
+    stored: dict[str, Stored] = {}
+    further = _prediction_layers(folder)
+    for tensor in stored_tensors(folder):
+        if (first := stored.setdefault(tensor.name, tensor)) is not tensor and not tensor.sharded:
+            yield f"{tensor.name} is in both {first.path.name} and {tensor.path.name}"
+    for name, tensor in stored.items():
+        if name not in expected:
+            if not _is_harmless(tensor, stored, further, quantized=quantized):
+                tied = ", and it differs from the embedding although tie_word_embeddings is true" * (name == HEAD)
+                yield f"{tensor.path.name} also has {name}, which this model would not load{tied}"
+        elif tensor.dtype not in FLOATS and expected[name].is_floating_point():
+            scaled = any(name.removesuffix("_blocks") + ending in stored for ending in SCALES)
+            if not (quantized and scaled):
+                yield f"{name} is {tensor.dtype} and not one of {', '.join(FLOATS)}"
+
+
+def _is_harmless(tensor: Stored, stored: Mapping[str, Stored], further: range, *, quantized: bool) -> bool:
+    """Return whether a tensor is a table of RoPE, a scale, an equal tied head, or in one of the ``further`` layers."""
+    if tensor.name.endswith("rotary_emb.inv_freq") or (quantized and tensor.name.endswith(SCALES)):
+        return True
+    if tensor.name == HEAD and (embedding := stored.get(EMBEDDING)) is not None:
+        alike = (tensor.dtype, tensor.size) == (embedding.dtype, embedding.size)
+        return alike and all(one == other for one, other in zip(tensor.parts(), embedding.parts(), strict=True))
+    layer = re.match(r"model\.layers\.(\d+)\.", tensor.name)
+    return layer is not None and int(layer[1]) in further
+
+
+def _prediction_layers(folder: Path) -> range:
+    """Return the layers with which DeepSeek predicts further tokens. ``transformers`` does not load them either."""
+    settings = read_json(folder / "config.json")
+    first = settings.get("num_hidden_layers") or 0
+    return range(first, first + (settings.get("num_nextn_predict_layers") or 0))
+
+
+def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
+    """Raise ConfigError if the folder lacks the expected files, with a hint based on its content."""
+    files, got = {file.name for file in folder.glob("*.safetensors")}, f"got {str(folder)!r}"
+    if in_hf:
+        if not files:
+            raise ConfigError(f"{option} must be a folder with safetensors, {got}.")
+        listed = indexed_names(folder)
+        if (folder / "adapter_config.json").is_file():
+            raise ConfigError(f"{option} must hold no PEFT adapter, {got}: merge it with merge_and_unload, or move it.")
+        if not (listed or SINGLE in files) and (other := next(folder.glob("pytorch_model*.bin"), None)):
+            raise ConfigError(f"{option} must have its weights in safetensors, {got} with {other.name}: convert it.")
+        named = read_json(folder / "config.json").get("transformers_weights")
+        if listed and not named and SINGLE in files - {*listed}:
+            raise ConfigError(f"{option} must hold one model, {got} with both {SINGLE} and {INDEX}: remove one.")
+        if missing := sorted({*listed} - files):
+            raise ConfigError(f"{option} must have all files of its index, {got} without {missing[0]}.")
+    elif not (folder / ".metadata").is_file():
+        hint = f", which has safetensors: set {_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
+        if steps := sorted(folder.glob("step-*")):
+            hint = f", which has {steps[-1].name}"
+        raise ConfigError(f"{option} must be the folder of a checkpoint's step, {got}{hint}.")

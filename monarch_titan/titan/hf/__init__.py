@@ -1,0 +1,1 @@
+"""Models of Hugging Face: reading them, and exporting for transformers."""

@@ -1,0 +1,375 @@
+"""Export a model from a checkpoint to a folder that ``from_pretrained`` can load.
+
+This code serves both the end of a run and ``monarch-titan export``. It reads checkpoints of any number of ranks, one
+tensor at a time, or one layer at a time if TorchTitan's adapter joins tensors. The weights are written to safetensors
+files of about 2 GB, and only one file is in memory at a time. LoRA adapters are added to their weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import re
+import shutil
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from traceback import StackSummary
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
+from torchtitan.config import TORCH_DTYPE_MAP
+
+from monarch_titan import titan, upstream, versions
+from monarch_titan.control.folder.checkpoint_files import PARTIAL, read_options
+from monarch_titan.control.folder.checkpoints import saved_step
+from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.titan.checkpoint_reader import Reader, written_by
+from monarch_titan.titan.hf.hub import INDEX
+from monarch_titan.titan.hf.hugging_face import complete, for_transformers, write_json
+from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
+from monarch_titan.titan.hf.transformers_config import try_describe
+from monarch_titan.titan.tokenizer import tokenizer_config
+from monarch_titan.titan.trained_model import RECORD, changed_fields, merge_adapters, model_record
+
+FILE_BYTES = 2 * 10**9
+
+INSTEAD = "monarch-titan export --weights-only writes all weights as safetensors, for a model class of your own."
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Export:
+    """The export of one model from a checkpoint.
+
+    Files are staged in a subfolder, so an incomplete export is never mistaken for a complete one. All methods raise
+    OSError if the disk is full or a file cannot be read.
+    """
+
+    checkpoint: Path
+    """The folder of the checkpoint's step."""
+    folder: Path
+    """The output folder. An earlier export in it is replaced."""
+    model: Any
+    """TorchTitan's model configuration."""
+    adapter: Any
+    """TorchTitan's state dict adapter, which converts weights to the names and shapes of ``transformers``."""
+    tokenizer: Any
+    assets: str
+    """``hf_assets_path``."""
+    dtype: str
+    """A valid value of ``checkpoint.export_dtype``."""
+    record: Mapping[str, Any] = field(default_factory=lambda: {"adapters": {}, "change": "", "config": None})
+    """The ``model_record`` of the trained model."""
+    weights_only: bool = False
+    """Write all weights, those without a name in ``transformers`` under TorchTitan's, and no ``config.json``."""
+
+    @classmethod
+    def of(
+        cls,
+        config: Any,
+        checkpoint: Path,
+        folder: Path,
+        *,
+        tokenizer: Any = None,
+        dtype: str = "",
+        record: Mapping[str, Any] | None = None,
+    ) -> Export:
+        """Describe the export of a checkpoint.
+
+        Args:
+            config: the configuration of a built trainer or of a ``MetaModel``, in which the model is complete.
+            tokenizer, dtype: default to the configured ones.
+            record: the checkpoint's ``model_record``, if it is at hand. If it is empty, ``config`` was trained.
+        """
+        view, assets, options = titan.CheckpointFormat(config), config.hf_assets_path, read_options(checkpoint)
+        record = options.get(RECORD) if record is None else record
+        model, record = view.model, record or model_record(view.model)[RECORD]
+        if "lm_head" in record["adapters"] and model.enable_weight_tying:  # the head differs from the embedding now
+            model = copy.copy(model)
+            model.enable_weight_tying = False
+        return cls(
+            checkpoint=checkpoint,
+            folder=folder,
+            model=model,
+            record=record,
+            adapter=view.adapter(model),
+            tokenizer=tokenizer_config(config).build(tokenizer_path=assets) if tokenizer is None else tokenizer,
+            assets=assets,
+            dtype=dtype or view.options.export_dtype,
+        )
+
+    @property
+    def partial(self) -> Path:
+        """The staging folder."""
+        return self.folder / PARTIAL
+
+    def obstacle(self, *, saved: bool = True) -> str:
+        """Return the reason why ``transformers`` would not run the trained model, or an empty string.
+
+        Args:
+            saved: whether the checkpoint exists. Otherwise only the model is looked at.
+        """
+        if self.record["change"]:
+            return self.record["change"]
+        if (
+            saved
+            and self.record["adapters"]
+            and (then := written_by(read_options(self.checkpoint))) != versions.torchtitan()
+        ):
+            return f"only TorchTitan 0.{then} can merge its LoRA adapters"
+        if changed := changed_fields(self.record["config"], try_describe(self.model)):
+            key, trained, derived = changed[0]
+            return f"it was trained with {key} = {trained}, and its config.toml gives {derived}"
+        if not hasattr(self.model, "layers"):
+            return ""
+        tensors = _empty(_weights(self._reader().read_metadata()), "meta") if saved else self._on_meta().state_dict()
+        if unknown := [
+            name for name in tensors if name.endswith(DOWN) and name[: -len(DOWN)] not in self.record["adapters"]
+        ]:
+            return f"the scale of the LoRA adapter {unknown[0]} is in neither the checkpoint nor its config.toml"
+        dropped = next(self._dropped(tensors), None)
+        return f"transformers has no place for the trained tensor {dropped}" if dropped else ""
+
+    def _dropped(self, tensors: dict[str, torch.Tensor]) -> Iterator[str]:
+        """Yield the tensors that the conversion leaves out. A tied head is there as the embedding."""
+        tied = {"lm_head.weight"} if self.model.enable_weight_tying else set()
+        weights = {name: tensor for name, tensor in tensors.items() if not name.endswith((DOWN, UP))}
+        for unit in _units(weights, self._renamed):
+            names = self._renamed(unit).keys()
+            for name in unit.keys() - tied:
+                with contextlib.suppress(LookupError):  # the adapter needs it
+                    rest = {other: tensor for other, tensor in unit.items() if other != name}
+                    if not names or (rest and self._renamed(rest).keys() == names):
+                        yield name
+
+    def _on_meta(self) -> torch.nn.Module:
+        with torch.device("meta"):
+            return self.model.build()
+
+    def begin(self) -> None:
+        """Create an empty staging folder."""
+        shutil.rmtree(self.partial, ignore_errors=True)
+        self.partial.mkdir(parents=True)
+
+    def write(self, rank: int = 0, ranks: int = 1, progress: Callable[[list[int]], Iterable[int]] = iter) -> None:
+        """Write this rank's share of the weight files.
+
+        Args:
+            progress: wraps the list of file numbers, for example in a progress bar.
+        """
+        reader = self._reader()
+        stored = _weights(reader.read_metadata())
+        convert = self._converter(stored)
+        files = _divide(stored, convert)
+        names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
+        for number in progress(list(range(rank, len(files), ranks))):
+            tensors: dict[str, torch.Tensor] = {}
+            for unit in files[number]:
+                tensors |= convert(_read(reader, {name: stored[name] for name in unit.stored}))
+            try:
+                save_file(tensors, self.partial / names[number], {"format": "pt"})
+            except SafetensorError as error:
+                raise OSError(one_line(error)) from error
+        if rank == 0:
+            write_json(self.partial / INDEX, _index(dict(zip(names, files, strict=True))))
+
+    def finish(self) -> bool:
+        """Add the model's configuration and tokenizer, and move all files to the output folder.
+
+        Returns False if no ``config.json`` was written because ``transformers`` has no such model.
+        """
+        has_config = complete(self.partial, self.model, self.tokenizer, self.assets, self.dtype)
+        if self.weights_only:
+            (self.partial / "config.json").unlink(missing_ok=True)
+        for old_file in self.folder.glob("*.safetensors*"):
+            old_file.unlink()
+        for weights in self.partial.glob("*.safetensors"):
+            shutil.copymode(self.partial / INDEX, weights)  # safetensors makes them readable by the owner only
+        for path in list(self.partial.iterdir()):
+            if path.is_dir():  # chat templates
+                shutil.rmtree(self.folder / path.name, ignore_errors=True)
+            path.replace(self.folder / path.name)
+        self.partial.rmdir()
+        return has_config and not self.weights_only
+
+    def on_all_ranks(self) -> None:
+        """Export with all ranks of a replica. An I/O error on any rank raises CheckpointException on all."""
+        rank, ranks = dist.get_rank(), dist.get_world_size()
+        _run_collectively(self.begin if rank == 0 else None)
+        _run_collectively(functools.partial(self.write, rank, ranks))
+        _run_collectively(self.finish if rank == 0 else None)
+
+    def _reader(self) -> Reader:
+        """Return a reader of the checkpoint, which an older TorchTitan may have written."""
+        then, now = written_by(read_options(self.checkpoint)), versions.torchtitan()
+        if then > now:
+            raise ConfigError(f"torchtitan must be 0.{then} to export {str(self.checkpoint)!r}, got 0.{now}.")
+        if then == now:
+            return Reader(self.checkpoint)
+        return titan.CheckpointFormat.reader(self.checkpoint, [self._on_meta()])
+
+    def _renamed(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Convert tensors. Some adapters skip a name that they do not know, and others raise: here all skip it."""
+        try:
+            return for_transformers(self.adapter).to_hf(tensors)
+        except KeyError as error:
+            known = {
+                name: each
+                for name, each in tensors.items()
+                if error.args[0] not in (name, re.sub(r"\d+", "{}", name, count=1))
+            }
+            if len(known) == len(tensors):
+                raise
+            return self._renamed(known)
+
+    def _converter(self, stored: Mapping[str, TensorStorageMetadata]) -> Convert:
+        """Return the function that turns some of a checkpoint's tensors into those of the export."""
+        dtype, scales = TORCH_DTYPE_MAP[self.dtype], self.record["adapters"]
+        model = self._on_meta() if scales else None
+        unmerged = {name for name in stored if name.endswith((DOWN, UP)) and not scales}
+        kept = {*self._dropped(_empty(stored, "meta")), *unmerged} if self.weights_only else set()
+
+        def convert(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+            merged = tensors if model is None else merge_adapters(tensors, scales, model)
+            cast = {name: tensor.to(dtype) if tensor.is_floating_point() else tensor for name, tensor in merged.items()}
+            result = self._renamed({name: tensor for name, tensor in cast.items() if name not in kept})
+            result |= {name: tensor for name, tensor in cast.items() if name in kept}
+            return {name: tensor.contiguous() for name, tensor in result.items()}
+
+        return convert
+
+
+def _run_collectively(work: Callable[[], object] | None) -> None:
+    """Run ``work`` and wait for all ranks. An OSError on any rank raises CheckpointException on all."""
+    failure = None
+    try:
+        if work is not None:
+            work()
+    except OSError as error:
+        failure = error
+    failures: list[OSError | None] = [None] * dist.get_world_size()
+    dist.all_gather_object(failures, failure)
+    by_rank: dict[int, tuple[BaseException, StackSummary]] = {
+        rank: (error, StackSummary()) for rank, error in enumerate(failures) if error is not None
+    }
+    if by_rank:
+        raise CheckpointException("export", by_rank)
+
+
+def _weights(checkpoint: Metadata) -> dict[str, TensorStorageMetadata]:
+    """Return the metadata of the model's weights. TorchTitan saves them at the top level and nests all other state."""
+    assert checkpoint.planner_data is not None
+    return {
+        name: stored
+        for name, stored in checkpoint.state_dict_metadata.items()
+        if len(checkpoint.planner_data[name]) == 1 and isinstance(stored, TensorStorageMetadata)
+    }
+
+
+def _empty(stored: Mapping[str, TensorStorageMetadata], device: str) -> dict[str, torch.Tensor]:
+    return {
+        name: torch.empty(tensor.size, dtype=tensor.properties.dtype, device=device) for name, tensor in stored.items()
+    }
+
+
+def _read(reader: Reader, stored: Mapping[str, TensorStorageMetadata]) -> dict[str, torch.Tensor]:
+    tensors = _empty(stored, "cpu")
+    try:
+        with warnings.catch_warnings(action="ignore", category=UserWarning):  # about loading in a single process
+            dcp.load(tensors, storage_reader=reader, no_dist=True)
+    except CheckpointException as failure:
+        raise OSError(one_line(upstream.root_cause(failure))) from failure
+    return tensors
+
+
+# Dividing the weights among files, on the meta device ----------------------------------------------------------------
+
+Convert = Callable[[dict[str, torch.Tensor]], dict[str, torch.Tensor]]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Unit:
+    """Weights that are converted together."""
+
+    stored: list[str]
+    sizes: dict[str, int]
+    """The size of each weight in bytes, by its name in ``transformers``."""
+
+
+def _divide(stored: Mapping[str, TensorStorageMetadata], convert: Convert) -> list[list[_Unit]]:
+    """Return the units of each file. The result is the same on all ranks."""
+    files: list[list[_Unit]] = [[]]
+    free_bytes = FILE_BYTES
+    for tensors in _units(_empty(stored, "meta"), convert):
+        unit = _Unit(stored=list(tensors), sizes={name: tensor.nbytes for name, tensor in convert(tensors).items()})
+        if not unit.sizes:
+            continue  # transformers does not use these weights
+        free_bytes -= (size := sum(unit.sizes.values()))
+        if free_bytes < 0 and files[-1]:
+            files.append([])
+            free_bytes = FILE_BYTES - size
+        files[-1].append(unit)
+    return files
+
+
+def _index(files: Mapping[str, list[_Unit]]) -> dict[str, Any]:
+    """Return the safetensors index, which maps each weight to its file."""
+    sizes = {name: size for units in files.values() for unit in units for name, size in unit.sizes.items()}
+    weight_map = {name: file for file, units in files.items() for unit in units for name in unit.sizes}
+    return {"metadata": {"total_size": sum(sizes.values())}, "weight_map": weight_map}
+
+
+def _units(tensors: dict[str, torch.Tensor], convert: Convert) -> list[dict[str, torch.Tensor]]:
+    """Return the smallest groups that can be converted independently: tensors, else layers, else the whole model."""
+    layers: dict[str, dict[str, torch.Tensor]] = {}
+    for name, tensor in tensors.items():
+        layer = re.match(r"\D*\d+", name)  # "layers.0", "vision_encoder.layers.0"
+        layers.setdefault(layer[0] if layer else name.partition(".lora_")[0].removesuffix(".weight"), {})[name] = tensor
+    if not _convert_independently(layers.values(), tensors, convert):
+        return [tensors]
+    units = []
+    for layer in layers.values():
+        single = [{name: tensor} for name, tensor in layer.items()]
+        units += single if _convert_independently(single, layer, convert) else [layer]
+    return units
+
+
+def _convert_independently(
+    parts: Iterable[dict[str, torch.Tensor]], whole: dict[str, torch.Tensor], convert: Convert
+) -> bool:
+    try:
+        converted = [item for part in parts for item in convert(part).items()]
+    except LookupError:  # the adapter joins tensors of different parts
+        return False
+    shapes = {name: tensor.shape for name, tensor in converted}
+    return shapes == {name: tensor.shape for name, tensor in convert(whole).items()} and len(shapes) == len(converted)
+
+
+def require_exportable(config: Any) -> None:
+    """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
+    if not titan.CheckpointFormat(config).has_adapter:
+        name = titan.facts(config).model_name
+        raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
+    titan.check_tokenizer(config)
+
+
+def is_exportable(config: Any) -> bool:
+    """Return whether a run's model can be exported. If not, a new run that is to export it raises ConfigError."""
+    facts, run = titan.facts(config), Path(config.dump_folder)
+    if not (facts.checkpoints and titan.CheckpointFormat(config).has_adapter):
+        return False
+    if not facts.is_language_model:
+        return True
+    export = Export.of(titan.MetaModel(config).config, run, run, tokenizer=object(), record={})
+    if (obstacle := export.obstacle(saved=False)) and facts.exports and not saved_step(run):
+        option = facts.option_name("checkpoint.last_save_in_hf")
+        raise ConfigError(f"{option} must be false for this model, got true: {obstacle}. {INSTEAD}")
+    return not obstacle and try_describe(export.model) is not None
