@@ -89,9 +89,7 @@ class History:
             case events.Step():
                 if self.summary.replicas[event.replica].state is not State.HEALING:
                     self._loss[event.replica].add(event.step, event.loss)
-                if (point := self.summary.mean_loss) is not None and point != mean:
-                    self._run_loss.add(*point)
-                    self._throughput.add(point[0], self._tokens_per_second())
+                self._add_mean(mean)
             case events.Validation() if point := self.summary.mean_validation:
                 self._validation.add(*point)
             case events.Metrics():
@@ -101,6 +99,13 @@ class History:
                         self._custom[name].add(*point)
             case events.OuterStep():
                 self._bytes += event.bytes
+                if event.steps_cut:  # the mean no longer waits for the steps that it has skipped
+                    self._add_mean(mean)
+
+    def _add_mean(self, before: tuple[int, float] | None) -> None:
+        if (point := self.summary.mean_loss) is not None and point != before:
+            self._run_loss.add(*point)
+            self._throughput.add(point[0], self._tokens_per_second())
 
     def _tokens_per_second(self) -> float:
         return sum(replica.tokens_per_second or 0.0 for replica in self.summary.replicas.values())
@@ -296,6 +301,8 @@ class Timeline:
         match event:
             case events.OuterStep():
                 self.exchanges.append((event.time - event.seconds, event))
+            case events.SpareLeft():
+                self._note(f"spare {event.spare}", event.time, State.LEFT)
             case events.Quorum():
                 members = self.quorums.setdefault(event.quorum_id, QuorumMembers(event.time))
                 members.replicas.add(event.replica)

@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
-from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.history import History
 from tests.integration.harness import TrainingRun
 from tests.integration.network import SWITCH, network
 from tests.integration.openssh import over_ssh
@@ -44,10 +44,11 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     assert cut[0].training_seconds > 4 and all(step.steps_cut >= 8 for step in cut[1:]), "only the first has a grace"
     logged = [step for step in run.events(Step) if step.replica == 1 and step.time < cut[-1].time]
     assert sum(step.tokens for step in logged) == 32 * cut[-1].seen_batches[1]
-    summary = RunSummary()
-    for event in (event for event in run.events() if event.time <= cut[-1].time):
-        summary(event)
-    assert summary.mean_loss[0] >= cut[-2].step, "the run's loss does not wait for the steps that were skipped"
+    history = History()
+    for event in run.events():
+        history(event)
+    curve = dict(history.page(run.folder)["curves"]["run_loss"])
+    assert {step.step for step in cut[:-1]} <= curve.keys(), "the run's loss does not wait for the skipped steps"
     first, second = run.samples(1)
     committed = cut[-1].seen_batches[1]
     assert not set(first[:committed]) & set(second) and first[committed:] in ([], second[: len(first) - committed])

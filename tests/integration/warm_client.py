@@ -10,6 +10,6 @@ import sys
 from pathlib import Path
 
 if __name__ == "__main__":
-    client = runpy.run_path(str(Path(__file__).parents[2] / "monarch_titan" / "actors" / "forkserver_client.py"))
+    client = runpy.run_path(str(Path(__file__).parents[2] / "monarch_titan" / "host" / "forkserver_client.py"))
     os.environ["MONARCH_TITAN_WARM"] = json.dumps([os.getpid(), *sys.argv[1:]])
     client["exit_like_proc"](client["run_proc"](sys.argv[1]))

@@ -92,7 +92,8 @@ def gpu_kernels():
 def converted(*options, recipe="deepseek_v3_debug_float8"):
     """Return the configuration of a model that was converted as on an H100."""
     config = load(recipe, *options)
-    ours = importlib.import_module(f"monarch_titan.titan.{titan.version()}.quantization")
+    folder = {"v3": "v3", "v4": "v4.float8"}[titan.version()]
+    ours = importlib.import_module(f"monarch_titan.titan.{folder}.quantization")
     with mock.patch(CAPABILITY[titan.version()], return_value=True):
         ours.convert_model(config)
     return titan.facts(config).model
