@@ -1,7 +1,7 @@
 """The loss of DiLoCo after 100 outer steps, against averaging gradients in every step on the same tokens.
 
-A training takes 1.5 minutes on one core, or 8 with ``task=qwen3``. Finished trainings are kept in
-``outputs/bench/loss``, so the command continues after an interruption; remove the folder after changing the code.
+A training takes 1.5 minutes on one core, 8 with ``task=qwen3``, or 14 with Muon too. Finished trainings are kept
+in ``outputs/bench/loss``, so the command continues after an interruption; remove the folder after changing the code.
 An argument such as ``lr=1.0,momentum=0.5`` sets fields of ``Variant``.
 """
 
@@ -38,6 +38,13 @@ VARIANTS = (
     "kill_every=10",
     "float8=true,fragments=2,delay=2,kill_every=10",
     *("task=qwen3,replicas=1", "task=qwen3", "task=qwen3,ramp=false"),
+    # One replica at half speed: its windows are cut, or all wait and take about half the steps in the same time.
+    *("slow=0.45", "steps=1050"),
+    *(f"task=qwen3,replicas=1,inner_lr={rate}" for rate in (0.004, 0.016)),
+    *(f"task=qwen3,replicas=1,muon=true,muon_momentum=0.95,inner_lr={rate}" for rate in (0.004, 0.008, 0.016)),
+    "task=qwen3,muon=true,kill_every=10",
+    "replicas=1,muon=true,muon_momentum=0.95,inner_lr=0.008",
+    *(f"muon=true,inner_lr=0.008,kill_every=10,muon_momentum={momentum}" for momentum in (0.9, 0.95)),
 )
 
 

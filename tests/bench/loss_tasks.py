@@ -23,7 +23,7 @@ class Task:
     width: int
     layers: int
     inner_lr: float
-    """Tuned for averaging gradients in every step, which ends with a higher loss at half this rate."""
+    """Tuned for AdamW that averages gradients in every step."""
     packages: tuple[str, ...]
     files: str
     line: bytes

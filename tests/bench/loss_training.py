@@ -11,6 +11,7 @@ import dataclasses
 import torch
 
 from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOptimizer
+from monarch_titan.titan.muon import ARGUMENTS
 from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
 from tests.unit.test_diloco import Replica
@@ -43,7 +44,7 @@ class Variant:
     """Windows between two failures, each of which loses a replica's whole window and its tokens."""
 
     muon: bool = False
-    muon_momentum: float = 0.95
+    muon_momentum: float = ARGUMENTS["momentum"]
     slow: float = 1.0
     """Share of each window that the last replica trains before it is cut short. Its other batches are not needed."""
 

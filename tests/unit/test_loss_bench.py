@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.bench import loss, loss_tasks
-from tests.bench.loss_training import train
+from tests.bench.loss_training import loss_of, train
 
 
 @pytest.fixture(autouse=True)
@@ -22,6 +22,17 @@ def test_outer_steps_and_float8_shorten_the_time_on_the_link():
     every_step, diloco, float8 = (loss.link_seconds(variant, train(variant, 0)["payload"]) for variant in variants)
     assert every_step == pytest.approx(20 * 123_200 * 32 * 1.5 / 1e9)
     assert (every_step / diloco, diloco / float8) == pytest.approx((20, 4 * 128 / 132), rel=0.02)
+
+
+def test_slow_replica_trains_its_share_and_muon_changes_the_update():
+    def run(options):
+        batches = []
+        variant = loss.parse(f"steps=20,batch=4,sync_steps=10,{options}")
+        losses = train(variant, 0, lambda model, batch: batches.append(1) or loss_of(model, batch))["losses"]
+        return len(batches), losses[-1][1]
+
+    (every, adamw), (cut, _), (_, muon) = run("slow=1.0"), run("slow=0.3"), run("muon=true")
+    assert (every, cut) == (80, 66) and muon != adamw
 
 
 def test_curve_changes_at_the_first_kill_and_not_before():
