@@ -142,7 +142,7 @@ class MonarchCluster:
         hosts = cast("MeshAllocation", allocation)  # it came from allocate()
         setup = Setup(
             config=self._pickled,
-            lighthouse="" if self._hosted else _url(self._lighthouse_port),
+            lighthouse="" if self._hosted else _url(self._launcher.address, self._lighthouse_port),
             controller_timeout_seconds=self._config.monarch.controller_timeout_seconds,
             stall_timeout_seconds=self._config.monarch.recovery.stall_timeout_seconds,
             spare=spare,
@@ -177,14 +177,15 @@ class MonarchCluster:
         options = self._config.monarch.lighthouse
         options = dataclasses.replace(options, max_join_wait_ms=self._config.monarch.join_timeout_ms)
         lighthouse = LighthouseProcess(await self._starter.command(hosts), self._exits, hosts)
-        await lighthouse.start(self._lighthouse_port if hosts is None else 0, needed, options)
-        url = _url(lighthouse.port)
+        address, port = (self._launcher.address, self._lighthouse_port) if hosts is None else (upstream.LOOPBACK, 0)
+        await lighthouse.start(address, port, needed, options)
+        url = _url(address, lighthouse.port)
         self._log(LighthouseStarted(address=url, attempt=attempt, pid=lighthouse.pid, host=lighthouse.host))
         return lighthouse
 
 
-def _url(port: int) -> str:
-    return f"http://{upstream.LOOPBACK}:{port}"
+def _url(address: str, port: int) -> str:
+    return f"http://{address}:{port}"
 
 
 class ProcessStarter:

@@ -37,13 +37,13 @@ class LighthouseProcess:
         self._proc = host.spawn_procs(name="lighthouse", bootstrap_command=command)
         self._actor: Any = self._proc.spawn("lighthouse", LighthouseActor)
 
-    async def start(self, port: int, min_replicas: int, options: Lighthouse) -> None:
-        """Start the server on a port of loopback; 0 selects a free one. Stops the process if that fails."""
+    async def start(self, address: str, port: int, min_replicas: int, options: Lighthouse) -> None:
+        """Start the server at ``address:port``; port 0 selects a free one. Stops the process if that fails."""
         try:
             async with asyncio.timeout(START_SECONDS):  # until its id is known, nothing notices its death
                 self._namespace, self.pid = await self._actor.process.call_one()
             self.host = "" if self._hosts is None else self._namespace.partition(" ")[0]
-            start = functools.partial(self._actor.start.call_one, port, min_replicas, options)
+            start = functools.partial(self._actor.start.call_one, address, port, min_replicas, options)
             async with asyncio.timeout(IMPORT_SECONDS):
                 self.port = await self._exits.call(start, self._process, self._hosts)
         except BaseException:
@@ -81,8 +81,8 @@ class LighthouseActor(Actor):
     """Holds a ``LighthouseServer`` for as long as its process lives."""
 
     @concurrent_endpoint
-    async def start(self, port: int, min_replicas: int, options: Lighthouse) -> int:
-        """Listen on loopback, and return the port. Other hosts come through ``admit``."""
+    async def start(self, address: str, port: int, min_replicas: int, options: Lighthouse) -> int:
+        """Listen, and return the port. On a cluster the address is loopback, and other hosts come through ``admit``."""
         from torchft.coordination import LighthouseServer
 
         setproctitle("monarch-titan: lighthouse")
@@ -91,7 +91,7 @@ class LighthouseActor(Actor):
         self.port = port
         self.relays: dict[int, Relay] = {}
         self.server = LighthouseServer(
-            bind=f"{upstream.LOOPBACK}:{port}",
+            bind=f"{address}:{port}",
             min_replicas=min_replicas,
             join_timeout_ms=options.max_join_wait_ms,
             quorum_tick_ms=options.quorum_tick_ms,

@@ -100,10 +100,10 @@ class ReplicaActor(Actor):
         if not self.setup.lighthouse:
             port = await self.lighthouse.listen(upstream.LOOPBACK)
             self.setup = dataclasses.replace(self.setup, lighthouse=f"http://{upstream.LOOPBACK}:{port}")
-        if os.environ[ADDRESS] != upstream.LOOPBACK:
-            port, self.reserved = reserved_port()
-            self.manager, _ = await guard(port, at=port)
-            self.setup = dataclasses.replace(self.setup, manager_port=port)
+            if os.environ[ADDRESS] != upstream.LOOPBACK:
+                port, self.reserved = reserved_port()
+                self.manager, _ = await guard(port, at=port)
+                self.setup = dataclasses.replace(self.setup, manager_port=port)
         await set_up_rendezvous(self.mesh)
         ranks = self.mesh.flatten("gpus")
         self.trainers = ranks.spawn("trainer", TrainerActor, self.setup, self.launch, self.port)

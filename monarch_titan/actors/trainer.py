@@ -247,7 +247,7 @@ class TrainerActor(Actor):
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
             upstream.bind_to_loopback()
-        else:
+        elif self.setup.manager_port:
             upstream.hide_manager_server(self.setup.manager_port)
             upstream.reach_managers(through_guard)
         multiprocessing.set_forkserver_preload(["monarch_titan.host.dataloader_worker"])

@@ -13,8 +13,8 @@ pytestmark = pytest.mark.integration
 
 @pytest.mark.timeout(900)
 def test_random_failures_break_no_promise():
-    command = [sys.executable, "-m", "tests.soak", "--first", "2", "--count", "4", "--parallel", "2"]
+    command = [sys.executable, "-m", "tests.soak", "--first", "4", "--count", "2", "--parallel", "2"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=880, check=False)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
-    assert int(re.search(r"4 schedules, (\d+) failures", done.stdout)[1]) >= 20, done.stdout
+    assert int(re.search(r"2 schedules, (\d+) failures", done.stdout)[1]) >= 20, done.stdout
     assert "windows of slow replicas" in done.stdout

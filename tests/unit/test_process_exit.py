@@ -103,7 +103,7 @@ def test_lighthouse_that_dies_while_it_starts_is_noticed_at_once():
         hosts = Mock(start=None, lost=asyncio.Future, **{"hosts.extent.labels": []})
         hosts.hosts.slice().spawn_procs.return_value = Mock(spawn=lambda *_: actor, stop=AsyncMock())
         lighthouse = LighthouseProcess(None, ProcessExits(fork_server(-9)), hosts)
-        await asyncio.wait_for(lighthouse.start(0, 1, None), 20)
+        await asyncio.wait_for(lighthouse.start("", 0, 1, None), 20)
 
     with subprocess.Popen(["sleep", "60"]) as child, pytest.raises(process_exit.ActorDied, match="SIGKILL"):
         asyncio.run(start(child))
