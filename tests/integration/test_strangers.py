@@ -30,6 +30,7 @@ OPTIONS = (
     "monarch.hosts_per_replica=2",
     "monarch.host_check=none",
     "monarch.recovery.copies=0",
+    "monarch.recovery.copy_interval=0",  # with a copy, a replica may be back before it needs a peer
     "monarch.recovery.heal_within_window=false",
     "training.steps=100000",
     "dataloader.batch_seconds=0.2",
