@@ -82,6 +82,8 @@ def test_filters_select_the_layers_of_0_3(on_0_3, names):
 @pytest.mark.parametrize("recipe", numbers.LAYOUTS)
 def test_estimates_equal_those_of_0_3(on_0_3, recipe):
     (exact, activations), (old_exact, old_activations) = numbers.estimate(recipe), on_0_3[recipe]
+    if recipe == "gpt_oss_debug":  # an expert's gate and up projections are one matrix for Muon on 0.3, and two on 0.4
+        assert exact[3].pop("muon") == pytest.approx(old_exact[3].pop("muon"), rel=0.02)
     assert exact == old_exact
     assert activations == pytest.approx(old_activations, rel=0.12)  # 0.4's count includes gathered inputs
 
