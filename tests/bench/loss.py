@@ -43,7 +43,7 @@ VARIANTS = (
     *(f"task=qwen3,replicas=1,inner_lr={rate}" for rate in (0.004, 0.016)),
     *(f"task=qwen3,replicas=1,muon=true,muon_momentum=0.95,inner_lr={rate}" for rate in (0.004, 0.008, 0.016)),
     "task=qwen3,muon=true,kill_every=10",
-    "replicas=1,muon=true,muon_momentum=0.95,inner_lr=0.008",
+    *(f"replicas=1,muon=true,muon_momentum=0.95,inner_lr={rate}" for rate in (0.004, 0.008, 0.016, 0.032)),
     *(f"muon=true,inner_lr=0.008,kill_every=10,muon_momentum={momentum}" for momentum in (0.9, 0.95)),
 )
 
