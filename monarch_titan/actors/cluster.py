@@ -29,6 +29,7 @@ from monarch_titan.host.forkserver_early import take_server
 from monarch_titan.host.watchdog import Watchdog
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 from monarch_titan.runtime import sigterm
+from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.training.state.store import Store
 
@@ -185,7 +186,7 @@ class MonarchCluster:
 
 
 def _url(address: str, port: int) -> str:
-    return f"http://{address}:{port}"
+    return f"http://{host_port(address, port)}"
 
 
 class ProcessStarter:

@@ -31,7 +31,7 @@ from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import Event, QuorumFormed, QuorumRequested, Report, TrainerFinished
 from monarch_titan.control.folder.event_backlog import EventBacklog
 from monarch_titan.errors import one_line
-from monarch_titan.host.orphans import AGENT_SOCKET, answers, follow_agent
+from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent, lighthouse_answers
 from monarch_titan.host.processes import pid_namespace
 from monarch_titan.host.stacks import enable_dumps
 from monarch_titan.launch.contracts import ADDRESS
@@ -140,7 +140,8 @@ class TrainerActor(Actor):
 
     async def _quorum_is_hopeless(self) -> bool:
         """Return whether this rank waits for a lighthouse that is gone. Only a controller could start another."""
-        return self.awaits_quorum and not await answers(self.setup.lighthouse) and self.awaits_quorum
+        gone = self.awaits_quorum and not await lighthouse_answers(self.setup.lighthouse)
+        return gone and self.awaits_quorum  # the quorum may have formed meanwhile
 
     def _report(self, message: Event | Report) -> None:
         """Send a message to the controller. Never blocks: Monarch queues it while the controller is away."""

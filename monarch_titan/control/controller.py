@@ -166,7 +166,7 @@ class Controller:
                 self._absent_shards.keep(),
                 self._barrier.announce_early_end(),
                 self._scaling.dismiss(),
-                self._replacement.keep(),
+                self._replacement.replace_slow_replicas(),
                 *map(self._barrier.help_peers, self._records),
                 *map(self._keep_spare, range(self._num_spares)),
             )

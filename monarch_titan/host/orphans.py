@@ -74,7 +74,7 @@ class LocalRanks:
         await wait_until_over(await run_in_thread(functools.partial(Lease.all, self._folder)), or_idle=True)
 
 
-async def answers(lighthouse: str) -> bool:
+async def lighthouse_answers(lighthouse: str) -> bool:
     """Return whether the lighthouse at this URL answers within REJOIN_SECONDS."""
     url = urlsplit(lighthouse)
     with contextlib.suppress(TimeoutError):

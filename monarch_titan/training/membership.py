@@ -99,7 +99,7 @@ class Membership:
             self.sync.make_room, manager.server.stand_ins = self._free_gradients, self.sync.parameters_to_discard
             if config.monarch.recovery.window_factor and config.monarch.global_batch != "fixed":
                 self._pace = Pace(manager, self.sync, self.rejoin)
-                manager.end_window = self._pace.end_window
+                manager.measure_window = self._pace.measure_window
                 _log_while_slow(trainer.metrics_processor, self._pace)
 
     def _keep_up(self) -> None:

@@ -11,7 +11,7 @@ import pytest
 from monarch_titan import versions
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed, Step
 from tests.integration.harness import TrainingRun, load_checkpoint
-from tests.integration.test_single_rank import ranks, train  # noqa: F401
+from tests.integration.published_ranks import ranks, train  # noqa: F401
 
 pytestmark = pytest.mark.integration
 

@@ -11,36 +11,12 @@ import torch
 from safetensors.torch import load_file
 
 from monarch_titan import MonarchTrainer, titan
-from tests.integration.ranks import Ranks
-from tests.published import save_model
+from tests.integration.published_ranks import ranks, train  # noqa: F401
 
 pytestmark = pytest.mark.integration
 
 FSDP = "monarch.callbacks=[monarch_titan.Callback]"
 """This callback does nothing, but a user's may expect DTensors."""
-
-
-@pytest.fixture(scope="module")
-def ranks(warm_process):
-    ranks = Ranks(module="")
-    yield ranks
-    ranks.close()
-
-
-@pytest.fixture
-def train(ranks, tmp_path):
-    """Return a function that trains one of the published models, and returns its steps and whether it had no FSDP."""
-    (tmp_path / "text.txt").write_text(" ".join(str(number**3) for number in range(2000)))
-
-    def train(folder, model, *options, size=1):
-        if not (source := tmp_path / model).exists():
-            save_model(source, model)
-        job = (f"torchtitan.model={source}", f"dataloader.dataset_path={tmp_path}/text.txt", "debug.seed=0")
-        sizes = ("training.steps=4", "training.seq_len=64", "training.local_batch_size=2", "checkpoint.interval=2")
-        steps = ranks.train(tmp_path / folder, "", size, *job, *sizes, *options)
-        return steps, "trains without FSDP" in (tmp_path / folder / "rank_0.log").read_text()
-
-    return train
 
 
 @pytest.mark.parametrize(
@@ -55,7 +31,7 @@ def train(ranks, tmp_path):
         ("gpt_oss", "torchtitan.train_from_scratch=false"),
     ],
 )
-def test_losses_and_exported_weights_are_those_with_fsdp(train, tmp_path, model, option):
+def test_losses_and_exported_weights_are_those_with_fsdp(train, tmp_path, model, option):  # noqa: F811
     steps, plain = train("plain", model, option)
     assert plain and len(steps) == 4
     assert train("fsdp", model, option, FSDP) == (steps, False)
@@ -64,7 +40,7 @@ def test_losses_and_exported_weights_are_those_with_fsdp(train, tmp_path, model,
 
 
 @pytest.mark.parametrize(("model", "kinds"), [("llama_tied", "tensor"), ("qwen3_moe", "tensor expert")])
-def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model, kinds):
+def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model, kinds):  # noqa: F811
     def continued(folder, source, *options, size=1):
         shutil.copytree(tmp_path / source / "checkpoint/step-2", tmp_path / folder / "checkpoint/step-2")
         return train(folder, model, *options, size=size)[0]
@@ -78,7 +54,7 @@ def test_checkpoints_load_with_and_without_fsdp(train, tmp_path, model, kinds):
 
 
 @pytest.mark.parametrize("option", ["training.dtype=bfloat16", "training.global_batch_size=6"])
-def test_fsdp_stays_where_it_has_an_effect(train, option):
+def test_fsdp_stays_where_it_has_an_effect(train, option):  # noqa: F811
     assert not train("run", "llama_tied", option)[1]
 
 
@@ -92,7 +68,7 @@ def own_trainer():
     return OwnTrainer.Config.based_on(titan.debug_config("llama3"))
 
 
-def test_fsdp_stays_for_a_users_trainer(ranks, tmp_path):
+def test_fsdp_stays_for_a_users_trainer(ranks, tmp_path):  # noqa: F811
     module = OwnTrainer.__module__
     ranks.train(tmp_path, "own_trainer", 1, f"torchtitan.module={module}", "training.steps=1")
     assert f"because of code from {module}" in (tmp_path / "rank_0.log").read_text()

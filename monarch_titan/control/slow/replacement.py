@@ -48,8 +48,8 @@ class Replacement:
         slow = record.attempt.slow_windows >= SLOW_WINDOWS and not (record.probation or record.attempt.moves)
         return slow and record.wanted and not record.attempt.finished and not self._ending()
 
-    async def keep(self) -> None:
-        """Never returns."""
+    async def replace_slow_replicas(self) -> None:
+        """Replace the slowest of those that stay slow, again and again. Never returns."""
         while True:
             await self._changes.until(lambda: any(map(self._stays_slow, self._records)))
             record = min(filter(self._stays_slow, self._records), key=lambda each: each.attempt.speed)

@@ -51,7 +51,7 @@ class Pace:
             self.steps_cut += self._cut
             gc.collect(1)  # TorchTitan collects only at certain steps, which may be among those skipped
 
-    def end_window(self) -> dict[str, Any]:
+    def measure_window(self) -> dict[str, Any]:
         """Return the fields of QuorumRequested, and begin to measure the next window."""
         fields: dict[str, Any] = {}
         if self._warm and self._trained and self._trained + self._cut == self._sync.interval:

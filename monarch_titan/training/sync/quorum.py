@@ -99,7 +99,7 @@ class ReplicaManager(torchft.Manager):
         """Whether the last quorum replaced our state by a peer's."""
         self.on_first_state: Callable[[], None] = lambda: None
         """Called when a replica that must heal has done so in a quorum."""
-        self.end_window: Callable[[], dict[str, Any]] = dict
+        self.measure_window: Callable[[], dict[str, Any]] = dict
         """Called before each request for a quorum. Returns further fields of its report."""
         self.rank_and_size = (context.replica, monarch.num_replicas)
         """Our rank in the last quorum and its size. Before the first quorum, the configured values."""
@@ -204,7 +204,7 @@ class ReplicaManager(torchft.Manager):
         self.healed = False
         self.server.board.end_window()
         if not self.held:
-            fields: dict[str, Any] = {**ids, **self.end_window()}
+            fields: dict[str, Any] = {**ids, **self.measure_window()}
             self.context.report(QuorumRequested(**fields))
         with self.server.receiving():
             super().start_quorum(allow_heal, shrink_only, timeout)
