@@ -58,16 +58,22 @@ test-unit: $(READY)
 test-installed: $(if $(SOURCE),$(READY),wheel)
 	MONARCH_TITAN_SOURCE="$(or $(SOURCE),$$(ls -t $(CURDIR)/dist/*.whl | head -n 1))" $(PYTEST) tests/installed
 
+# The tests of `make test` that also run on TorchTitan 0.4.
+BOTH_VERSIONS := $(addprefix tests/integration/test_,muon.py published_run.py single_rank.py) \
+	$(addprefix tests/unit/titan/test_,muon.py published_models.py titan.py tokenizer.py weight_checks.py) \
+	tests/unit/config/test_published_settings.py
+
 # Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.
 test-titan4: $(READY) $(VENV4)/.ready
-	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest --numprocesses 2 $(FILES) tests/titan4
+	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest --numprocesses 2 $(FILES) \
+		tests/titan4 $(BOTH_VERSIONS)
 
 # A real cluster in namespaces. It needs root, cgroup v1, micromamba and apt-get, and says so where it lacks them.
 test-kubernetes: kubernetes-programs
 	$(PYTEST) -rs tests/integration/test_kubernetes.py
 
 kubernetes-programs: $(READY)
-	$(BIN)/python -m tests.integration.kubernetes
+	$(BIN)/python -m tests.support.clusters.kubernetes
 
 test-parallelism: $(READY)
 	MONARCH_TITAN_ALL_PARALLELISM=1 $(PYTEST) tests/integration/test_parallelism.py

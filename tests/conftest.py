@@ -29,6 +29,16 @@ def pytest_sessionfinish():
     gc.unfreeze()  # or Triton reports its objects as leaked at exit
 
 
+@pytest.fixture(scope="session")
+def warm_process():
+    """Start commands as forks of a process that has imported TorchTitan."""
+    from tests.support.runs import warm
+
+    warm.start()
+    yield
+    warm.stop()
+
+
 @pytest.fixture
 def browser():
     """Chromium, as users' machines have it."""
@@ -55,7 +65,7 @@ def page(browser):
 
 @pytest.fixture
 def serve():
-    """Has the page of a folder served; gives its address."""
+    """Return a function that serves the dashboard of a folder and returns its address."""
     processes = []
 
     def serve(folder):
@@ -71,7 +81,7 @@ def serve():
 
 @pytest.fixture
 def violations():
-    """Whom a page shuts out, by the rules of WCAG 2.1 that a program can check."""
+    """Return a function that lists a page's WCAG 2.1 violations."""
     from axe_playwright_python.sync_playwright import Axe
 
     def violations(page):

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from monarch_titan import versions
 from monarch_titan.versions import Package
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[1]
 PIP = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check")
 QUICK = (
     ("-m", "not slow", "--numprocesses", "logical", "--dist", "loadfile", "tests/unit"),
@@ -67,7 +67,7 @@ def broken(folder: Path) -> list[str]:
 
 
 def describe(failures: list[str]) -> str:
-    """``3 tests in tests/unit/test_cli.py (2), tests/unit/test_checks.py; first: TypeError: ...``."""
+    """``3 tests in tests/unit/test_cli.py (2), tests/unit/config/test_checks.py; first: TypeError: ...``."""
     files = Counter(re.split(r"::| - ", failure)[0] for failure in failures)
     where = ", ".join(name if count == 1 else f"{name} ({count})" for name, count in files.most_common(5))
     more = " or more" if len(failures) >= MOST_FAILURES else ""

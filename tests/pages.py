@@ -12,16 +12,14 @@ import json
 import re
 import textwrap
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.runtime import timeouts
-from tests import messages
-from tests.unit.test_imports import LAYERS
+from tests.support import ROOT, messages
+from tests.support.layers import LAYERS
 
-ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "monarch_titan"
 SECTIONS = {
     "monarch": Monarch,

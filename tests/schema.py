@@ -1,6 +1,6 @@
 """``python -m tests.schema`` generates ``titan/v3/schema.py``, which lists TorchTitan's options without importing it.
 
-``tests/unit/test_schema.py`` compares the file with the TorchTitan that is installed.
+``tests/unit/config/test_schema.py`` compares the file with the TorchTitan that is installed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A table of GPUs, and a model of the time of a training step on them.
 
 Each part of a step takes its FLOPs or bytes divided by a published rate from ``GPUS``. ``MATMUL_EFFICIENCY``,
-``ATTENTION_EFFICIENCY`` and ``OVERLAP_SLOWDOWN`` were tuned to the published runs in ``tests/unit/test_throughput.py``.
+``ATTENTION_EFFICIENCY`` and ``OVERLAP_SLOWDOWN`` were tuned to the published runs in
+``tests/unit/estimate/test_throughput.py``.
 
 Not modelled: the communication of context parallelism, kernel launches, load imbalance among experts and data loading.
 """

@@ -17,8 +17,9 @@ import psutil
 from monarch_titan import load, train
 from monarch_titan.control.events import OuterStep, ReplicaStarted, Step
 from tests.bench.common import Tables, events, spread
+from tests.support import ROOT
 
-CONFIG = Path(__file__).parents[2] / "configs" / "local.toml"
+CONFIG = ROOT / "configs" / "local.toml"
 FAULT = "SIGKILL replica 2 rank 5 at step 30"
 NEEDED_GIB = 14
 OVERRIDES = [

@@ -38,8 +38,9 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from monarch_titan.control.events import FaultInjected, OuterStep, Step
 from tests.bench.common import ENVIRONMENT, HEAL_AT_OUTER_STEPS, Tables, events, monarch, run, spread
+from tests.support import ROOT
 
-LOCAL = Path(__file__).parents[2] / "configs" / "local.toml"
+LOCAL = ROOT / "configs" / "local.toml"
 ROUNDS = 3
 STEPS, SKIPPED = 80, 20
 KILL_STEP, RECOVERY_STEPS = 30, 60

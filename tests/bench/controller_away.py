@@ -11,9 +11,9 @@ from pathlib import Path
 
 from monarch_titan.control.events import ControllerReconnected, OuterStep, ReplicaFailed, Step
 from tests.bench.common import Tables
-from tests.integration import warm
-from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
-from tests.integration.harness import TrainingRun
+from tests.support.runs import warm
+from tests.support.runs.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
+from tests.support.runs.harness import TrainingRun
 
 
 def cut(run: TrainingRun, seconds: float, tables: Tables) -> None:

@@ -16,8 +16,8 @@ from pathlib import Path
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Step
 from tests.bench.common import DEBUG, Tables, spread
-from tests.integration import warm
-from tests.integration.harness import TrainingRun, kill
+from tests.support.runs import warm
+from tests.support.runs.harness import TrainingRun, kill
 
 MOMENTS = (0.1, 0.5, 0.9)
 AUTOMATIC, OFF = "monarch.recovery.copy_interval=null", "monarch.recovery.copy_interval=0"

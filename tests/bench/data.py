@@ -25,7 +25,7 @@ from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from tests.bench.common import Tables
-from tests.unit.data_files import check_files
+from tests.support.data_files import check_files
 
 SAMPLES, SEQ_LEN = 5000, 2048
 

@@ -33,7 +33,7 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.monitor.chaos_verdict import Soak
 from tests.bench.common import DEBUG, HEAL_AT_OUTER_STEPS, Tables, spread
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 VICTIM, SURVIVORS = 1, (0, 2)
 SYNC_STEPS = 5

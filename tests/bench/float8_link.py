@@ -24,7 +24,7 @@ from monarch_titan.float8 import collectives
 from monarch_titan.float8.collectives import PairWire
 from monarch_titan.float8.format import Format
 from tests.bench.common import Tables, spread
-from tests.integration.network import INTERFACE, address, network, transmitted
+from tests.support.clusters.network import INTERFACE, address, network, transmitted
 
 RANKS = 4
 RATE = "1gbit"

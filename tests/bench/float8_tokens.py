@@ -24,13 +24,13 @@ from torchtitan.distributed import ParallelDims
 from monarch_titan.config_registry import llama3_debug_diloco
 from monarch_titan.control.events import OuterStep, Step
 from monarch_titan.training.sync import gradients
-from monarch_titan.training.sync.exchange import Attempt, Exchange
+from monarch_titan.training.sync.exchange import Exchange, PendingSum
 from tests.bench.common import Tables, events, short_run, spread
 from tests.bench.float8_link import RANKS, RATE
-from tests.integration import warm
-from tests.integration.harness import TrainingRun
-from tests.integration.network import PREFIX, SWITCH, network, transmitted
-from tests.integration.networked import NetworkedTrainer, trained_by
+from tests.support.clusters.network import PREFIX, SWITCH, network, transmitted
+from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
+from tests.support.runs import warm
+from tests.support.runs.harness import TrainingRun
 
 BITS_A_SECOND = 1e9
 FIRST, LAST = 20, 60
@@ -82,13 +82,13 @@ SENT = "sent after step"
 class Bfloat16(Exchange):
     """Half the bytes of float32, added by gloo: what compressed data parallelism does elsewhere."""
 
-    def sum(self, buffer: torch.Tensor, numel: int, residual: torch.Tensor | None = None) -> Attempt:
+    def sum(self, buffer: torch.Tensor, numel: int, residual: torch.Tensor | None = None) -> PendingSum:
         halves, exact = buffer[:numel].bfloat16(), buffer[numel:]
         works = [self._manager.allreduce(part, reduce_op=ReduceOp.SUM) for part in (halves, exact)]
         for work in works:
             work.wait()
         buffer[:numel] = halves
-        return Attempt(buffer=buffer, bytes=halves.nbytes + exact.nbytes)
+        return PendingSum(buffer=buffer, bytes=halves.nbytes + exact.nbytes)
 
 
 def shaped() -> ShapedTrainer.Config:

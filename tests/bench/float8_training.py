@@ -17,8 +17,9 @@ from pathlib import Path
 from monarch_titan.control.events import OuterStep, RunFinished, Step
 from tests.bench.common import Tables, events, monarch
 from tests.bench.curves import draw, smoothed
+from tests.support import ROOT
 
-PICTURES = Path(__file__).parents[2] / ".assets"
+PICTURES = ROOT / ".assets"
 SHARED = [
     "monarch.num_replicas=2",
     "monarch.procs_per_host=2",

@@ -18,8 +18,8 @@ from monarch_titan.config_registry import deepseek_v3_debug_diloco, llama3_debug
 from monarch_titan.control.events import Step
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.bench.common import ENVIRONMENT, Tables, events, short_run
-from tests.integration.network import SWITCH, network, transmitted
-from tests.integration.networked import trained_by
+from tests.support.clusters.network import SWITCH, network, transmitted
+from tests.support.in_trainers.networked import trained_by
 
 FIRST, LAST = 4, 12
 """Steps between which is counted."""

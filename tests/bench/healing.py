@@ -31,7 +31,7 @@ from monarch_titan.training.state.server import StateServer
 from monarch_titan.training.state.store import Store
 from monarch_titan.training.state.writer import SnapshotWriter
 from tests.bench.common import Tables, spread
-from tests.integration.network import INTERFACE, address, far_apart, network
+from tests.support.clusters.network import INTERFACE, address, far_apart, network
 
 LINES = {
     "1 Gbit/s": (lambda: network(2, "1gbit"), 1),

@@ -12,7 +12,7 @@ import sys
 
 from tests.bench.common import Tables
 from tests.bench.float8_tokens import EVERY_STEP, FLOAT8, OVERLAPPED, train
-from tests.integration import warm
+from tests.support.runs import warm
 
 RATES = {"100 Mbit/s": "100mbit", "1 Gbit/s": "1gbit", "no limit": None}
 SHORT = "training.seq_len=64"

@@ -13,7 +13,6 @@ import json
 import multiprocessing
 import os
 from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
 
 import torch
 
@@ -21,8 +20,9 @@ from monarch_titan.runtime.files import write_atomically
 from tests.bench.common import FIGURES, Tables, spread
 from tests.bench.loss_tasks import TASKS
 from tests.bench.loss_training import Variant, loss_of, train
+from tests.support import ROOT
 
-PICTURE = Path(__file__).parents[2] / ".assets" / "loss.svg"
+PICTURE = ROOT / ".assets" / "loss.svg"
 BYTES_PER_SECOND = 1e9 / 8
 DRAWN = ("sync_steps=5", "sync_steps=20", "sync_steps=100")
 VARIANTS = (

@@ -14,8 +14,8 @@ from monarch_titan.options.sections import FaultTolerance, Float8Comm, OuterOpti
 from monarch_titan.titan.muon import ARGUMENTS
 from tests.bench.loss_muon import Muon, matrices
 from tests.bench.loss_tasks import SEQUENCE, TASKS
-from tests.unit.test_diloco import Replica
-from tests.unit.test_exchange import Peers
+from tests.support.float8_exchange import Peers
+from tests.support.outer_steps import Replica
 
 DEFAULT = FaultTolerance()
 POINTS = 10

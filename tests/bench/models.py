@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from monarch_titan.config_registry import deepseek_v3_debug_diloco, llama3_debug_diloco
 from monarch_titan.training.trainer import MonarchTrainer
-from tests.integration.faulty import FaultyDataLoader
+from tests.support.in_trainers.faulty import FaultyDataLoader
 
 
 def llama3() -> MonarchTrainer.Config:

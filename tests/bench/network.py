@@ -16,10 +16,9 @@ from monarch_titan.gpu_check.cluster import link_findings
 from monarch_titan.launch.network.data_network import DataNetwork
 from monarch_titan.launch.network.links import LinkTest
 from tests.bench.common import Tables
-from tests.integration import warm
-from tests.integration.harness import TrainingRun, kill
-from tests.integration.network import INTERFACE, SWITCH, ip, network, shape
-from tests.integration.probe_hosts import (
+from tests.support.clusters.network import INTERFACE, SWITCH, ip, network, shape
+from tests.support.clusters.openssh import on_hosts
+from tests.support.clusters.probe_hosts import (
     FAST,
     add_fast_network,
     as_controller,
@@ -28,7 +27,8 @@ from tests.integration.probe_hosts import (
     probe_hosts,
     sent_bytes,
 )
-from tests.integration.test_data_network import on_hosts
+from tests.support.runs import warm
+from tests.support.runs.harness import TrainingRun, kill
 
 HOSTS = 32
 

@@ -23,8 +23,9 @@ from pathlib import Path
 import monarch_titan as mt
 from monarch_titan.control.events import Step
 from tests.bench.common import ENVIRONMENT, Tables, events, spread
+from tests.support import ROOT
 
-CONFIG = Path(__file__).parents[2] / "configs" / "local.toml"
+CONFIG = ROOT / "configs" / "local.toml"
 ROUNDS, STEPS, SKIPPED = 3, 200, 40
 SHORT = ("training.seq_len=64", "training.local_batch_size=1")
 """Short steps, which are told of more often than those of a real model."""

@@ -20,11 +20,11 @@ from monarch_titan.control.events import FaultInjected, OuterStep, Quorum, Repli
 from monarch_titan.estimate.plan import DAY, Assumptions, plan
 from tests.bench.common import Tables, events, short_run
 from tests.bench.models import llama3
-from tests.integration import warm
-from tests.integration.harness import TrainingRun
-from tests.integration.network import PREFIX, SWITCH, network
-from tests.integration.networked import NetworkedTrainer, trained_by
 from tests.integration.tiny import shrink
+from tests.support.clusters.network import PREFIX, SWITCH, network
+from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
+from tests.support.runs import warm
+from tests.support.runs.harness import TrainingRun
 
 STEP_SECONDS = 0.5
 SKIPPED = 2

@@ -27,7 +27,7 @@ import transformers
 from monarch_titan import titan
 from monarch_titan.control.events import ReplicaFailed
 from tests.bench.common import Tables, events
-from tests.published import reference_logits, titan_logits, titan_model
+from tests.support.published import reference_logits, titan_logits, titan_model
 
 SEQ_LEN, HELD_OUT_BATCHES = 64, 48
 

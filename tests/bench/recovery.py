@@ -18,7 +18,7 @@ from pathlib import Path
 from monarch_titan.control.events import OuterStep, Step
 from tests.bench.common import DEBUG, Tables, spread
 from tests.bench.faults import SURVIVORS, VICTIM, Fault, Measured, Row
-from tests.integration.harness import TrainingRun, kill
+from tests.support.runs.harness import TrainingRun, kill
 
 ROUNDS = 3
 SYNC_STEPS = 5

@@ -16,8 +16,8 @@ from pathlib import Path
 from monarch_titan.control.events import OuterStep
 from tests.bench.common import Tables, events, spread
 from tests.bench.planning import Setting, train_in
-from tests.integration import warm
-from tests.integration.network import SWITCH, divide, network
+from tests.support.clusters.network import SWITCH, divide, network
+from tests.support.runs import warm
 
 NEAR = 3
 RATE = "10mbit"

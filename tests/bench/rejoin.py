@@ -14,8 +14,9 @@ from pathlib import Path
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaRejoined, Step, Validation
 from tests.bench.common import DEBUG, Tables, spread
-from tests.integration.harness import TrainingRun, kill
-from tests.integration.warm import ROOT, another
+from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun, kill
+from tests.support.runs.warm import another
 
 ROUNDS = 5
 REPLICAS, WINDOW, WINDOWS = 3, 40, 6

@@ -12,8 +12,8 @@ from pathlib import Path
 from monarch_titan.control.events import Event, OuterStep, Step
 from monarch_titan.monitor.chaos_verdict import Soak
 from tests.bench.common import Tables, events, monarch
+from tests.support.runs.harness import SMALL
 
-SMALL = Path(__file__).parents[1] / "integration" / "small.toml"
 REPLICAS, WINDOW, STEP_SECONDS, WINDOWS = 4, 20, 0.4, 12
 SETTLED = 3
 """Windows before the measurement: one to start, one in which the replica turns slow, one with a grace."""

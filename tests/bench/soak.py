@@ -19,7 +19,7 @@ import psutil
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaFailed, ReplicaRejoined, ReplicaStarted, Step
 from monarch_titan.monitor.chaos_verdict import Soak, Verdict
 from tests.bench.common import Tables
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 REPLICAS = 4
 OVERRIDES = (

@@ -17,8 +17,9 @@ import time
 from pathlib import Path
 
 from tests.bench.common import ENVIRONMENT, Tables
+from tests.support import ROOT
 
-HERE = Path(__file__).parents[2]
+HERE = ROOT
 JOB = '[torchtitan]\nmodule = "state_model"\nconfig = "llama3"\n'
 KILL = "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"
 OFF, ONCE = "monarch.recovery.copy_interval=0", "monarch.save_inner_optimizer=once"

@@ -17,10 +17,10 @@ from pathlib import Path
 from monarch_titan.control.events import OuterStep, ReplicaStarted, Resumed, RunEnding, RunFinished, Step
 from monarch_titan.control.folder import requests
 from tests.bench.common import Tables, spread
-from tests.integration import warm
-from tests.integration.harness import SMALL, TrainingRun
-from tests.integration.network import SWITCH
-from tests.integration.slurm import Cluster, slurm
+from tests.support.clusters.network import SWITCH
+from tests.support.clusters.slurm import Cluster, slurm
+from tests.support.runs import warm
+from tests.support.runs.harness import SMALL, TrainingRun
 
 OPTIONS = ("training.steps=100000", "fault_tolerance.sync_steps=600", "dataloader.batch_seconds=1")
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator
 
 import pytest
 
-from tests.integration import warm
+from tests.accelerator.__main__ import environment
+from tests.support.runs import warm
 
 
 @pytest.fixture(scope="session", autouse=True)
-def warm_process() -> Iterator[None]:
-    """Takes 10 s, once."""
-    warm.start()
-    yield
-    warm.stop()
+def _warm(warm_process) -> None:
+    """Start the warm process, which takes 10 s, once."""
+
+
+@pytest.fixture(scope="module")
+def device() -> Generator[dict[str, str]]:
+    """The environment variables with which torch finds the simulated accelerator."""
+    found = environment(6)
+    with warm.another(found):
+        yield found

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -21,13 +20,12 @@ from monarch_titan.control.events import (
     Step,
     Validation,
 )
-from tests.accelerator.__main__ import environment
-from tests.integration import as_on_gpus, warm
-from tests.integration.harness import PEER_WAITS, TrainingRun
-from tests.integration.network import SWITCH, network
-from tests.integration.openssh import over_ssh
-from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
-from tests.integration.test_rejoin import rejoin_and_stop
+from tests.support.clusters.network import SWITCH, network
+from tests.support.clusters.openssh import over_ssh
+from tests.support.runs import as_on_gpus, warm
+from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.runs.rejoins import rejoin_and_stop
+from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
 
 pytestmark = pytest.mark.integration
 
@@ -69,7 +67,7 @@ from monarch_titan.training.state import memory
 from monarch_titan.training.state.snapshot import Snapshot
 from monarch_titan.training.state.store import Label, Store
 from monarch_titan.training.state.writer import SnapshotWriter
-from tests.unit.stores import context_of
+from tests.support.stores import context_of
 
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     store, writer = Store(os.environ["XDG_RUNTIME_DIR"], shared=False), SnapshotWriter(context_of(), Monarch())
@@ -102,14 +100,6 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     gc.collect()
     assert torch.sim.pinned == {}
 """
-
-
-@pytest.fixture(scope="module")
-def device() -> Generator[dict[str, str]]:
-    """What has torch find it, in the environment of a process."""
-    found = environment(6)
-    with warm.another(found):
-        yield found
 
 
 def test_the_device_refuses_what_a_gpu_does(device: dict[str, str]) -> None:

@@ -10,8 +10,8 @@ import torch
 from monarch_titan.control.events import CheckpointSaved, ReplicaFailed, Resumed, Step
 from monarch_titan.control.folder.checkpoint_files import manifest_path
 from monarch_titan.control.folder.checkpoints import newest
-from tests.integration.harness import PEER_WAITS, TrainingRun, load_checkpoint
-from tests.integration.mishaps import SAVE_STAGES, mishap
+from tests.support.in_trainers.mishaps import SAVE_STAGES, mishap
+from tests.support.runs.harness import PEER_WAITS, TrainingRun, load_checkpoint
 
 SAVES = "checkpoint.enable=true", "checkpoint.interval=5", "fault_tolerance.sync_steps=5"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import Metrics, ReplicaFailed, ReplicaState
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -17,7 +17,7 @@ PLAN = {"slower": 2, "saves": 5, "ends": 12}
 
 def test_decisions_are_taken_together_and_state_is_healed(tmp_path: Path) -> None:
     options = (
-        "monarch.callbacks=['tests.integration.own_callback.Plan']",
+        "monarch.callbacks=['tests.support.in_trainers.own_callback.Plan']",
         *(f"monarch.callback_options.Plan.{what}={when}" for what, when in PLAN.items()),
         "dataloader.batch_seconds=0.1",  # replica 1 is back before the end
         "training.steps=100000",

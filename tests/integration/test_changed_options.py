@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import Metrics, ReplicaState, Resumed
-from tests.integration.cues import cues
-from tests.integration.harness import TrainingRun
+from tests.support.in_trainers.cues import cues
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -20,7 +20,7 @@ ARGUMENTS = "optimizer.param_groups.0.optimizer_kwargs"
 
 
 def test_new_options_of_the_optimizer_are_applied(tmp_path: Path) -> None:
-    logged = "monarch.callbacks=['tests.integration.own_callback.FirstStep']"
+    logged = "monarch.callbacks=['tests.support.in_trainers.own_callback.FirstStep']"
     with TrainingRun(tmp_path, *SHORT, *CONSTANT, logged) as run:
         assert run.finish() == 0, run.terminal()
     new = {"lr": 0.001, "weight_decay": 0.3, "beta": 0.8, "eps": 1e-5}
@@ -50,7 +50,7 @@ def test_factor_of_the_learning_rate_stays_without_the_callback_that_set_it(tmp_
     plan = (
         f"monarch.callback_options.Plan.{name}={when}" for name, when in {"slower": 1, "saves": 9, "ends": 9}.items()
     )
-    callback = "monarch.callbacks=['tests.integration.own_callback.Plan']"
+    callback = "monarch.callbacks=['tests.support.in_trainers.own_callback.Plan']"
     for steps, options in ((10, (callback, *plan)), (15, ()), (20, ())):
         with TrainingRun(tmp_path, *SHORT, *CONSTANT, *options, f"training.steps={steps}") as run:
             assert run.finish() == 0, run.terminal()
@@ -111,7 +111,7 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_outer_momentum_follows_the_schedule_across_starts(tmp_path: Path) -> None:
-    logged = "monarch.callbacks=['tests.integration.own_callback.OuterMomentum']"
+    logged = "monarch.callbacks=['tests.support.in_trainers.own_callback.OuterMomentum']"
     for steps in (10, 20):
         with TrainingRun(tmp_path, *SHORT, logged, "lr_scheduler.total_steps=20", f"training.steps={steps}") as run:
             assert run.finish() == 0, run.terminal()

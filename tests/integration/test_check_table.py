@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.cli import main
 from tests.accelerator.__main__ import environment
-from tests.integration import warm
+from tests.support.runs import warm
 
 pytestmark = pytest.mark.integration
 

@@ -21,9 +21,9 @@ from monarch_titan.control.events import (
     RunFinished,
 )
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
-from tests.integration.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
-from tests.integration.harness import kill
-from tests.integration.network import address, ip
+from tests.support.clusters.network import address, ip
+from tests.support.runs.away import CONTROLLER, HOSTS, endless_run, restarted, unplugged, wait_for_all
+from tests.support.runs.harness import kill
 
 pytestmark = [
     pytest.mark.integration,

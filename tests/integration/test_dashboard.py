@@ -8,7 +8,7 @@ import time
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, Step
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,8 @@ import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, ReplicaState, Resumed, Step
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.integration.harness import TrainingRun, kill
-from tests.integration.test_elasticity import scale
+from tests.support.runs.harness import TrainingRun, kill
+from tests.support.runs.scaling import scale
 
 pytestmark = pytest.mark.integration
 

@@ -18,10 +18,9 @@ from monarch_titan.control.events import HostsLeftOut, HostsLent, OuterStep, Rep
 from monarch_titan.host.stacks import HEADING
 from monarch_titan.launch.network.data_network import DataNetwork
 from monarch_titan.launch.network.probe import Probe
-from tests.integration.harness import SMALL, TrainingRun
-from tests.integration.network import INTERFACE, SWITCH, address, ip, network
-from tests.integration.openssh import over_ssh
-from tests.integration.probe_hosts import (
+from tests.support.clusters.network import INTERFACE, SWITCH, address, ip, network
+from tests.support.clusters.openssh import on_hosts
+from tests.support.clusters.probe_hosts import (
     FAST,
     FAST_SUBNET,
     add_fast_network,
@@ -31,6 +30,7 @@ from tests.integration.probe_hosts import (
     probe_hosts,
     sent_bytes,
 )
+from tests.support.runs.harness import SMALL, TrainingRun
 
 pytestmark = [
     pytest.mark.integration,
@@ -43,10 +43,6 @@ def names() -> Iterator[list[str]]:
     with network(4, "20mbit") as names:
         add_fast_network(names)
         yield names
-
-
-def on_hosts(names: list[str]) -> tuple[str, ...]:
-    return *over_ssh(names), "checkpoint.enable=false"
 
 
 def test_choice_follows_the_hosts_that_join(names: list[str]) -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import pytest
 import tomli
 
 from monarch_titan.control.events import OuterStep, RunStarted, Step
-from tests.integration.harness import TrainingRun
+from tests.support.runs.dialects import SMALL, train
 
 pytestmark = pytest.mark.integration
 
@@ -41,17 +40,7 @@ MONARCH = """
 num_replicas = 2
 procs_per_host = 1
 """
-SMALL = ["training.steps=8", "training.seq_len=32", "training.local_batch_size=1", "metrics.log_freq=1"]
 LOCAL = ["training.dataset=local_text", "model.hf_assets_path=byte_tokenizer"]
-
-
-def train(tmp_path: Path, config: str, *overrides: str) -> TrainingRun:
-    """A run of ``monarch-titan train`` that has ended well."""
-    command = [sys.executable, "-m", "monarch_titan", "train", config, f"dump_folder={tmp_path / 'run'}", *overrides]
-    with TrainingRun(tmp_path, command=command) as run:
-        assert run.finish() == 0, run.terminal()
-        assert run.left_over() == []
-    return run
 
 
 def test_legacy_file_and_a_monarch_section(tmp_path: Path) -> None:

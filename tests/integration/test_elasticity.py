@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -19,8 +16,8 @@ from monarch_titan.control.events import (
     SpareReady,
     SpareStarted,
 )
-from tests.integration.harness import TrainingRun, kill
-from tests.integration.warm import ROOT
+from tests.support.runs.harness import TrainingRun, kill
+from tests.support.runs.scaling import scale
 
 pytestmark = pytest.mark.integration
 
@@ -31,14 +28,6 @@ ELASTIC = (
     "training.steps=90",
     "dataloader.batch_seconds=0.1",  # a command takes a second to be heard
 )
-
-
-def scale(run: TrainingRun, replicas: int) -> str:
-    """Exit code and output of the command."""
-    command = [sys.executable, "-m", "monarch_titan", "scale", str(run.folder), str(replicas)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60, env=environment)
-    return f"{done.returncode}: {(done.stdout + done.stderr).strip()}"
 
 
 def test_spare_takes_a_place_and_replicas_join_and_leave(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicaState
-from tests.integration.harness import PEER_WAITS, TrainingRun
+from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -20,7 +20,7 @@ from monarch_titan.control.events import (
     ReplicasDiffer,
     ReplicaStarted,
 )
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 

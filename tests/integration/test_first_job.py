@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import HostsLent, OuterStep, ReplicaFailed, ReplicaStarted, Resumed
-from tests.integration.harness import TrainingRun
-from tests.integration.slurm import MISSING, Cluster, slurm
-from tests.integration.warm import PATH, warmed
-from tests.published import reference_logits
-from tests.shell_blocks import FIRST_JOB, MODELS, PAGES, write_inputs, write_program, write_toml
+from tests.support.clusters.slurm import MISSING, Cluster, slurm
+from tests.support.published import reference_logits
+from tests.support.runs.harness import TrainingRun
+from tests.support.runs.warm import PATH, warmed
+from tests.support.shell_blocks import FIRST_JOB, MODELS, PAGES, write_inputs, write_program, write_toml
 
 pytestmark = [
     pytest.mark.integration,

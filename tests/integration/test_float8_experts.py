@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.as_on_gpus import float8_experts_train_heal_continue_and_export
+from tests.support.runs.as_on_gpus import float8_experts_train_heal_continue_and_export
 
 pytestmark = pytest.mark.integration
 

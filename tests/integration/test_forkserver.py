@@ -228,7 +228,7 @@ def test_ready_gives_up(probe, tmp_path):
 def monarch_run(tmp_path_factory) -> dict:
     """What ``forkserver_monarch.py`` saw, which runs by itself because Monarch lives as long as its process."""
     output = tmp_path_factory.mktemp("monarch") / "seen.json"
-    command = [sys.executable, "-m", "tests.integration.forkserver_monarch", str(output)]
+    command = [sys.executable, "-m", "tests.support.programs.forkserver_monarch", str(output)]
     subprocess.run(command, check=True, timeout=120)
     return json.loads(output.read_text())
 

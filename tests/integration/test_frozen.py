@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import LighthouseFailed, OuterStep, ReplicaFailed
-from tests.integration.harness import TrainingRun
-from tests.integration.network import SWITCH, network
-from tests.integration.openssh import over_ssh
-from tests.integration.warm import FROZEN_SECONDS
+from tests.support.clusters.network import SWITCH, network
+from tests.support.clusters.openssh import over_ssh
+from tests.support.runs.harness import TrainingRun
+from tests.support.runs.warm import FROZEN_SECONDS
 
 pytestmark = pytest.mark.integration
 

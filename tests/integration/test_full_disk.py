@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Step
-from tests.integration.harness import TrainingRun, kill, samples
+from tests.support.runs.harness import TrainingRun, kill, samples
 
 pytestmark = [
     pytest.mark.integration,

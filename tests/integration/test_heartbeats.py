@@ -8,13 +8,13 @@ import sys
 
 import pytest
 
-from tests.integration.warm import ROOT
+from tests.support import ROOT
 
 pytestmark = pytest.mark.integration
 
 
 def test_heartbeats_leak_nothing_rotate_the_log_and_survive_their_watcher() -> None:
-    command = [sys.executable, "-m", "tests.integration.heartbeats", "3000"]
+    command = [sys.executable, "-m", "tests.support.programs.heartbeats", "3000"]
     found = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=300).splitlines()[-1])
     assert found["watcher"] < 200 and found["trainer"] < 200, "bytes per heartbeat"
     assert found["rotated"] and not found["silent"]

@@ -17,10 +17,11 @@ from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed,
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.job_queue import agent_command
-from tests.integration.harness import PEER_WAITS, SMALL, TrainingRun, kill
-from tests.integration.network import INTERFACE, PREFIX, SWITCH, address, ip, network
-from tests.integration.openssh import over_ssh
-from tests.integration.warm import ROOT, warmed
+from tests.support import ROOT
+from tests.support.clusters.network import INTERFACE, PREFIX, SWITCH, address, ip, network
+from tests.support.clusters.openssh import over_ssh
+from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun, kill
+from tests.support.runs.warm import warmed
 
 pytestmark = [
     pytest.mark.integration,
@@ -155,7 +156,7 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
 def test_program_starts_one_run_after_another(tmp_path: Path) -> None:
     """Monarch keeps the transport and the certificate of the first."""
     with network(1) as names:
-        command = [sys.executable, "-m", "tests.integration.three_runs", str(SMALL), *over_ssh(names)]
+        command = [sys.executable, "-m", "tests.support.programs.three_runs", str(SMALL), *over_ssh(names)]
         with TrainingRun(tmp_path, command=command, namespace=SWITCH) as run:
             assert run.finish(300) == 0, run.terminal()
 

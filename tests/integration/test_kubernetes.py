@@ -21,10 +21,11 @@ from monarch_titan.control.events import (
     RunFinished,
     Step,
 )
-from tests.integration.harness import SMALL, TrainingRun
-from tests.integration.kubernetes import IMAGE, ROOT, kubernetes, obstacle
-from tests.integration.network import SWITCH
-from tests.integration.slurm import wait_until
+from tests.support import ROOT
+from tests.support.clusters.kubernetes import IMAGE, kubernetes, obstacle
+from tests.support.clusters.network import SWITCH
+from tests.support.clusters.slurm import wait_until
+from tests.support.runs.harness import SMALL, TrainingRun
 
 pytestmark = [pytest.mark.integration, pytest.mark.kubernetes, pytest.mark.skipif(bool(obstacle()), reason=obstacle())]
 

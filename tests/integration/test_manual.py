@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from monarch_titan.control.events import Metrics, ReplicaFailed, Step, Validation
-from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun
-from tests.integration.warm import ROOT
+from tests.support import ROOT
+from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import OuterStep, Quorum, ReplicaFailed
-from tests.integration.cues import back_by
-from tests.integration.harness import NO_COPIES, TrainingRun, kill
+from tests.support.in_trainers.cues import back_by
+from tests.support.runs.harness import NO_COPIES, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 

@@ -11,7 +11,7 @@ from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import HostsLent, ReplicaFailed, ReplicaStarted
 from monarch_titan.launch.schedulers.monarch_job import MonarchJobs
 from monarch_titan.options.schedulers import Job
-from tests.integration.harness import PEER_WAITS, TrainingRun, kill
+from tests.support.runs.harness import PEER_WAITS, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 
@@ -19,7 +19,7 @@ JOBS = "monarch.scheduler=monarch", "monarch.num_replicas=2", "monarch.controlle
 
 
 def test_replica_heals_after_a_kill_and_after_the_loss_of_its_job(tmp_path):
-    options = (*JOBS, PEER_WAITS, "monarch.job.factory=tests.integration.monarch_jobs.processes")
+    options = (*JOBS, PEER_WAITS, "monarch.job.factory=tests.support.clusters.monarch_jobs.processes")
     options += ("training.steps=30", "fault_tolerance.sync_steps=5", "dataloader.batch_seconds=0.1")
     with TrainingRun(tmp_path, *options, "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']") as run:
         run.wait_for_step(1, 16)
@@ -37,7 +37,7 @@ def test_replica_heals_after_a_kill_and_after_the_loss_of_its_job(tmp_path):
 
 
 def test_factory_without_a_job_ends_the_run_with_its_reason(tmp_path):
-    with TrainingRun(tmp_path, *JOBS, "monarch.job.factory=tests.integration.monarch_jobs.nothing") as run:
+    with TrainingRun(tmp_path, *JOBS, "monarch.job.factory=tests.support.clusters.monarch_jobs.nothing") as run:
         assert run.finish(120) == 1
         assert run.left_over() == []
     assert run.terminal().strip().endswith("monarch.job.factory must return a monarch.job.JobTrait, got NoneType")
@@ -45,7 +45,7 @@ def test_factory_without_a_job_ends_the_run_with_its_reason(tmp_path):
 
 def scheduler(folder, factory):
     (folder / "hosts").mkdir(exist_ok=True)
-    return MonarchJobs(Job(factory=f"tests.integration.monarch_jobs.{factory}"), folder)
+    return MonarchJobs(Job(factory=f"tests.support.clusters.monarch_jobs.{factory}"), folder)
 
 
 async def until_running(jobs, name):

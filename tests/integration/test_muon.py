@@ -1,21 +1,21 @@
-"""``torchtitan.optimizer = "muon"`` with real ranks. ``tests/titan4`` repeats these tests."""
+"""``torchtitan.optimizer = "muon"`` with real ranks. Also run on TorchTitan 0.4."""
 
 from __future__ import annotations
 
 import signal
-from pathlib import Path
 
 import numpy
 import pytest
 
 from monarch_titan import versions
 from monarch_titan.control.events import OuterStep, ReplicaFailed, Resumed, Step
-from tests.integration.harness import TrainingRun, load_checkpoint
-from tests.integration.published_ranks import ranks, train  # noqa: F401
+from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun, load_checkpoint
+from tests.support.runs.published_ranks import ranks, train  # noqa: F401
 
 pytestmark = pytest.mark.integration
 
-SMALL = Path(__file__).parents[1] / ("titan4" if versions.torchtitan() > 3 else "integration") / "small.toml"
+SMALL = ROOT / "tests" / ("titan4" if versions.torchtitan() > 3 else "support/runs") / "small.toml"
 MUON = "torchtitan.optimizer=muon"
 
 

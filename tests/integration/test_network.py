@@ -10,8 +10,8 @@ import pytest
 
 from monarch_titan.control.events import OuterStep, ReplicaFailed
 from monarch_titan.monitor.chaos_verdict import Soak
-from tests.integration.harness import TrainingRun
-from tests.integration.network import PREFIX, SWITCH, network
+from tests.support.clusters.network import PREFIX, SWITCH, network
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = [
     pytest.mark.integration,

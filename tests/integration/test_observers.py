@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import ObserverFailed, ReplicaFailed, Step
-from tests.integration.harness import PEER_WAITS, SMALL, TrainingRun
+from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.harness import TrainingRun
-from tests.integration.warm import warmed
-from tests.shell_blocks import FIRST_JOB, PAGES, ROOT, Block, write_inputs, write_program, write_toml
+from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun
+from tests.support.runs.warm import warmed
+from tests.support.shell_blocks import FIRST_JOB, PAGES, Block, write_inputs, write_program, write_toml
 
 pytestmark = pytest.mark.integration
 

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed
-from tests.integration.harness import PEER_WAITS, TrainingRun
-from tests.integration.ranks import Ranks
+from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.runs.ranks import Ranks
 
 pytestmark = pytest.mark.integration
 

@@ -1,10 +1,9 @@
-"""A published model goes through a run and comes back. ``tests/titan4`` repeats these tests."""
+"""A published model goes through a run and comes back. Also run on TorchTitan 0.4."""
 
 import contextlib
 import json
 import re
 import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -15,12 +14,13 @@ from monarch_titan.cli import main
 from monarch_titan.config.loader import load
 from monarch_titan.config.published import LR
 from monarch_titan.control.events import OuterStep, ReplicaFailed
-from tests.integration.harness import PEER_WAITS, TrainingRun
-from tests.published import reference_logits, save_model, titan_logits, titan_model
+from tests.support import ROOT
+from tests.support.published import reference_logits, save_model, titan_logits, titan_model
+from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
 pytestmark = pytest.mark.integration
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 
 
 def published_run(folder, name, *overrides):

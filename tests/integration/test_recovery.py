@@ -18,8 +18,8 @@ from monarch_titan.control.events import (
     Step,
 )
 from monarch_titan.control.folder.checkpoints import newest_part
-from tests.integration.cues import cues
-from tests.integration.harness import TrainingRun
+from tests.support.in_trainers.cues import cues
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -10,7 +10,7 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import OuterStep, Resumed, RunFinished, Step
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -11,8 +11,8 @@ import psutil
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, Resumed, Step
-from tests.integration.harness import TrainingRun
-from tests.integration.sigterm import ENDLESS, assert_read_once, saved_steps, terminate
+from tests.support.runs.harness import TrainingRun
+from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps, terminate
 
 pytestmark = pytest.mark.integration
 

@@ -1,4 +1,4 @@
-"""One CPU rank trains without FSDP, with the same results. ``tests/titan4`` repeats these tests."""
+"""One CPU rank trains without FSDP, with the same results. Also run on TorchTitan 0.4."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from monarch_titan import MonarchTrainer, titan
-from tests.integration.published_ranks import ranks, train  # noqa: F401
+from tests.support.runs.published_ranks import ranks, train  # noqa: F401
 
 pytestmark = pytest.mark.integration
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from monarch_titan.control.events import HostsLent
-from tests.integration.harness import TrainingRun
-from tests.integration.warm import ROOT
+from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
-STAND_INS = Path(__file__).with_name("stand_ins")
+STAND_INS = ROOT / "tests/support/clusters/stand_ins"
 
 
 def test_replicas_train_on_clusters_of_their_own(tmp_path: Path) -> None:

@@ -11,9 +11,9 @@ import pytest
 from monarch_titan.control.events import HostsLeftOut, OuterStep, ReplicaFailed, ReplicaReplaced, ReplicaStarted, Step
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
 from monarch_titan.monitor.history import History
-from tests.integration.harness import TrainingRun
-from tests.integration.network import SWITCH, network
-from tests.integration.openssh import over_ssh
+from tests.support.clusters.network import SWITCH, network
+from tests.support.clusters.openssh import over_ssh
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = [
     pytest.mark.integration,

@@ -31,11 +31,12 @@ from monarch_titan.control.folder.checkpoints import ResumePoint, newest
 from monarch_titan.launch.contracts import CommandFailed
 from monarch_titan.launch.schedulers.slurm import Slurm
 from monarch_titan.options import schedulers
-from tests.integration.harness import SMALL, TrainingRun
-from tests.integration.network import SWITCH, address, ip
-from tests.integration.sigterm import ENDLESS, assert_read_once, saved_steps
-from tests.integration.slurm import MISSING, Cluster, slurm, wait_until
-from tests.integration.warm import ROOT, warmed
+from tests.support import ROOT
+from tests.support.clusters.network import SWITCH, address, ip
+from tests.support.clusters.slurm import MISSING, Cluster, slurm, wait_until
+from tests.support.runs.harness import SMALL, TrainingRun
+from tests.support.runs.sigterm import ENDLESS, assert_read_once, saved_steps
+from tests.support.runs.warm import warmed
 
 pytestmark = [
     pytest.mark.integration,
@@ -310,7 +311,7 @@ def test_submission_that_timed_out_leaves_no_second_job(cluster, scheduler, tmp_
 
 
 def test_slurm_job_of_monarch_heals_after_a_kill_and_after_scancel(cluster: Cluster, run_on) -> None:
-    options = ("monarch.scheduler=monarch", "monarch.job.factory=tests.integration.monarch_jobs.slurm", SLOW)
+    options = ("monarch.scheduler=monarch", "monarch.job.factory=tests.support.clusters.monarch_jobs.slurm", SLOW)
     options += ("monarch.num_replicas=2", "monarch.min_replicas=2", f"monarch.controller_address={address()}")
     options += ("training.steps=120",)  # the host trains on for some seconds after its SIGTERM
     with run_on(*options, "monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 7']", names=True) as run:

@@ -12,11 +12,10 @@ import pytest
 from monarch_titan.control.events import HostsLeftOut, HostsLent, ReplicaStarted
 from monarch_titan.launch.schedulers.slurm import Slurm
 from monarch_titan.options import schedulers
-from tests.integration.harness import SMALL, TrainingRun
-from tests.integration.network import SWITCH
-from tests.integration.slurm import MISSING, Cluster, slurm
-from tests.integration.test_accelerator import device  # noqa: F401
-from tests.integration.warm import ROOT
+from tests.support import ROOT
+from tests.support.clusters.network import SWITCH
+from tests.support.clusters.slurm import MISSING, Cluster, slurm
+from tests.support.runs.harness import SMALL, TrainingRun
 
 pytestmark = [
     pytest.mark.integration,
@@ -41,7 +40,7 @@ def cluster(started_cluster: Cluster) -> Generator[Cluster]:
 
 
 @pytest.fixture
-def environment(cluster, device):  # noqa: F811
+def environment(cluster, device):
     return {**device, **cluster.environment, "SIM_DEVICES": "0"}
 
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.integration.warm import ROOT
+from tests.support import ROOT
 
 pytestmark = pytest.mark.integration
 

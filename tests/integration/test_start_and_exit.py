@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from monarch_titan.control.events import ReplicaStarted
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 

@@ -14,10 +14,10 @@ import pytest
 
 from monarch_titan.control.events import LighthouseFailed, LighthouseStarted, OuterStep, Quorum, ReplicaFailed
 from monarch_titan.upstream import LOOPBACK, TLS
-from tests.integration.harness import PATH, TrainingRun, kill
-from tests.integration.network import SWITCH, address, network
-from tests.integration.openssh import over_ssh
-from tests.integration.warm import warmed
+from tests.support.clusters.network import SWITCH, address, network
+from tests.support.clusters.openssh import over_ssh
+from tests.support.runs.harness import PATH, TrainingRun, kill
+from tests.support.runs.warm import warmed
 
 pytestmark = [
     pytest.mark.integration,
@@ -47,7 +47,7 @@ def listening(namespace, at):
 
 def tried(namespace, ports, *attempts, **variables):
     """Return port -> the attempts that it has let through, for the ports that have. The default is all attempts."""
-    stranger = warmed([sys.executable, "-m", "tests.integration.stranger", ",".join(attempts), *ports])
+    stranger = warmed([sys.executable, "-m", "tests.support.programs.stranger", ",".join(attempts), *ports])
     environment = {**os.environ, "PYTHONPATH": PATH, "RUST_LOG": "error", **variables}
     printed = subprocess.check_output(
         ["nsenter", f"--net=/run/netns/{namespace}", *stranger], env=environment, timeout=180

@@ -15,8 +15,8 @@ from monarch_titan.control.events import (
     RunFinished,
     Step,
 )
-from tests.integration.cues import cues
-from tests.integration.harness import NO_COPIES, TrainingRun, kill
+from tests.support.in_trainers.cues import cues
+from tests.support.runs.harness import NO_COPIES, TrainingRun, kill
 
 pytestmark = pytest.mark.integration
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicaRejoined, SourceUsed, TransportLimited
-from tests.integration.harness import NO_COPIES, TrainingRun
-from tests.integration.mishaps import mishap
+from tests.support.in_trainers.mishaps import mishap
+from tests.support.runs.harness import NO_COPIES, TrainingRun
 
 LONG_WINDOW = "fault_tolerance.sync_steps=100", "training.steps=101", "monarch.num_replicas=2"
 

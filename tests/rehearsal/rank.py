@@ -33,7 +33,7 @@ from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.tensors import local
 from tests.accelerator.group import HollowGroup
 from tests.rehearsal import stand_ins
-from tests.unit.stores import context_of
+from tests.support.stores import context_of
 
 OPTIONS = (
     *("data=local_text", "hf_assets_path=byte_tokenizer", "dump_folder=run", "metrics.enable_tensorboard=false"),

@@ -29,6 +29,7 @@ from tests.soak import mutations, process
 from tests.soak.play import Player
 from tests.soak.promises import broken
 from tests.soak.schedule import Schedule
+from tests.support import ROOT
 
 
 class Soak:
@@ -89,7 +90,7 @@ def main():
     parser.add_argument("--without", choices=mutations.FIXES, help="take out a fix, and stop when that is found")
     options = parser.parse_args()
     os.environ[mutations.VARIABLE] = options.without or ""
-    os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parents[2]), *sys.path])
+    os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), *sys.path])
     mutations.apply()
     window_limits.MIN_GRACE_SECONDS, replacement.SLOW_WINDOWS = 0.2, 1  # windows are short here, and runs have few
     replacement.PROBATION_WINDOWS = 0

@@ -40,10 +40,10 @@ from monarch_titan.training.state.memory import Memory
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.quorum import ReplicaManager
-from tests.patches import before
 from tests.soak import mutations
 from tests.soak.audit import Audit
 from tests.soak.schedule import Kind, Moment
+from tests.support.patches import before
 
 CLUSTER, TOKEN = "MONARCH_TITAN_SOAK_CLUSTER", "MONARCH_TITAN_SOAK_TOKEN"
 """Variables with the socket of the cluster, and with the name under which it expects this process."""

@@ -2,22 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import pytest
-
 from monarch_titan import titan
-from tests.integration import warm
 
 if titan.version() == "v4":
     titan.install_cpu_device()  # before a test imports TorchTitan
 else:
     collect_ignore_glob = ["test_*.py"]
-
-
-@pytest.fixture(scope="session")
-def warm_process() -> Iterator[None]:
-    """Start commands as forks of a process that has imported TorchTitan."""
-    warm.start()
-    yield
-    warm.stop()

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.launch.contracts import reserved_port
-from tests.integration.ranks import Notes, _wait
+from tests.support.runs.ranks import Notes, _wait
 
 OPTIONS = """
 hf_assets_path = "byte_tokenizer"

@@ -20,7 +20,7 @@ from monarch_titan import MonarchTrainer
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.tensors import local
-from tests.integration.faulty import FaultyDataLoader
+from tests.support.in_trainers.faulty import FaultyDataLoader
 
 DIM, WORDS, HEADS = 32, 264, 2
 

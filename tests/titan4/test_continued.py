@@ -20,8 +20,8 @@ from monarch_titan.titan.checkpoint_reader import VERSION
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader
-from tests.integration.harness import TrainingRun
-from tests.integration.warm import ROOT
+from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 

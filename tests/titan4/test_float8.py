@@ -6,7 +6,6 @@ import importlib.util
 import os
 import subprocess
 import sys
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -29,7 +28,8 @@ from monarch_titan.titan.v4.float8 import quantization
 from monarch_titan.titan.v4.float8.float8_layers import REGION
 from monarch_titan.titan.v4.float8_dispatch import float8_dispatch
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
-from tests.integration.test_dialects import SMALL, train
+from tests.support import ROOT
+from tests.support.runs.dialects import SMALL, train
 from tests.titan4 import float8_numbers as numbers
 from tests.titan4.float8_numbers import LINEAR, converted, float8_layers, gpu_kernels, values
 
@@ -42,7 +42,7 @@ def on_0_3(tmp_path_factory):
     if not (python := os.environ.get("MONARCH_TITAN_PYTHON3")):
         pytest.skip("MONARCH_TITAN_PYTHON3 names no Python with TorchTitan 0.3")
     file = tmp_path_factory.mktemp("float8") / "numbers.pt"
-    subprocess.run([python, "-m", numbers.__name__, file], check=True, timeout=600, cwd=Path(__file__).parents[2])
+    subprocess.run([python, "-m", numbers.__name__, file], check=True, timeout=600, cwd=ROOT)
     return torch.load(file)
 
 

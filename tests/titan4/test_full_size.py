@@ -4,9 +4,9 @@ import pytest
 
 from monarch_titan.control.events import ReplicaFailed
 from tests.accelerator.__main__ import environment
-from tests.integration import as_on_gpus, warm
-from tests.integration.harness import TrainingRun
 from tests.rehearsal import expected
+from tests.support.runs import as_on_gpus, warm
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 

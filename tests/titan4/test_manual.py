@@ -5,8 +5,8 @@ import re
 import pytest
 
 from monarch_titan.control.events import Metrics, Step
-from tests.integration.harness import TrainingRun
-from tests.integration.warm import ROOT
+from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("warm_process")]
 

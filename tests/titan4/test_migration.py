@@ -16,7 +16,8 @@ from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.v4.from_v3.migration import MigratingReader
-from tests.integration.warm import ROOT, warmed
+from tests.support import ROOT
+from tests.support.runs.warm import warmed
 from tests.titan4.either_version import configured
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")

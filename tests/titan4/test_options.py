@@ -254,7 +254,7 @@ def test_the_file_of_a_run_on_0_3_loads(file, archive):
 
 @pytest.mark.parametrize("name", ["torchtitan_0_1", "torchtitan_0_2"])
 def test_convert_writes_the_names_of_0_4(file, name):
-    text = (TESTS / "unit" / "legacy_files" / f"{name}.toml").read_text()
+    text = (TESTS / "support" / "legacy_files" / f"{name}.toml").read_text()
     text = convert(file(text.replace("eager", "inductor").replace('"memory_budget"', '"full"')))
     assert tomllib.loads(text).keys() & {"optim", "checkpointer", "optimizer", "checkpoint"} == {
         "optim",

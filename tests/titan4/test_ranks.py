@@ -7,7 +7,7 @@ import functools
 import numpy
 import pytest
 
-from tests.integration.ranks import Ranks
+from tests.support.runs.ranks import Ranks
 
 pytestmark = pytest.mark.integration
 

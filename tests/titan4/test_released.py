@@ -9,7 +9,7 @@ import pytest
 
 from monarch_titan.cli import main
 from monarch_titan.control.events import Resumed, RunFinished, Step
-from tests.integration.harness import TrainingRun
+from tests.support.runs.harness import TrainingRun
 
 
 @pytest.mark.usefixtures("warm_process")

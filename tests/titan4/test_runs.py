@@ -28,12 +28,12 @@ from monarch_titan.control.events import (
     Validation,
 )
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from tests.integration import entry_point
-from tests.integration.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
-from tests.integration.test_copies import REPLAYED, assert_replayed_bit_for_bit
-from tests.integration.test_elasticity import scale
-from tests.integration.test_rejoin import rejoin_and_stop
-from tests.integration.warm import warmed
+from tests.support.runs import entry_point
+from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, kill
+from tests.support.runs.rejoins import rejoin_and_stop
+from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
+from tests.support.runs.scaling import scale
+from tests.support.runs.warm import warmed
 from tests.titan4.small import grain_loader
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("warm_process")]
@@ -62,7 +62,7 @@ def saved_steps(run: TrainingRun, replica: int) -> set[int]:
 def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
     options = (
         *("monarch.procs_per_host=2", "monarch.min_replicas=2", "training.steps=1000", "metrics.log_freq=2"),
-        "monarch.callbacks=['tests.integration.own_callback.Plan']",
+        "monarch.callbacks=['tests.support.in_trainers.own_callback.Plan']",
         *(f"monarch.callback_options.Plan.{option}" for option in ("slower=1", "saves=4", "ends=6")),
         *("validator.enable=true", "validator.freq=15", "validator.steps=-1"),
         *("validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={write_texts(tmp_path, 7)}"),

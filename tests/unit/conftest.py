@@ -1,3 +1,3 @@
 """Fixtures of several unit tests."""
 
-from tests.unit.stores import new_store  # noqa: F401
+from tests.support.stores import new_store  # noqa: F401

@@ -6,7 +6,6 @@ import importlib
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -14,8 +13,7 @@ import monarch_titan as mt
 from monarch_titan import config_registry
 from monarch_titan.cli import main
 from monarch_titan.config.writer import to_toml
-
-ROOT = Path(__file__).parents[2]
+from tests.support import ROOT
 
 
 @pytest.mark.parametrize("recipe", ["llama3_debug", "deepseek_v3_671b_float8_1024"])

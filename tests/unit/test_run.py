@@ -6,16 +6,16 @@ import io
 import logging
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from monarch_titan import run
 from monarch_titan.config.loader import load
 from monarch_titan.monitor.summary import RunSummary
-from tests.unit.test_terminal import run_with_a_fault
+from tests.support import ROOT
+from tests.support.faulty_run import run_with_a_fault
 
-LOCAL = Path(__file__).parents[2] / "configs" / "local.toml"
+LOCAL = ROOT / "configs" / "local.toml"
 
 
 @pytest.fixture

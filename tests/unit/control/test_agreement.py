@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicasDiffer, ReplicaState
-from tests.unit.control.harness import Run, fail, settle, state, train
+from tests.support.controller import Run, fail, settle, state, train
 
 
 def receive(*states: ReplicaState) -> Callable[[Run], Awaitable[None]]:

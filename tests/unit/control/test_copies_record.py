@@ -5,7 +5,7 @@ import pytest
 from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
 from monarch_titan.control.events import CopiesOff, CopyKept
-from tests.unit.control.harness import Saved, fail, needs_copy, own_copy, policy, settle, state, train
+from tests.support.controller import Saved, fail, needs_copy, own_copy, policy, settle, state, train
 
 HERE = CopyLocation(writer="a", stores=())
 MIRRORED = CopyLocation(writer="a", stores=(), copies=1)

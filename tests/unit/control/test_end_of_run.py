@@ -7,7 +7,7 @@ import asyncio
 from monarch_titan.control import end_of_run
 from monarch_titan.control.events import ReplicaFailed, ReplicaFinished
 from monarch_titan.runtime.tasks import ConditionSignal
-from tests.unit.control.harness import RESPAWN, START, fail, policy, settle, train
+from tests.support.controller import RESPAWN, START, fail, policy, settle, train
 
 
 def test_replicas_are_held_until_all_have_finished():

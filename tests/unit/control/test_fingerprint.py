@@ -4,7 +4,7 @@ import pytest
 
 from monarch_titan.control.events import MembersDiffer, ReplicaFailed, ReplicasDiffer
 from monarch_titan.control.fingerprint import Fingerprint, difference, right_members
-from tests.unit.control.harness import settle, train
+from tests.support.controller import settle, train
 
 SAME = Fingerprint(attempt=0, step=20, lineage=1, settings=2, checksum=3)
 OTHER = SAME._replace(checksum=4)

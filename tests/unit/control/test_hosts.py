@@ -10,7 +10,7 @@ from monarch_titan.control import replica_launcher
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import ReplicaFailed, ReplicaLeft, ReplicaLost, Step
 from monarch_titan.options.sections import Monarch
-from tests.unit.control.harness import REALLOCATE, RESPAWN, Run, fail, policy, settle, train
+from tests.support.controller import REALLOCATE, RESPAWN, Run, fail, policy, settle, train
 
 
 def used(run: Run, replica: int) -> list[int]:

@@ -14,7 +14,7 @@ from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.tasks import ConditionSignal, first_result
 from tests.simulation.clock import VirtualTime
-from tests.unit.control.harness import RESPAWN, START, FakeReplica, fail, policy, settle, train
+from tests.support.controller import RESPAWN, START, FakeReplica, fail, policy, settle, train
 
 
 def test_lighthouse_that_dies_is_restarted_under_the_next_number():

@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan.control.events import ReplicaFinished
 from monarch_titan.runtime import tasks
-from tests.unit.control.harness import RESPAWN, START, fail, settle, train
+from tests.support.controller import RESPAWN, START, fail, settle, train
 
 
 def test_peers_are_told_at_once_of_an_attempt_that_is_over():

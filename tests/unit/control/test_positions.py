@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.unit.control.harness import fail, settle, train
+from tests.support.controller import fail, settle, train
 
 
 def test_respawn_knows_where_its_dataloaders_were_at_its_last_outer_steps():

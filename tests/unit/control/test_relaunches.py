@@ -8,7 +8,7 @@ import pytest
 
 from monarch_titan.control.events import ReplicaFailed, ReplicaLost, ReplicaSlow, Step
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from tests.unit.control.harness import REALLOCATE, RESPAWN, START, fail, nothing, policy, settle, train
+from tests.support.controller import REALLOCATE, RESPAWN, START, fail, nothing, policy, settle, train
 
 
 def test_failed_replica_is_respawned_then_reallocated():

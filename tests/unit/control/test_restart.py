@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy, PeerCopy
-from tests.unit.control.harness import RESPAWN, Saved, fail, needs_copy, own_copy, policy, settle, train
+from tests.support.controller import RESPAWN, Saved, fail, needs_copy, own_copy, policy, settle, train
 
 HERE = CopyLocation(writer="a", stores=())
 MAJORITY = {"replicas_needed": lambda replicas: replicas // 2 + 1}

@@ -10,7 +10,7 @@ from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, Replic
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.recovery import Action
 from monarch_titan.options.sections import Monarch
-from tests.unit.control.harness import Run, Saved, fail, policy, settle, train
+from tests.support.controller import Run, Saved, fail, policy, settle, train
 
 
 def majority(replicas: int) -> int:

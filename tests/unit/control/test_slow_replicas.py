@@ -10,7 +10,7 @@ from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import QuorumRequested, ReplicaFailed, ReplicaReplaced, SpareLeft, SpareReady
 from monarch_titan.control.slow import window_limits
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
-from tests.unit.control.harness import fail, policy, settle, train
+from tests.support.controller import fail, policy, settle, train
 
 USUAL = 0.04
 

@@ -9,7 +9,7 @@ import pytest
 from monarch_titan.control import spares
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, SpareFailed, SpareReady
 from monarch_titan.control.recovery import Action
-from tests.unit.control.harness import FakeReplica, Run, fail, policy, settle, train
+from tests.support.controller import FakeReplica, Run, fail, policy, settle, train
 
 
 async def be_ready(run: Run, number: int = 0) -> FakeReplica:

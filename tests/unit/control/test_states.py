@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from monarch_titan.control.events import ReplicaBehind, ReplicaFailed, RunEnding, Step
-from tests.unit.control.harness import RESPAWN, START, Run, Saved, fail, policy, settle, train
+from tests.support.controller import RESPAWN, START, Run, Saved, fail, policy, settle, train
 
 
 def test_replicas_are_told_to_end_early_once_any_has_trained():

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.control.harness import Run, fail, nothing, policy, settle, state, train
+from tests.support.controller import Run, fail, nothing, policy, settle, state, train
 
 
 def cancel_after(scenario: Callable[[Run], Awaitable[None]], **options: Any) -> None:

@@ -1,0 +1,123 @@
+"""The three ways to train end in the same run; so does TorchTitan's plain one, without us."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from monarch_titan.control.events import OuterStep, ReplicaFailed, RunFinished, RunStarted, Step, Validation
+from tests.support import ROOT
+from tests.support.runs import entry_point
+from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
+
+pytestmark = pytest.mark.integration
+
+FLAGS = {
+    "monarch.num_replicas": "2",
+    "monarch.procs_per_host": "1",
+    "training.steps": "8",
+    "training.seq_len": "32",
+    "training.local_batch_size": "1",
+    "fault_tolerance.sync_steps": "4",
+}
+OVERRIDES = [f"{key}={value}" for key, value in FLAGS.items()]
+SPAWNED = ["monarch.fork_server=false", "debug.seed=null", PEER_WAITS, NO_COPIES]
+SPAWNED += ["monarch.recovery.heal_within_window=false"]  # the losses are compared step by step
+SPAWNED += ["monarch.faults.schedule=['SIGKILL replica 1 rank 0 at step 6']"]
+TITAN = ["--module", "monarch_titan", "--config", "llama3_debug_diloco"]
+TITAN += [word for key, value in FLAGS.items() for word in (f"--{key}", value)]
+LIBRARY = """
+import asyncio, sys, monarch_titan as mt
+
+async def cell():
+    summary = mt.train(mt.load(*sys.argv[1:]))
+    await asyncio.sleep(0)
+    assert summary.status == "succeeded" and summary.outer_steps == 2, summary
+
+asyncio.run(cell())
+"""
+"""As in a notebook, where a loop runs already."""
+
+
+def _losses(run: TrainingRun) -> dict[tuple[int, int], float]:
+    return {(event.replica, event.step): event.loss for event in run.events(Step)}
+
+
+def test_all_doors_lead_to_the_same_run(tmp_path: Path) -> None:
+    """The last one from the configuration that a run has left behind, without a seed or a fork server, with a kill."""
+    base = tmp_path / "base.toml"
+    base.write_text('[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n')
+    (tmp_path / "own_program.py").write_text(LIBRARY)
+    folder = f"dump_folder={tmp_path / 'run'}"
+    train = [sys.executable, "-m", "monarch_titan", "train"]
+    titan = [sys.executable, "-m", "torchtitan.train", *TITAN, "--dump_folder", str(tmp_path / "run")]
+    doors = {
+        "toml": (True, [*train, str(base), *OVERRIDES, folder]),
+        "torchtitan": (False, titan),  # what it imports first is part of it
+        "library": (
+            True,
+            [sys.executable, "-m", "own_program", str(tmp_path / "toml" / "config.toml"), *SPAWNED, folder],
+        ),
+    }
+    losses, failures = {}, {}
+    for door, (warm, command) in doors.items():
+        with TrainingRun(tmp_path, command=command, warm=warm) as run:
+            assert run.finish() == 0, run.terminal()
+            assert run.events(RunStarted)[-1].num_replicas == 2
+            assert len([event for event in run.events(OuterStep) if event.committed]) == 4
+            losses[door] = _losses(run)
+            failures[door] = [event.cause for event in run.events(ReplicaFailed)]
+            assert run.left_over() == []
+        run.folder.rename(tmp_path / door)
+    assert (
+        losses["toml"]
+        == losses["torchtitan"]
+        == losses["library"] | {step: loss for step, loss in losses["toml"].items() if step[0] == 1}
+    )
+    # Without a fork server, Monarch may take note of its end before we can.
+    assert failures.pop("library") in (["killed by SIGKILL"], ["its process is gone"])
+    assert failures == {"toml": [], "torchtitan": []}
+    assert len(losses["toml"]) == 16
+
+
+@pytest.mark.parametrize("form", entry_point.FORMS)
+def test_entry_point_of_torchtitan_trains_a_users_job(tmp_path: Path, form: str, monkeypatch) -> None:
+    entry_point.trains_through_a_kill(tmp_path, form, monkeypatch)
+
+
+def test_torchrun_trains_one_replica_plainly(tmp_path: Path) -> None:
+    command = [
+        *(sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"),
+        *("-m", "monarch_titan.train", *TITAN, "--dump_folder", str(tmp_path / "run")),
+    ]
+    with TrainingRun(tmp_path, command=command, warm=False) as run:
+        assert run.finish() == 0, run.terminal()
+        assert "Training completed" in run.terminal()
+        assert run.terminal().count("monarch.num_replicas = 2 is ignored under torchrun") == 1
+        assert not (run.folder / "events.jsonl").exists()
+        assert run.left_over() == []
+
+
+def test_loss_of_two_replicas_falls_on_real_text(tmp_path: Path) -> None:
+    replicas = ("monarch.num_replicas=2", "training.steps=40", "training.seq_len=64", "training.local_batch_size=2")
+    validates = ["validator.enable=true", "validator.freq=20", "validator.steps=2"]
+    validates += ["validator.dataloader.dataset=local_text", f"validator.dataloader.dataset_path={ROOT / 'docs'}"]
+    with TrainingRun(tmp_path, *replicas, *validates) as run:
+        assert run.finish() == 0, run.terminal()
+        for replica in (0, 1):
+            losses = [event.loss for event in run.events(Step) if event.replica == replica]
+            assert sum(losses[-5:]) / 5 < 0.85 * sum(losses[:5]) / 5, losses
+        assert run.events(RunFinished)[-1].status == "succeeded"
+        # Steps 20 and 40 end in outer steps: both replicas validate the same parameters, on the same data.
+        validated = {(event.step, event.replica): event.loss for event in run.events(Validation)}
+        assert validated[40, 0] == validated[40, 1] < validated[20, 0] == validated[20, 1] < validated[1, 0]
+
+
+def test_mistake_costs_one_line_and_no_process(tmp_path: Path) -> None:
+    with TrainingRun(tmp_path, "monarch.min_replicas=9") as run:
+        assert run.finish(60) == 2
+        rule = "monarch.min_replicas must be between 1 and monarch.num_replicas (3), got 9."
+        assert run.terminal().strip().splitlines() == [f"monarch-titan: error: command line: {rule}"]
+        assert not run.folder.exists()

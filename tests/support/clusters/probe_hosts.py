@@ -1,0 +1,77 @@
+"""Light hosts for link tests: a probe server in each network namespace, and a second network between them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Coroutine, Generator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from monarch_titan.host.probe_server import ProbeServer
+from monarch_titan.launch.network.probe import Probe
+from tests.support.clusters.network import SWITCH, address, enter, ip, transmitted
+
+T = TypeVar("T")
+
+FAST, FAST_SUBNET = "fast0", "10.98.0.0/24"
+
+
+def fast_address(number: int) -> str:
+    return f"10.98.0.{number + 1}"
+
+
+def add_fast_network(names: list[str]) -> None:
+    """Connect namespaces by a second, unlimited network on which the controller has no address."""
+    ip("-n", SWITCH, "link", "add", "fabric", "up", "type", "bridge")
+    for number, name in enumerate(names):
+        ip("-n", SWITCH, "link", "add", f"fabric{number}", "type", "veth", "peer", "name", FAST, "netns", name)
+        ip("-n", SWITCH, "link", "set", f"fabric{number}", "master", "fabric", "up")
+        ip("-n", name, "addr", "add", f"{fast_address(number)}/24", "dev", FAST)
+        ip("-n", name, "link", "set", FAST, "up")
+    # The kernel reports the carrier up to a second later, or when it is asked.
+    deadline = time.monotonic() + 60
+    for number, name in enumerate(names):
+        while "state UP" not in subprocess.check_output(["ip", "-n", name, "link", "show", FAST], text=True):
+            assert time.monotonic() < deadline
+        ip("-n", SWITCH, "link", "show", f"fabric{number}")
+
+
+def break_link(names: list[str], first: int, second: int) -> None:
+    """Make connections between two hosts on the fast network fail at once."""
+    for source, target in ((first, second), (second, first)):
+        ip("-n", names[source], "route", "add", "unreachable", fast_address(target))
+
+
+def sent_bytes(name: str, interface: str) -> int:
+    with ThreadPoolExecutor(1, initializer=enter, initargs=(f"/run/netns/{name}",)) as thread:
+        return thread.submit(transmitted, interface).result()
+
+
+def as_controller(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine in the switch's namespace."""
+    with ThreadPoolExecutor(1, initializer=enter, initargs=(f"/run/netns/{SWITCH}",)) as thread:
+        return thread.submit(asyncio.run, asyncio.wait_for(work, 180)).result()
+
+
+@contextlib.contextmanager
+def probe_hosts(names: list[str], network: str = "") -> Generator[dict[Probe, str]]:
+    """Run a probe server in each namespace. The hosts are named node0, node1 and so on."""
+    with contextlib.ExitStack() as stack:
+        outputs = []
+        for number, name in enumerate(names):
+            command = ["ip", "netns", "exec", name, sys.executable, "-m", __name__, address(number), network]
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            outputs.append(stack.enter_context(process).stdout or ())
+        lines = [next(line for line in output if line.startswith("[")) for output in outputs]
+        yield {Probe(*json.loads(line)): f"node{number}" for number, line in enumerate(lines)}
+
+
+if __name__ == "__main__":
+    with ProbeServer(sys.argv[1], sys.argv[2] or None) as server:
+        print(json.dumps(server.probe), flush=True)
+        sys.stdin.read()

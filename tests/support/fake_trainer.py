@@ -1,0 +1,75 @@
+"""A trainer with a small real model and optimizer, for tests of healing."""
+
+import torch
+from torchtitan.components.optimizer import OptimizersContainer
+from torchtitan.components.optimizer.lr_scheduler import LRSchedulersContainer
+from torchtitan.components.optimizer.optimizer import ParamGroupConfig
+from torchtitan.trainer import Trainer
+
+from monarch_titan.titan.trainer import ReplicaServices
+from monarch_titan.training.state import healing
+
+
+class Model(torch.nn.Module):
+    """Two layers, one of which is only used on request, a buffer that is saved and one that is not."""
+
+    def __init__(self, seed):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.layer, self.rare = torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)
+        self.register_buffer("seen", torch.zeros((), dtype=torch.int64))
+        self.register_buffer("mean", torch.zeros(4), persistent=False)
+
+    def forward(self, x, rare):
+        self.seen += len(x)
+        self.mean.lerp_(x.mean(0), 0.1)
+        return self.rare(self.layer(x)) if rare else self.layer(x)
+
+
+class FakeTrainer(ReplicaServices):
+    """The parts of TorchTitan's trainer that healing moves, with TorchTitan's own optimizers and schedule."""
+
+    state_dict, load_state_dict = Trainer.state_dict, Trainer.load_state_dict
+
+    def __init__(self, seed=0, steps=0):
+        self.model_parts = [Model(seed), Model(seed + 1)]
+        groups = [
+            ParamGroupConfig(pattern="bias", optimizer_name="Adam", optimizer_kwargs={"lr": 0.02}),
+            ParamGroupConfig(pattern=".*", optimizer_name="AdamW", optimizer_kwargs={"lr": 0.01, "weight_decay": 0.1}),
+        ]
+        config = OptimizersContainer.Config(param_groups=groups, implementation="for-loop")
+        self.optimizers = config.build(model_parts=self.model_parts)
+        self.lr_schedulers = LRSchedulersContainer.Config(warmup_steps=3).build(
+            optimizers=self.optimizers, training_steps=10
+        )
+        self.step = self.ntokens_seen = 0
+        for _ in range(steps):
+            self.train_step()
+
+    def train_step(self, rare=True):
+        self.step += 1
+        self.ntokens_seen += 8
+        self.optimizers.zero_grad()
+        data = torch.randn(8, 4, generator=torch.Generator().manual_seed(self.step))
+        for model in self.model_parts:
+            model(data, rare).square().mean().backward()
+        self.optimizers.step()
+        self.lr_schedulers.step()
+
+    def registered(self):
+        """(load, save) functions by the key under which healing registers them, in order."""
+        functions = {}
+
+        class Manager:
+            def register_state_dict_fn(self, key, load, save):
+                functions[key] = load, save
+
+        healing.register(Manager(), self)
+        return functions
+
+    def save(self):
+        return {key: save() for key, (_, save) in self.registered().items()}
+
+    def load(self, state):
+        for key, (load, _) in self.registered().items():
+            load(state[key])

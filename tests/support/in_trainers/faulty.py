@@ -1,0 +1,292 @@
+"""A dataloader that misbehaves or keeps a record, for tests of what replicas do about it."""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import os
+import re
+import signal
+import socket
+import statistics
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from monarch_titan import upstream
+from monarch_titan.control.events import LighthouseStarted, ReplicaStarted, from_json
+from monarch_titan.float8.fsdp import Message
+from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.training.checkpoints import save
+from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
+from tests.support.clusters.network import INTERFACE
+
+GROUP: Any = AbortableGloo if upstream.accelerator() is None else AbortableNCCL
+"""What replicas are joined by."""
+
+FAULT = re.compile(
+    r"(?P<how>\w+) at (?P<moment>batch|connect|allreduce|exchange|gather|scatter|dispatch|heal|save) ?(?P<count>\d*)"
+)
+
+MEMORY = 256 * 2**20
+"""Bytes that a process gets that is to run out of memory."""
+
+
+class FaultyDataLoader(LocalTextDataLoader):
+    """Fails in one shard, and again in the next life of its process; writes which batches each shard reads."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(LocalTextDataLoader.Config):
+        shard: int = -1
+        """The shard that fails; a shard is a rank of a replica, counted over all replicas."""
+        faults: list[str] = field(default_factory=list)
+        """What happens in its first life, its second and so on: ``HOW at MOMENT``.
+
+        How: ``raise``, ``exit0``, ``exit1``, ``hang`` (with the interpreter's lock held), ``memory`` (use it up, in a
+        cgroup), ``nan`` (in a parameter), ``slow`` (ten times, from then on), ``halve`` (its speed),
+        ``corrupt`` (the next outer step's result is wrong),
+        ``disconnect`` (from the group across replicas), ``cut`` (off from the network, where it has a
+        namespace of its own, for ``cut_seconds`` and until there is a file ``mended`` in ``record``), a signal's name,
+        or what is killed: all ranks of its ``replica``, its ``actor``, both as with a ``host``, or the ``lighthouse``,
+        which ``events`` tell. Moment: ``batch N``, ``connect N`` (with as many as at first), ``allreduce N``,
+        ``exchange N`` (in FP8, when its first sums are to be sent), ``gather N``, ``scatter N`` and ``dispatch N`` (in
+        FP8 inside the replica, where the other ranks wait for our codes), ``save N`` (all of this life, counted from 0)
+        or ``heal``.
+        """
+        cut_seconds: float = 10.0
+        events: str = ""
+        """The run's events.jsonl."""
+
+        batch_seconds: float = 0.0
+        """How long a batch takes to come: steps that last without using the processor. A file of this name in
+        ``record`` overrides it while it exists."""
+
+        record: str = ""
+        """Folder for one file a shard, and ``failed_0`` and so on with the time of each fault."""
+
+    def __init__(self, config: Config, **runtime: Any) -> None:
+        super().__init__(config, **runtime)
+        self._folder, self._events, self._cut_seconds = Path(config.record), Path(config.events), config.cut_seconds
+        self._batch_fault: tuple[int, str] | None = None
+        self._pause, self._asked = config.batch_seconds, time.monotonic()
+        self._seconds: list[float] = []
+        """Between two batches."""
+        if self.dp_rank == config.shard:
+            self._faults = config.faults
+            self._arm_next()
+
+    def _arm_next(self) -> None:
+        life = len(list(self._folder.glob("failed_*")))
+        if life >= len(self._faults):
+            return
+        self._failed = self._folder / f"failed_{life}"
+        found = FAULT.fullmatch(self._faults[life])
+        assert found, self._faults[life]
+        how, moment, count = found["how"], found["moment"], int(found["count"] or 0)
+        if how == "disconnect":
+            GROUP.configure = _remembering(GROUP.configure)  # type: ignore[method-assign]
+        match moment:
+            case "batch":
+                self._batch_fault = count, how
+            case "connect":
+                configure = self._failing(GROUP.configure, count, how, _in_a_full_quorum())
+                GROUP.configure = configure  # type: ignore[method-assign]
+            case "allreduce":
+                GROUP.allreduce = self._failing(GROUP.allreduce, count, how)  # type: ignore[method-assign]
+            case "exchange":
+                GROUP.run = self._failing_inside(GROUP.run, count, how)  # type: ignore[method-assign]
+            case "gather":
+                Message.pack = self._failing(Message.pack, count, how, _of_one_row)  # type: ignore[method-assign]
+            case "scatter":
+                Message.pack = self._failing(Message.pack, count, how, _of_many_rows)  # type: ignore[method-assign]
+            case "dispatch":
+                upstream.all_to_all_rows = self._failing(upstream.all_to_all_rows, count, how, _of_codes)
+            case "heal":
+                Fragment.load_state_dict = self._failing(Fragment.load_state_dict, 0, how)  # type: ignore[method-assign]
+            case "save":
+                save._Writer.write_data = self._failing(save._Writer.write_data, count, how)
+
+    def _failing(
+        self, call: Callable[..., Any], count: int, how: str, counts: Callable[..., bool] = lambda *_: True
+    ) -> Callable[..., Any]:
+        calls = itertools.count()
+
+        def fail_or_call(*args: Any) -> Any:
+            if counts(*args) and next(calls) == count:
+                self._fail(how)
+            return call(*args)
+
+        return fail_or_call
+
+    def _failing_inside(self, run: Callable[..., Any], count: int, how: str) -> Callable[..., Any]:
+        calls = itertools.count()
+
+        def run_or_fail(group: Any, exchange: Callable[[Any], None]) -> Any:
+            fails = next(calls) == count
+
+            def exchange_or_fail(wire: Any) -> None:
+                if fails:
+                    wire.all_gather = lambda rows: self._fail(how)
+                exchange(wire)
+
+            return run(group, exchange_or_fail)
+
+        return run_or_fail
+
+    def _fail(self, how: str) -> None:
+        self._failed.write_text(str(time.time()))
+        self._arm_next()  # for those that survive this one
+        match how:
+            case "raise":
+                raise ValueError("this batch cannot be read")
+            case "exit0" | "exit1":
+                os._exit(int(how[-1]))
+            case "hang":
+                ctypes.PyDLL(None).sleep(1000)
+            case "memory":
+                _use_up_memory()
+            case "nan":
+                _spoil_next_window()
+            case "slow":
+                self._pause = 9 * statistics.median(self._seconds)
+            case "halve":
+                self._pause += statistics.median(self._seconds[1:])
+            case "corrupt":
+                _corrupt_next_outer_step()
+            case "disconnect":
+                for connection in _connections:
+                    connection.shutdown(socket.SHUT_RDWR)
+            case "cut":
+                line = ("ip", "link", "set", INTERFACE)
+                subprocess.run([*line, "down"], check=True)  # before what is to be cut off can end
+                mended = f"until [ -e {self._folder / 'mended'} ]; do sleep 0.1; done"
+                subprocess.Popen(["sh", "-c", f"sleep {self._cut_seconds}; {mended}; {' '.join(line)} up"]).poll()
+            case "replica" | "actor" | "host" | "lighthouse":
+                _kill(how, self._events)
+            case _:
+                os.kill(os.getpid(), signal.Signals[how])
+
+    def _batch_seconds(self) -> float:
+        try:
+            return float((self._folder / "batch_seconds").read_text() or self._pause)
+        except FileNotFoundError:
+            return self._pause
+
+    def __iter__(self) -> Iterator[Any]:
+        record = self._folder / f"shard_{self.dp_rank}"
+        with record.open("a") as file:
+            print(file=file)  # a life begins
+        for batch, sample in enumerate(super().__iter__()):
+            self._seconds.append(time.monotonic() - self._asked)
+            self._asked = time.monotonic()
+            if self._batch_fault is not None and self._batch_fault[0] == batch:
+                (_, how), self._batch_fault = self._batch_fault, None
+                self._fail(how)
+            time.sleep(self._batch_seconds())
+            labels = sample[1] if isinstance(sample, list) else sample.labels  # TorchTitan 0.3 or 0.4
+            with record.open("a") as file:
+                print("".join(f"{token:03x}" for token in labels.flatten().tolist()), file=file)
+            yield sample
+
+
+def _of_one_row(_: Message, rows: torch.Tensor) -> bool:
+    """Whether a message is packed for an all-gather."""
+    return rows.shape[0] == 1
+
+
+def _in_a_full_quorum() -> Callable[..., bool]:
+    """Whether a process group connects as many replicas as it first did: how soon one is back is up to the machine."""
+    sizes: list[int] = []
+
+    def counts(_: Any, store: str, replica: str, rank: int, size: int, *more: Any) -> bool:
+        sizes.append(size)
+        return size == sizes[0]
+
+    return counts
+
+
+def _of_many_rows(_: Message, rows: torch.Tensor) -> bool:
+    """Whether a message is packed for a reduce-scatter."""
+    return rows.shape[0] > 1
+
+
+def _of_codes(rows: torch.Tensor, *_: Any) -> bool:
+    """Whether rows are sent in FP8."""
+    return rows.dtype == torch.uint8
+
+
+def _kill(what: str, events: Path) -> None:
+    """SIGKILL to processes of the run, this one last if it is among them."""
+    found = [from_json(line) for line in events.read_text(encoding="utf-8").rpartition("\n")[0].splitlines()]
+    if what == "lighthouse":
+        pids = [event.pid for event in found if isinstance(event, LighthouseStarted)][-1:]
+    else:
+        starts = (event for event in reversed(found) if isinstance(event, ReplicaStarted))
+        own = next(event for event in starts if os.getpid() in event.pids.values())
+        pids = [*(own.pids.values() if what != "actor" else ()), *([own.actor_pid] if what != "replica" else ())]
+    for pid in sorted(pids, key=os.getpid().__eq__):
+        os.kill(pid, signal.SIGKILL)
+
+
+_connections: list[socket.socket] = []
+
+
+def _remembering(configure: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep duplicates of the sockets that a group opens."""
+
+    def configure_and_remember(*args: Any, **kwargs: Any) -> None:
+        before = set(os.listdir("/proc/self/fd"))
+        configure(*args, **kwargs)
+        for descriptor in set(os.listdir("/proc/self/fd")) - before:
+            try:
+                connection = socket.socket(fileno=os.dup(int(descriptor)))
+                connection.getpeername()
+            except OSError:
+                continue
+            _connections.append(connection)
+
+    return configure_and_remember
+
+
+def _use_up_memory() -> None:
+    """Have the kernel kill this process for want of memory, in a cgroup of its own (version 1 or 2)."""
+    root = Path("/sys/fs/cgroup")
+    first = (root / "memory").is_dir()
+    group = (root / "memory" if first else root) / f"monarch_titan_test_{os.getpid()}"
+    group.mkdir()
+    (group / ("memory.limit_in_bytes" if first else "memory.max")).write_text(str(MEMORY))
+    (group / "cgroup.procs").write_text(str(os.getpid()))
+    used = []
+    while True:
+        used.append(torch.ones(MEMORY // 16))
+
+
+def _spoil_next_window() -> None:
+    require_finite = Fragment.require_finite
+
+    def spoil_and_require(self: Fragment) -> None:
+        Fragment.require_finite = require_finite  # type: ignore[method-assign]
+        parameter = self._parameters[0]
+        with torch.no_grad():
+            parameter.fill_(float("nan"))
+        require_finite(self)
+
+    Fragment.require_finite = spoil_and_require  # type: ignore[method-assign]
+
+
+def _corrupt_next_outer_step() -> None:
+    """Flip what a broken memory may flip: one value of the global parameters."""
+    step = Fragment.step
+
+    def step_wrongly(self: Fragment, buffer: torch.Tensor, momentum: float | None = None) -> None:
+        Fragment.step = step  # type: ignore[method-assign]
+        step(self, buffer, momentum)
+        self.globals[0].view(-1)[0] += 1.0
+
+    Fragment.step = step_wrongly  # type: ignore[method-assign]

@@ -1,0 +1,26 @@
+"""The order of the package's folders. Each may import only those below it."""
+
+from __future__ import annotations
+
+# From the top down. control needs nothing from the others, so it lies below config, whose sections hold its policy.
+LAYERS = [
+    ["__init__"],
+    ["__main__", "train", "config_registry"],
+    ["cli", "trial"],
+    ["run", "validate", "arguments", "recipe_commands", "run_commands"],
+    ["gpu_check"],
+    ["monitor"],
+    ["config"],
+    ["estimate"],
+    ["actors"],
+    ["host"],
+    ["launch"],
+    ["training"],
+    ["titan"],
+    ["data"],
+    ["float8"],
+    ["options"],
+    ["control"],
+    ["runtime"],
+    ["upstream", "versions", "kernels", "errors", "released", "titan_flags"],
+]

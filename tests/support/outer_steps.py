@@ -1,0 +1,170 @@
+"""Replicas that take outer steps as threads of a test, with a stand-in for their manager."""
+
+import contextlib
+import dataclasses
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed import ReduceOp
+
+from monarch_titan.options.sections import FaultTolerance
+from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.sync.diloco import OuterSync
+from tests.support.numbers import shards
+
+# Bytes that counts of batches, requests and fingerprints take in a buffer, of three replicas.
+TAIL = 3 * (4 + 8) * 4
+
+
+class Differ(Exception):
+    """The members of an exchange differ. The argument has their fingerprints."""
+
+
+class Peers:
+    """Managers of several replicas whose collectives wait for each other, as in one quorum."""
+
+    def __init__(self, count):
+        self.barrier = threading.Barrier(count, timeout=20)
+        self.buffers = [None] * count
+        self.managers = [Manager(self, rank) for rank in range(count)]
+
+    def together(self, calls):
+        """Results of one call a replica, all running at once."""
+        with ThreadPoolExecutor(len(calls)) as pool:
+            return [future.result() for future in [pool.submit(call) for call in calls]]
+
+
+class Manager:
+    """What OuterSync and TorchFT's DiLoCo use of a manager."""
+
+    _use_async_quorum = False
+    attempt = 0
+
+    def __init__(self, peers, rank):
+        self.peers, self.rank = peers, rank
+        self.step = 0
+        self.refusals = 0
+        """Votes to come against a commit."""
+        self.heal_from = None
+        self.healed = False
+        self.registered = {}
+
+    def register_state_dict_fn(self, key, load_state_dict, state_dict):
+        self.registered[key] = load_state_dict, state_dict
+
+    def waiting(self):
+        return contextlib.nullcontext()
+
+    def start_quorum(self):
+        self.healed = self.heal_from is not None
+        if self.heal_from is not None:
+            self.step = self.heal_from.step
+            for key, (load, _) in self.registered.items():
+                load(self.heal_from.registered[key][1]())
+            self.heal_from = None
+
+    def allreduce(self, tensor, should_quantize=False, reduce_op=ReduceOp.AVG):
+        buffers, barrier = self.peers.buffers, self.peers.barrier
+        buffers[self.rank] = tensor.clone()
+        barrier.wait()
+        tensor.copy_(sum(buffers))
+        if reduce_op == ReduceOp.AVG:
+            tensor /= len(buffers)
+        barrier.wait()
+        return SimpleNamespace(wait=lambda: True)
+
+    def exchanged(self):
+        return self.refusals == 0
+
+    def reject(self, members):
+        raise Differ(members)
+
+    def should_commit(self):
+        committed = self.refusals == 0
+        self.refusals -= not committed
+        self.step += committed
+        return committed
+
+    def current_step(self):
+        return self.step
+
+    def num_participants(self):
+        return len(self.peers.managers)
+
+    def allow_state_dict_read(self):
+        pass
+
+    def disallow_state_dict_read(self):
+        pass
+
+
+class Replica:
+    """A model, its manager and its OuterSync."""
+
+    def __init__(self, manager, model, method="diloco", sync_steps=1, float8=None, num_shards=3, ramp=False, **options):
+        config = FaultTolerance(semi_sync_method=method, sync_steps=sync_steps, **options)
+        config.outer_optimizer = dataclasses.replace(config.outer_optimizer, ramp_momentum=ramp)
+        self.manager, self.model = manager, model
+        self.outcomes = []
+        self.rank = getattr(manager, "rank", 0)
+        self.seen = CommittedBatches(num_shards, self.rank)
+        self.batches = shards(self.seen, self.rank)
+        manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
+        self.seen_then = []
+        self.at_end = False
+        self.progress = 0, 0
+        self.sync = OuterSync(
+            manager,
+            [model],
+            config,
+            self.batches,
+            self.seen,
+            self.note,
+            lambda: self.at_end,
+            lambda: self.progress,
+            float8,
+        )
+
+    def note(self, outcome):
+        self.outcomes.append(outcome)
+        self.seen_then.append(self.seen.counts[self.rank])
+
+    def join(self):
+        """How the outer step ended; the attempts before are in ``outcomes``, too."""
+        self.sync.join()
+        return self.outcomes[-1]
+
+    def train(self, value):
+        """Pretend that inner steps brought all parameters to a value."""
+        fill(self.model, value)
+
+    def values(self):
+        return [parameter.unique().tolist() for parameter in self.model.parameters()]
+
+
+def fill(model, value):
+    for parameter in model.parameters():
+        parameter.detach().fill_(value)
+
+
+def model(sizes=(1,), value=1.0, dtype=torch.float32):
+    """Layers of the given numbers of weights, all of one value."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(size, 1, bias=False, dtype=dtype) for size in sizes))
+    fill(model, value)
+    return model
+
+
+def replicas(count, sizes=(1,), dtype=torch.float32, **config):
+    return [Replica(manager, model(sizes, dtype=dtype), **config) for manager in Peers(count).managers]
+
+
+def load(replica, checkpoint):
+    """Continue from what ``dcp.save({"sync": ...})`` has written."""
+    replica.sync.expect(dcp.FileSystemReader(checkpoint).read_metadata().state_dict_metadata)
+    state = replica.sync.state_dict()
+    with torch.no_grad():
+        dcp.load({"sync": state}, checkpoint_id=checkpoint, no_dist=True)
+    replica.sync.load_state_dict(state)

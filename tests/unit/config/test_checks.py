@@ -1,0 +1,784 @@
+"""Options that contradict each other are refused by name before anything starts."""
+
+import errno
+import operator
+import os
+import re
+from unittest.mock import Mock
+
+import pytest
+from tokenizers import Tokenizer
+from tokenizers.models import WordLevel
+
+from monarch_titan import titan, upstream
+from monarch_titan.config.checks import check, check_float8_comm, check_here
+from monarch_titan.config.loader import load
+from monarch_titan.config.notes import (
+    checkpoint_delay_notes,
+    download_notes,
+    no_checkpoint_notes,
+    oversubscription_notes,
+)
+from monarch_titan.config.writer import to_toml
+from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.job import check_memory
+from monarch_titan.titan.checks.common_rules import schedule_notes
+from monarch_titan.titan.v3 import compat
+from monarch_titan.titan.v3.cpu import adapt_to_device
+from monarch_titan.titan.v3.trainer import adapt_float8_comm
+from tests.support import ROOT
+
+CONFIGS = ROOT / "configs"
+
+
+@pytest.fixture
+def resolve(tmp_path):
+    """Loads the Llama 3 debug base (3 replicas of 2 ranks), or another, with overrides."""
+
+    def resolve(*overrides, base="monarch_titan.llama3_debug_diloco"):
+        module, _, config = base.partition(".")
+        file = tmp_path / "run.toml"
+        file.write_text(f'[torchtitan]\nmodule = "{module}"\nconfig = "{config}"\n')
+        return load(file, f"dump_folder={tmp_path / 'out'}", *overrides)
+
+    return resolve
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in CONFIGS.glob("*.toml")))
+def test_the_files_to_start_from_can_be_run(tmp_path, name):
+    check(load(CONFIGS / name, f"dump_folder={tmp_path}"))
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        "",
+        "monarch.num_replicas=1 monarch.min_replicas=1",
+        "monarch.num_replicas=1 fault_tolerance.enable=false training.steps=1",
+        "monarch.min_replicas=3 monarch.recovery.respawns=16 monarch.recovery.backoff_seconds=0",
+        "fault_tolerance.semi_sync_method=none training.steps=1",
+        "fault_tolerance.semi_sync_method=local_sgd training.steps=20",
+        "fault_tolerance.num_fragments=4",
+        "monarch.procs_per_host=4 parallelism.data_parallel_replicate_degree=2 parallelism.tensor_parallel_degree=2",
+        "monarch.procs_per_host=8 parallelism.pipeline_parallel_degree=2 parallelism.context_parallel_degree=2 "
+        "training.disable_cuda_graphs=true training.seq_len=256",
+        "monarch.procs_per_host=16 parallelism.tensor_parallel_degree=16 parallelism.enable_sequence_parallel=false "
+        "training.seq_len=136",
+        "training.global_batch_size=8",
+        "float8_comm.between_replicas=true float8_comm.format=int8 float8_comm.min_numel=0",
+    ],
+)
+def test_what_fits_together(resolve, overrides):
+    check(resolve(*overrides.split()))
+
+
+@pytest.mark.parametrize(
+    ("given", "followed"),
+    [
+        ("monarch.recovery.max_failures=3", "monarch.recovery.respawns=3"),
+        ("monarch.recovery.backoff_seconds=120", "monarch.recovery.max_backoff_seconds=120.0"),
+        ("monarch.recovery.hang_timeout_seconds=900", "monarch.recovery.stall_timeout_seconds=900.0"),
+        ("fault_tolerance.outer_optimizer.momentum=0", "fault_tolerance.outer_optimizer.nesterov=False"),
+        ("fault_tolerance.num_fragments=3", "fault_tolerance.sync_steps=21"),
+        ("fault_tolerance.num_fragments=4 fault_tolerance.fragment_sync_delay=5", "fault_tolerance.sync_steps=24"),
+        ("validator.enable=true monarch.shard_validation=true", "validator.freq=20"),
+    ],
+)
+def test_a_default_follows_what_was_given(resolve, tmp_path, given, followed):
+    config = resolve(*given.split())
+    check(config)
+    option, _, value = followed.partition("=")
+    assert str(operator.attrgetter(option)(config)) == value
+    # All defaults stand in a run's config.toml, and an option over that file leads them as well.
+    stored = tmp_path / "config.toml"
+    stored.write_text(to_toml(resolve()))
+    if not option.startswith("validator"):
+        assert str(operator.attrgetter(option)(load(stored, *given.split()))) == value
+
+
+def test_a_default_follows_in_a_program_too(resolve):
+    config = resolve()
+    config.monarch.recovery.max_failures = 3
+    check(config)
+
+
+@pytest.mark.parametrize("respawns", [2, 5])
+def test_what_was_given_does_not_follow(resolve, respawns):
+    config = resolve(f"monarch.recovery.respawns={respawns}", "monarch.recovery.max_failures=3")
+    assert config.monarch.recovery.respawns == respawns
+
+
+RANKS = "the ranks of one replica, which are monarch.hosts_per_replica (1) * monarch.procs_per_host"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        ("monarch.num_replicas=0", "monarch.num_replicas must be at least 1, got 0."),
+        ("training.max_norm=nan", "training.max_norm must be greater than 0, got NaN."),
+        ("lr_scheduler.warmup_steps=-1", "lr_scheduler.warmup_steps must be at least 0, got -1."),
+        ("lr_scheduler.decay_ratio=inf", "lr_scheduler.decay_ratio must be between 0 and 1, got Infinity."),
+        ("lr_scheduler.min_lr_factor=1.5", "lr_scheduler.min_lr_factor must be between 0 and 1, got 1.5."),
+        ("monarch.min_replicas=0", "monarch.min_replicas must be between 1 and monarch.num_replicas (3), got 0."),
+        ("monarch.min_replicas=4", "monarch.min_replicas must be between 1 and monarch.num_replicas (3), got 4."),
+        ("monarch.max_replicas=2", "monarch.max_replicas must be at least monarch.num_replicas (3), got 2."),
+        ("monarch.spares=-1", "monarch.spares must be at least 0, got -1."),
+        (
+            "fault_tolerance.enable=false monarch.num_replicas=1 monarch.max_replicas=2",
+            "fault_tolerance.enable must be true when monarch.max_replicas is greater than 1 (it is 2), got false.",
+        ),
+        ("monarch.procs_per_host=0", "monarch.procs_per_host must be at least 1, got 0."),
+        (
+            "training.steps=100 lr_scheduler.total_steps=60",
+            "lr_scheduler.total_steps must be at least training.steps (100), or the learning rate falls below zero, "
+            "got 60.",
+        ),
+        ("monarch.hosts_per_replica=0", "monarch.hosts_per_replica must be at least 1, got 0."),
+        (
+            "monarch.hosts_per_replica=2",
+            'monarch.hosts_per_replica must be 1 with monarch.scheduler "local", which has one host, got 2.',
+        ),
+        (
+            "monarch.ssh.names=[n0,n1]",
+            'monarch.ssh.names must name at least 3 hosts, for all replicas and spares, or none, got ["n0", "n1"].',
+        ),
+        ("monarch.max_quorum_wait_seconds=0", "monarch.max_quorum_wait_seconds must be greater than 0, got 0."),
+        (
+            "monarch.lighthouse.heartbeat_timeout_ms=-1",
+            "monarch.lighthouse.heartbeat_timeout_ms must be greater than 0, got -1.",
+        ),
+        ("monarch.lighthouse.max_join_wait_ms=0", "monarch.lighthouse.max_join_wait_ms must be greater than 0, got 0."),
+        ("monarch.lighthouse.quorum_tick_ms=0", "monarch.lighthouse.quorum_tick_ms must be greater than 0, got 0."),
+        ("monarch.recovery.max_failures=0", "monarch.recovery.max_failures must be at least 1, got 0."),
+        ("monarch.recovery.respawns=0", "monarch.recovery.respawns must be between 1 and max_failures (16), got 0."),
+        ("monarch.recovery.respawns=17", "monarch.recovery.respawns must be between 1 and max_failures (16), got 17."),
+        ("monarch.recovery.backoff_seconds=-1", "monarch.recovery.backoff_seconds must be at least 0, got -1.0."),
+        ("monarch.recovery.backoff_seconds=nan", "monarch.recovery.backoff_seconds must be at least 0, got NaN."),
+        (
+            "monarch.recovery.max_backoff_seconds=-1",
+            "monarch.recovery.max_backoff_seconds must be at least 0, got -1.0.",
+        ),
+        ("monarch.recovery.commit_retries=-1", "monarch.recovery.commit_retries must be at least 0, got -1."),
+        (
+            "monarch.recovery.hang_timeout_seconds=0",
+            "monarch.recovery.hang_timeout_seconds must be greater than 0, got 0.0.",
+        ),
+        (
+            "monarch.recovery.hang_timeout_factor=0.5",
+            "monarch.recovery.hang_timeout_factor must be at least 1, got 0.5.",
+        ),
+        ("monarch.faults.mtbf_seconds=-1", "monarch.faults.mtbf_seconds must be at least 0, got -1.0."),
+        (
+            "monarch.faults.kinds=[SIGWINCH]",
+            "monarch.faults.kinds must be a list of SIGKILL, SIGSEGV, SIGABRT, SIGTERM, SIGSTOP, replica, actor, host, "
+            'lighthouse, got ["SIGWINCH"].',
+        ),
+        (
+            "fault_tolerance.enable=false",
+            "fault_tolerance.enable must be true when monarch.num_replicas is greater than 1 (it is 3), got false.",
+        ),
+        ("fault_tolerance.sync_steps=0", "fault_tolerance.sync_steps must be at least 1, got 0."),
+        ("fault_tolerance.num_fragments=0", "fault_tolerance.num_fragments must be at least 1, got 0."),
+        (
+            "fault_tolerance.num_fragments=3 fault_tolerance.sync_steps=20",
+            "fault_tolerance.sync_steps must be divisible by fault_tolerance.num_fragments (3), got 20.",
+        ),
+        (
+            "fault_tolerance.num_fragments=2 fault_tolerance.semi_sync_method=local_sgd",
+            'fault_tolerance.num_fragments must be 1 with fault_tolerance.semi_sync_method "local_sgd", because only '
+            '"diloco" has fragments, got 2.',
+        ),
+        (
+            "fault_tolerance.fragment_update_alpha=1",
+            "fault_tolerance.fragment_update_alpha must be at least 0 and below 1, got 1.0.",
+        ),
+        (
+            "fault_tolerance.fragment_update_alpha=0.5 fault_tolerance.semi_sync_method=none",
+            'fault_tolerance.fragment_update_alpha must be 0 with fault_tolerance.semi_sync_method "none", because '
+            'only "diloco" mixes, got 0.5.',
+        ),
+        (
+            "fault_tolerance.fragment_sync_delay=20 fault_tolerance.sync_steps=20",
+            "fault_tolerance.fragment_sync_delay must be at least 0 and below the 20 steps between two outer steps, "
+            "got 20.",
+        ),
+        (
+            "fault_tolerance.fragment_sync_delay=1 fault_tolerance.semi_sync_method=local_sgd",
+            'fault_tolerance.fragment_sync_delay must be 0 with fault_tolerance.semi_sync_method "local_sgd", because '
+            'only "diloco" can delay, got 1.',
+        ),
+        (
+            "fault_tolerance.outer_optimizer.lr=0",
+            "fault_tolerance.outer_optimizer.lr must be greater than 0, got 0.0.",
+        ),
+        (
+            "fault_tolerance.outer_optimizer.momentum=1",
+            "fault_tolerance.outer_optimizer.momentum must be at least 0 and below 1, got 1.0.",
+        ),
+        (
+            "fault_tolerance.outer_optimizer.momentum=0 fault_tolerance.outer_optimizer.nesterov=true",
+            "fault_tolerance.outer_optimizer.nesterov must be false with fault_tolerance.outer_optimizer.momentum 0, "
+            "got true.",
+        ),
+        (
+            "validator.enable=true validator.freq=30 fault_tolerance.sync_steps=20 monarch.shard_validation=true",
+            "validator.freq must be a multiple of fault_tolerance.sync_steps (20) with monarch.shard_validation, got "
+            "30.",
+        ),
+        (
+            "monarch.recovery.policy=pathlib.Path",
+            "monarch.recovery.policy must name a class derived from monarch_titan.RecoveryPolicy, got 'pathlib.Path': "
+            "TypeError: it is not derived from monarch_titan.RecoveryPolicy",
+        ),
+        (
+            "fault_tolerance.process_group_timeout_ms=0",
+            "fault_tolerance.process_group_timeout_ms must be greater than 0, got 0.",
+        ),
+        (
+            "checkpoint.folder=model",
+            'checkpoint.folder must differ from the folder of the final model, got "model".',
+        ),
+        ("training.steps=0", "training.steps must be at least 1, got 0."),
+        ("training.seq_len=0", "training.seq_len must be at least 1, got 0."),
+        ("training.local_batch_size=0", "training.local_batch_size must be at least 1, got 0."),
+        ("metrics.log_freq=0", "metrics.log_freq must be at least 1, got 0."),
+        ("comm.init_timeout_seconds=0", "comm.init_timeout_seconds must be greater than 0, got 0."),
+        ("comm.train_timeout_seconds=0", "comm.train_timeout_seconds must be greater than 0, got 0."),
+        (
+            "comm.mode=local_tensor",
+            'comm.mode must be a real backend that can connect replicas, got "local_ten',
+        ),
+        (
+            "checkpoint.create_seed_checkpoint=true",
+            "checkpoint.create_seed_checkpoint must be false: a seed checkpoint",
+        ),
+        (
+            "checkpoint.folder=/tmp/checkpoint",
+            'checkpoint.folder must be a path below the folder of each replica, got "/tmp/checkpoint".',
+        ),
+        (
+            "checkpoint.folder=../checkpoint",
+            'checkpoint.folder must be a path below the folder of each replica, got "../checkpoint".',
+        ),
+        ("parallelism.tensor_parallel_degree=0", "parallelism.tensor_parallel_degree must be at least 1, got 0."),
+        (
+            "parallelism.data_parallel_shard_degree=0",
+            "parallelism.data_parallel_shard_degree must be at least 1, or -1 for the remaining ranks, got 0.",
+        ),
+        (
+            "monarch.procs_per_host=3 parallelism.tensor_parallel_degree=2",
+            f"parallelism.tensor_parallel_degree (2) must divide {RANKS} (3) = 3.",
+        ),
+        (
+            "parallelism.tensor_parallel_degree=4",
+            f"parallelism.tensor_parallel_degree (4) must divide {RANKS} (2) = 2.",
+        ),
+        (
+            "monarch.procs_per_host=4 parallelism.data_parallel_shard_degree=2 parallelism.context_parallel_degree=4",
+            "parallelism.context_parallel_degree (4) * parallelism.data_parallel_shard_degree (2) must be "
+            f"{RANKS} (4) = 4.",
+        ),
+        (
+            "parallelism.data_parallel_shard_degree=1",
+            f"parallelism.data_parallel_shard_degree (1) must be {RANKS} (2) = 2.",
+        ),
+        (
+            "parallelism.expert_parallel_degree=3",
+            "parallelism.expert_parallel_degree must divide the ranks that share a pipeline stage's weights, "
+            "dp_shard * cp * tp = 2, got 3.",
+        ),
+        (
+            "parallelism.tensor_parallel_degree=2 training.seq_len=127",
+            "training.seq_len must be divisible by 2 for tensor_parallel_degree (2) and context_parallel_degree (1), "
+            "got 127.",
+        ),
+        (
+            "training.seq_len=100",
+            "training.seq_len must be divisible by loss.num_chunks (8) * context_parallel_degree (1), got 100.",
+        ),
+        ("parallelism.context_parallel_degree=2 training.seq_len=126", "training.seq_len must be divisible by 4 for"),
+        (
+            "training.global_batch_size=6",
+            "training.global_batch_size must be -1 or a multiple of training.local_batch_size (2) * data-parallel "
+            "ranks in a replica (2), got 6.",
+        ),
+        ("training.global_batch_size=0", "training.global_batch_size must be -1 or a multiple of"),
+        ("dataloader.dataset_path=/not/there", "dataloader.dataset_path must name a file or a folder that exists"),
+        (
+            "validator.enable=true dataloader.dataset_path=null validator.dataloader.dataset=local_text "
+            "validator.dataloader.dataset_path=/not/there",
+            "validator.dataloader.dataset_path must name a file or a folder that exists",
+        ),
+    ],
+)
+def test_contradiction_names_option_rule_and_value(resolve, overrides, message):
+    with pytest.raises(ConfigError) as error:
+        check(resolve(*overrides.split()))
+    assert str(error.value).startswith(message)
+    assert "\n" not in str(error.value)
+
+
+# Models and parallelism
+
+TITAN = ("dataloader.dataset=local_text", "hf_assets_path=byte_tokenizer", "training.disable_cuda_graphs=true",
+         "monarch.procs_per_host=4", "training.seq_len=512", "training.steps=20")  # fmt: skip
+TP, PP, CP, EP = (f"parallelism.{axis}_parallel_degree" for axis in ("tensor", "pipeline", "context", "expert"))
+SCHEDULE = "parallelism.pipeline_parallel_schedule"
+BALANCER = "parallelism.context_parallel_load_balancer"
+
+
+@pytest.mark.parametrize("dtensor", [True, False])
+@pytest.mark.parametrize(
+    ("base", "overrides"),
+    [
+        ("llama3.llama3_debugmodel", f"{TP}=4"),
+        ("llama3.llama3_debugmodel", f"{TP}=2 parallelism.enable_sequence_parallel=false {CP}=2"),
+        ("llama3.llama3_debugmodel", f"{CP}=4"),
+        ("llama3.llama3_debugmodel", f"{CP}=2 {BALANCER}=null"),
+        ("llama3.llama3_debugmodel", f"{PP}=2 {TP}=2"),
+        ("llama3.llama3_debugmodel", f"{PP}=4 {SCHEDULE}=1F1B training.local_batch_size=4"),
+        ("llama3.llama3_debugmodel_varlen_attn", f"{PP}=2 {TP}=2"),
+        ("llama3.llama3_debugmodel_ce_loss", f"{PP}=2 {SCHEDULE}=ZBVZeroBubble activation_checkpoint=null"),
+        ("deepseek_v3.deepseek_v3_debugmodel", f"{EP}=4"),
+        ("deepseek_v3.deepseek_v3_debugmodel", f"{EP}=4 {TP}=2 {CP}=2"),
+        ("deepseek_v3.deepseek_v3_debugmodel", f"{EP}=2 {PP}=2 {SCHEDULE}=Interleaved1F1B"),
+        ("qwen3.qwen3_moe_debug", f"{EP}=4 {TP}=2"),
+        ("gpt_oss.gpt_oss_debugmodel", f"{EP}=2 {TP}=2"),
+        ("gpt_oss.gpt_oss_debugmodel_flex", f"{CP}=2"),
+        (
+            "gpt_oss.gpt_oss_debugmodel_flex",
+            f"{CP}=2 {BALANCER}=ptrr parallelism.context_parallel_ptrr_mask_key=basic_mask",
+        ),
+    ],
+)
+def test_parallelism_that_fits_the_model(resolve, monkeypatch, base, overrides, dtensor):
+    monkeypatch.setattr(upstream, "accelerator", lambda: None)
+    monkeypatch.setattr(compat, "spmd_backend_needs_dtensor", lambda: dtensor)
+    config = resolve(*TITAN, *overrides.split(), base=base)
+    before = config.model_spec.model.to_dict()
+    adapt_to_device(config)
+    check(config)
+    assert config.model_spec.model.to_dict() == before
+
+
+DEBUG = "llama3 debugmodel and training.local_batch_size"
+WHOLE = '"1F1B", "GPipe", "Interleaved1F1B" and "LoopedBFS", which do not split the backward pass, with'
+
+
+@pytest.mark.parametrize(
+    ("base", "overrides", "message"),
+    [
+        (
+            "llama3.llama3_debugmodel",
+            f"{TP}=3 monarch.procs_per_host=3 training.seq_len=528",
+            "parallelism.tensor_parallel_degree must divide the 16 attention heads of the model, got 3.",
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            "training.seq_len=262144",
+            "llama3 debugmodel cannot be trained this way: Training sequence length 262144 exceeds",
+        ),
+        (
+            "qwen3.qwen3_debugmodel",
+            f"{PP}=2",
+            "qwen3 debugmodel cannot be trained this way: Weight tying is not supported with Pipeline Parallel.",
+        ),
+        (
+            "deepseek_v3.deepseek_v3_debugmodel_mtp",
+            f"{PP}=2",
+            "deepseek_v3 debugmodel cannot be trained this way: MTP does not support pipeline parallelism yet.",
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{EP}=2",
+            "parallelism.expert_parallel_degree must be 1 for llama3 debugmodel, which has no experts, got 2.",
+        ),
+        (
+            "deepseek_v3.deepseek_v3_debugmodel",
+            f"{EP}=3 monarch.procs_per_host=3",
+            "parallelism.expert_parallel_degree must divide the 8 experts of the model, got 3.",
+        ),
+        (
+            "deepseek_v3.deepseek_v3_debugmodel",
+            f"{EP}=2 {TP}=2 parallelism.enable_sequence_parallel=false parallelism.spmd_backend=partial_dtensor",
+            "parallelism.enable_sequence_parallel must be true with both tensor_parallel_degree (2) and "
+            'expert_parallel_degree (2) above 1 and spmd_backend "partial_dtensor", which cannot hand experts tokens '
+            "that are not sharded, got false.",
+        ),
+        (
+            "gpt_oss.gpt_oss_debugmodel",
+            f"{CP}=2",
+            "parallelism.context_parallel_degree must be 1 for gpt_oss debugmodel, whose attention TorchTitan cannot "
+            "divide along the sequence, got 2.",
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{CP}=2 training.seq_len=384",
+            "training.seq_len must be divisible by 256 for context_parallel_degree (2) with flex attention, which "
+            "masks by blocks, got 384.",
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{CP}=2 {BALANCER}=tail",
+            'parallelism.context_parallel_load_balancer must be "headtail", "ptrr" or null, got "tail".',
+        ),
+        (
+            "gpt_oss.gpt_oss_debugmodel_flex",
+            f"{CP}=2 {BALANCER}=ptrr",
+            "parallelism.context_parallel_ptrr_mask_key must be one of basic_mask, sliding_window_mask for gpt_oss "
+            'with context_parallel_load_balancer "ptrr", got null.',
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{PP}=2 {SCHEDULE}=1F1B training.local_batch_size=1",
+            "training.local_batch_size must make at least 2 micro-batches of parallelism.pipeline_parallel_microbatch_"
+            'size (1) for 2 stages with "1F1B", got 1.',
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{PP}=8 monarch.procs_per_host=8",
+            f"{PP} must make at most as many stages as the model has layers (6); with "
+            '"Interleaved1F1B" it makes 16, got 8.',
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{PP}=2 {SCHEDULE}=2F2B",
+            f'{SCHEDULE} must be a schedule that torch knows, got "2F2B".',
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{PP}=2 parallelism.pipeline_parallel_schedule_csv=/not/there",
+            f'{SCHEDULE} "Interleaved1F1B" does not fit pipeline_parallel_degree (2), {DEBUG} (8): '
+            "The specified path /not/there does not exist or is not a file.",
+        ),
+        (
+            "llama3.llama3_debugmodel_ce_loss",
+            f"{PP}=2 {SCHEDULE}=ZBVZeroBubble",
+            f"{SCHEDULE} must be one of {WHOLE} selective activation checkpointing, which forbids a second pass, "
+            'got "ZBVZeroBubble".',
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            f"{PP}=2 {SCHEDULE}=DualPipeV activation_checkpoint=null",
+            f"{SCHEDULE} must be one of {WHOLE} a ChunkedLossWrapper, through which the last norm would get no "
+            'gradient, got "DualPipeV".',
+        ),
+        (
+            "muse_glimmer.muse_glimmer_debugmodel",
+            "parallelism.spmd_backend=partial_dtensor",
+            'parallelism.spmd_backend must be "spmd_types" for muse_glimmer, which needs this backend and torch 2.14 '
+            'or newer, got "partial_dtensor".',
+        ),
+    ],
+)
+def test_parallelism_that_the_model_cannot_do(resolve, base, overrides, message):
+    with pytest.raises(ConfigError) as error:
+        check(resolve(*TITAN, *overrides.split(), base=base))
+    assert str(error.value).startswith(message)
+    assert "\n" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("base", "overrides", "message"),
+    [
+        (
+            "llama3.llama3_debugmodel",
+            "training.enable_cpu_offload=true",
+            "training.enable_cpu_offload must be false without a GPU to offload from, got true.",
+        ),
+        (
+            "llama3.llama3_debugmodel",
+            "checkpoint.async_mode=async_with_pinned_mem",
+            'checkpoint.async_mode must be "async" or "disabled" without a GPU, got "async_with_pinned_mem".',
+        ),
+        (
+            "deepseek_v3.deepseek_v3_debugmodel_hybridep",
+            f"{EP}=2",
+            "torchtitan.config must give a model without HybridEPTokenDispatcher, which needs a GPU, got "
+            '"deepseek_v3_debugmodel_hybridep".',
+        ),
+        (
+            "llama3.llama3_debugmodel_dist_gemm",
+            f"{TP}=2",
+            "torchtitan.config must give a model without AllGatherFusedFeedForward, which needs a GPU, got "
+            '"llama3_debugmodel_dist_gemm".',
+        ),
+    ],
+)
+def test_what_needs_an_accelerator(resolve, monkeypatch, base, overrides, message):
+    config = resolve(*TITAN, *overrides.split(), base=base)
+    monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
+    check(config)
+    monkeypatch.setattr(upstream, "accelerator", lambda: None)
+    with pytest.raises(ConfigError) as error:
+        check_here(config)
+    assert str(error.value) == message
+
+
+# FP8 communication
+
+LLAMA, DEEPSEEK = "llama3.llama3_debugmodel", "deepseek_v3.deepseek_v3_debugmodel"
+ON = " ".join(f"float8_comm.{path}=true" for path in ("all_gather", "reduce_scatter"))
+
+
+@pytest.mark.parametrize(
+    ("base", "overrides"),
+    [
+        (LLAMA, ON),
+        (LLAMA, f"{ON} {TP}=2"),
+        (LLAMA, f"{ON} {PP}=2"),
+        (LLAMA, f"{ON} parallelism.data_parallel_replicate_degree=2"),
+        (LLAMA, f"{ON} {CP}=2 parallelism.data_parallel_replicate_degree=2"),
+        (DEEPSEEK, f"{ON} {EP}=2 float8_comm.expert_dispatch=true"),
+        (DEEPSEEK, f"{ON} {TP}=4 {EP}=2 float8_comm.expert_dispatch=true"),  # experts are sharded, nothing else
+    ],
+)
+def test_float8_communication_that_fits(resolve, base, overrides):
+    check(resolve(*TITAN, *overrides.split(), base=base))
+
+
+@pytest.mark.parametrize(
+    ("base", "overrides", "message"),
+    [
+        (LLAMA, "float8_comm.min_numel=-1", "float8_comm.min_numel must be at least 0, got -1."),
+        (
+            LLAMA,
+            "fault_tolerance.replicas_per_region=4",
+            "float8_comm.between_replicas must be true with fault_tolerance.replicas_per_region (4), got false.",
+        ),
+        (
+            LLAMA,
+            "fault_tolerance.replicas_per_region=4 float8_comm.between_replicas=true "
+            "fault_tolerance.process_group=nccl",
+            "fault_tolerance.process_group must be gloo with fault_tolerance.replicas_per_region (4), got",
+        ),
+        (
+            "deepseek_v3.deepseek_v3_debugmodel_hybridep",
+            f"float8_comm.expert_dispatch=true {EP}=2",
+            "float8_comm.expert_dispatch must be false with HybridEPTokenDispatcher: "
+            "it needs torchtitan.moe_comm_backend",
+        ),
+    ],
+)
+def test_float8_communication_that_cannot_be(resolve, base, overrides, message):
+    with pytest.raises(ConfigError) as error:
+        check(resolve(*TITAN, *overrides.split(), base=base))
+    assert str(error.value).startswith(message)
+    assert "\n" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "paths"),
+    [
+        (
+            f"{ON} float8_comm.expert_dispatch=true {TP}=4 monarch.procs_per_host=4",
+            ["all_gather", "reduce_scatter", "expert_dispatch"],
+        ),
+        (f"{ON} float8_comm.expert_dispatch=true monarch.procs_per_host=4", ["expert_dispatch"]),
+        ("float8_comm.between_replicas=true fault_tolerance.enable=false monarch.num_replicas=1", ["between_replicas"]),
+    ],
+)
+def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve, overrides, paths):
+    config = resolve(*overrides.split(), base=DEEPSEEK)
+    check(config)
+    assert list(titan.facts(config).unused_float8_paths) == paths
+    adapt_float8_comm(config)
+    assert not any(getattr(config.float8_comm, path) for path in paths)
+    assert not titan.facts(config).unused_float8_paths
+
+
+@pytest.mark.parametrize(
+    ("options", "steps"),
+    [("", ""), ("checkpoint.interval=10", "20, 40, 60"), ("checkpoint.interval=30", "40, 60, 100")],
+)
+def test_steps_at_which_checkpoints_come_are_told_where_they_are_others(resolve, options, steps):
+    told = checkpoint_delay_notes(resolve("checkpoint.enable=true", *options.split()))
+    assert [line.partition("at steps ")[2] for line in told] == ([f"{steps} and so on"] if steps else [])
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("", "checkpoint.enable = false: nothing is saved, and an interrupted run restarts from step 0"),
+        ("checkpoint.enable=true", ""),
+        (
+            "checkpoint.enable=true checkpoint.load_only=true",
+            "checkpoint.load_only = true: nothing is saved, and an interrupted run restarts from step 0",
+        ),
+        (
+            "checkpoint.last_save_in_hf=true",
+            "checkpoint.last_save_in_hf: no model is saved with checkpoint.enable = false",
+        ),
+    ],
+)
+def test_run_that_saves_nothing_is_told(resolve, options, told):
+    assert no_checkpoint_notes(resolve(*options.split())) == ([told] if told else [])
+
+
+@pytest.mark.parametrize(
+    ("warmup", "decay", "told"),
+    [
+        (200, "null", "lr_scheduler.warmup_steps = 200: the learning rate only rises in this run of 60 steps "),
+        (20, "0.8", "lr_scheduler.decay_ratio = 0.8: the learning rate falls in 40 steps, not in 48, because 20 of 60"),
+        (12, "0.8", ""),
+        (20, "null", ""),
+    ],
+)
+def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told):
+    options = ("training.steps=60", f"lr_scheduler.warmup_steps={warmup}", f"lr_scheduler.decay_ratio={decay}")
+    lines = schedule_notes(titan.facts(resolve(*options)))
+    assert len(lines) == bool(told)
+    assert all(line.startswith(told) for line in lines)
+
+
+def test_many_ranks_on_few_cores_are_told_and_may_train(resolve, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    monkeypatch.setattr(upstream, "accelerator", lambda: None)
+    (line,) = oversubscription_notes(resolve("monarch.num_replicas=16", "monarch.procs_per_host=8"))
+    assert "monarch.num_replicas = 16, monarch.procs_per_host = 8: 128 ranks share 2 CPU cores" in line
+    assert oversubscription_notes(resolve()) == []
+    assert oversubscription_notes(resolve("monarch.num_replicas=16", "monarch.scheduler=slurm")) == []
+    monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
+    assert oversubscription_notes(resolve("monarch.num_replicas=16")) == []
+
+
+def test_model_that_the_memory_of_this_machine_cannot_hold_is_refused(resolve, monkeypatch):
+    monkeypatch.setattr(upstream, "accelerator", lambda: None)
+    monkeypatch.setattr("psutil.virtual_memory", lambda: Mock(total=24 * 2**30))
+    monkeypatch.setattr("psutil.swap_memory", lambda: Mock(total=0))
+    check_memory(resolve())
+    check_memory(resolve("monarch.num_replicas=4", "monarch.scheduler=slurm", base="llama3.llama3_8b"))
+    # 8.03 billion parameters, with 24 bytes in each replica and 16 to heal one.
+    with pytest.raises(ConfigError, match=r"4 replicas \(monarch.num_replicas\) need at least 838 GiB, got 24 GiB"):
+        check_memory(resolve("monarch.num_replicas=4", base="llama3.llama3_8b"))
+
+
+@pytest.mark.parametrize(
+    ("readers", "more"),
+    [("monarch.num_replicas=4", None), ("monarch.num_replicas=3", 4), ("monarch.num_replicas=5", 8)],
+)
+def test_streamed_files_that_every_rank_downloads_are_told(resolve, readers, more):
+    config = resolve("dataloader.dataset=c4", "monarch.procs_per_host=8", readers)
+    count = 8 * config.monarch.num_replicas
+    told = f"each of {count} ranks downloads all 1024 files of c4; monarch.max_replicas = {more} would divide them"
+    assert download_notes(config) == ([told] if more else [])
+
+
+def test_float8_communication_and_what_this_machine_cannot_load(resolve):
+    config = resolve(*TITAN, *ON.split(), f"{EP}=2", "float8_comm.expert_dispatch=true", base=DEEPSEEK)
+    broken = [
+        (
+            config.model_spec.model,
+            "dim",
+            200,
+            "float8_comm.expert_dispatch must be false for .* whose width 200 is not",
+        ),
+        (
+            config.debug,
+            "spmd_typechecking",
+            True,
+            "debug.spmd_typechecking must be false with float8_comm.expert_dispatch",
+        ),
+        (config.parallelism, "enable_fsdp_symm_mem", True, "enable_fsdp_symm_mem must be false with float8_comm.all"),
+    ]
+    for section, name, value, message in broken:
+        before = getattr(section, name)
+        setattr(section, name, value)
+        with pytest.raises(ConfigError, match=message):
+            check_float8_comm(config)
+        setattr(section, name, before)
+    check_float8_comm(config)
+
+
+def test_tokenizer_files_are_needed_by_a_tokenizer_that_reads_them(tmp_path):
+    file = tmp_path / "run.toml"
+    file.write_text('[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n')
+    overrides = ["training.steps=20", f"dump_folder={tmp_path}"]
+    rule = r'hf_assets_path must be a folder that exists, for the tokenizer, or "byte_tokenizer", .*, got "\./no"'
+    with pytest.raises(ConfigError, match=rule):
+        check_here(load(file, *overrides, "hf_assets_path=./no"))
+    with pytest.raises(ConfigError, match=r"hf_assets_path must hold a tokenizer, got '.*': \w"):
+        check_here(load(file, *overrides, f"hf_assets_path={tmp_path}"))
+    Tokenizer(WordLevel({"[UNK]": 0, "a": 2047}, "[UNK]")).save(str(tmp_path / "tokenizer.json"))
+    check_here(load(file, *overrides, f"hf_assets_path={tmp_path}"))
+    Tokenizer(WordLevel({"[UNK]": 0, "a": 2048}, "[UNK]")).save(str(tmp_path / "tokenizer.json"))
+    with pytest.raises(ConfigError) as refused:
+        check_here(load(file, *overrides, f"hf_assets_path={tmp_path}"))
+    rule = "hf_assets_path must hold a tokenizer with at most the 2048 tokens of the model's vocabulary"
+    assert str(refused.value) == f"{rule}, got '{tmp_path}' with 2049."
+
+
+def test_validation_data_matters_only_with_validation(resolve):
+    check(resolve("validator.dataloader.dataset=local_text", "validator.dataloader.dataset_path=/not/there"))
+
+
+@pytest.mark.parametrize(
+    ("override", "message"),
+    [
+        ("dump_folder=''", 'dump_folder must name a folder, got "".'),
+        ("monarch.scheduler=skypilot", 'monarch.scheduler "skypilot" needs its client: pip install skypilot'),
+        ("monarch.scheduler=kubernetes", "monarch.kubernetes.image must name the image of the pods, unless template"),
+        (
+            "torchtitan.converters.mxfp8_grouped_experts.enable=true",
+            "torchtitan.converters: this host cannot convert the model: ",
+        ),
+    ],
+)
+def test_what_this_machine_cannot_run(resolve, override, message):
+    config = resolve(override)
+    check(config)
+    with pytest.raises(ConfigError, match=f"^{re.escape(message)}"):
+        check_here(config)
+
+
+def test_linux_before_5_3_is_told_before_the_run(resolve, monkeypatch):
+    monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))))
+    with pytest.raises(ConfigError, match=r"^Linux must be 5\.3 or newer here, to detect process exits: Function not"):
+        check_here(resolve())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("optimizer_kwargs.lr=fast", "optimizer_kwargs.lr must be valid for AdamW ("),
+        ("optimizer_kwargs.lr=-1", "optimizer_kwargs.lr must be valid for AdamW (Invalid learning rate: -1), got -1."),
+        ("optimizer_kwargs.betas=[0.9,2]", "optimizer_kwargs.betas must be valid for AdamW ("),
+        ("optimizer_kwargs.weight_decy=1", "weight_decy; did you mean weight_decay?"),
+        ("optimizer_name=SGD", 'optimizer_name must be one of Adam, AdamW, DistMuon, got "SGD".'),
+        ("pattern='('", "pattern must be a regular expression ("),
+    ],
+)
+def test_arguments_of_the_optimizer(resolve, arguments, message):
+    with pytest.raises(ConfigError) as error:
+        check(resolve(f"optimizer.param_groups.0.{arguments}"))
+    assert "optimizer.param_groups.0." in str(error.value)
+    assert message in str(error.value)
+
+
+def test_group_without_a_learning_rate(resolve):
+    config = resolve("optimizer.param_groups=[{pattern: a, optimizer_name: AdamW}]")
+    with pytest.raises(ConfigError, match=r"optimizer\.param_groups\.0\.optimizer_kwargs must hold lr, got {}\."):
+        check(config)
+
+
+def test_dump_folder_is_created(tmp_path, resolve):
+    check_here(resolve(f"dump_folder={tmp_path / 'a' / 'b'}"))
+    assert list((tmp_path / "a" / "b").iterdir()) == []
+
+
+@pytest.mark.parametrize(("folder", "reason"), [("file", "File exists"), ("file/below", "Not a directory")])
+def test_unusable_dump_folder(tmp_path, resolve, folder, reason):
+    (tmp_path / "file").touch()
+    path = tmp_path / folder
+    with pytest.raises(ConfigError) as error:
+        check_here(resolve(f"dump_folder={path}"))
+    assert str(error.value) == f"dump_folder must be a writable folder, got {str(path)!r}: {reason}."
+
+
+def test_dump_folder_that_exists_must_be_writable(tmp_path, resolve, monkeypatch):
+    def refuse(**_):
+        raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr("tempfile.TemporaryFile", refuse)  # root may write anywhere
+    with pytest.raises(ConfigError, match=r"dump_folder must be a writable folder, .*: Permission denied\."):
+        check_here(resolve())

@@ -1,0 +1,433 @@
+"""Which checkpoint a run goes on from: never one that is not whole, and the same for all replicas."""
+
+from __future__ import annotations
+
+import copy
+import errno
+import gc
+import hashlib
+import inspect
+import os
+import random
+import shutil
+import threading
+from types import SimpleNamespace
+
+import numpy
+import pytest
+import torch
+from torch.distributed.checkpoint.api import CheckpointException
+from torchtitan.components.checkpointer import CheckpointManager
+
+from monarch_titan.control.events import CheckpointSaved, WriteFailed
+from monarch_titan.control.folder.checkpoint_files import manifest_path, positions_path, step_folder
+from monarch_titan.control.folder.checkpoints import (
+    ResumePoint,
+    is_model,
+    ledger,
+    newest,
+    newest_worth_keeping,
+    set_aside,
+)
+from monarch_titan.options.sections import Monarch
+from monarch_titan.runtime import tasks
+from monarch_titan.training.checkpoints import background, files
+from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
+from monarch_titan.training.checkpoints.background import failure_reason
+from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
+from monarch_titan.training.progress import Phase
+from monarch_titan.training.state.copies import Copies
+from monarch_titan.training.state.memory import Mapping
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.writer import SnapshotWriter
+from tests.support.checkpoints import save
+from tests.support.stores import context_of, until
+
+
+@pytest.fixture
+def folders(tmp_path):
+    return [tmp_path / f"replica_{replica}" / "checkpoint" for replica in range(2)]
+
+
+def test_newest_step_of_all_replicas_is_chosen(folders):
+    for folder in folders:
+        for step in (10, 20, 100):
+            save(folder, step)
+    expected = ResumePoint(step=100, outer_step=20, replicas=[0, 1], saved_replicas=2, saved_ranks=2)
+    assert newest(folders) == expected
+
+
+def test_nothing_is_found_where_there_is_nothing(folders):
+    assert newest(folders) == ResumePoint()
+    save(folders[0], 10)
+    assert newest(folders, step=20) == ResumePoint()
+
+
+def test_step_that_was_asked_for_is_the_only_one_looked_at(folders):
+    for folder in folders:
+        save(folder, 10)
+        save(folder, 20)
+    assert newest(folders, step=10).step == 10
+
+
+def test_what_was_written_before_a_run_began_can_be_left_out(folders):
+    for step, written in ((10, 100.0), (20, 50.0)):
+        os.utime(manifest_path(save(folders[0], step), 0), (written, written))
+    assert newest(folders).step == 20
+    assert newest(folders, since=75.0).step == 10
+    assert newest(folders, since=200.0).step == 0
+
+
+def test_what_took_training_to_get_is_told_from_what_a_killed_run_was_writing(folders):
+    half = folders[0] / "step-10"
+    half.mkdir(parents=True)
+    (half / "__0_0.distcp").write_bytes(b"half")
+    assert newest_worth_keeping(folders) is None
+    (half / ".metadata").write_bytes(b"... train_state.step ...")
+    assert newest_worth_keeping(folders) is None, "it was killed before it could say that it was whole"
+    (half / ".metadata").write_bytes(b"... layers.0.weight ...")
+    assert newest_worth_keeping(folders) == half, "a model that was saved alone"
+    sealed = save(folders[1], 20)
+    (sealed / "__0_0.distcp").unlink()
+    assert newest_worth_keeping(folders) == sealed, "a state that has been damaged"
+    exported = folders[0] / "step-30"
+    exported.mkdir()
+    (exported / "model-00001-of-00001.safetensors").touch()
+    assert newest_worth_keeping(folders) == exported
+
+
+def test_newer_steps_make_room_for_a_run_that_begins_at_an_earlier_one(folders):
+    for step in (10, 20, 30):
+        save(folders[1], step)
+    (told,) = set_aside(folders, 10)
+    assert told == "replica_1/checkpoint: step-20, step-30, newer than step 10, now in checkpoint_aside_1"
+    assert newest(folders).step == 10
+    assert set_aside(folders, 10) == []
+    save(folders[1], 20, state="b")
+    set_aside(folders, 10)
+    kept = [path.name for path in sorted(folders[1].parent.glob("checkpoint_aside_*/*"))]
+    assert kept == ["step-20", "step-30", "step-20"]
+    save(folders[1], 40)
+    for folder in folders:
+        exported = step_folder(folder, 50)
+        exported.mkdir(parents=True)
+        (exported / "model.safetensors").touch()
+    told = set_aside(folders, 10, is_model)
+    assert told == [
+        f"replica_{replica}/checkpoint: step-50, newer than step 10, now in checkpoint_aside_{number}"
+        for replica, number in ((0, 1), (1, 3))
+    ]
+    assert newest(folders).step == 40
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_checkpoint_that_a_rank_was_writing_is_never_loaded(folders, rank):
+    for folder in folders:
+        save(folder, 10)
+        save(folder, 20)
+    part = folders[1] / "step-20"
+    manifest_path(part, rank).rename(manifest_path(part, rank).with_suffix(".partial"))
+    found = newest(folders)
+    assert (found.step, found.replicas) == (10, [0, 1])
+    assert found.ignored == [f"replica_1/checkpoint/step-20: rank {rank} had not finished writing a full state"]
+
+
+@pytest.mark.parametrize("name", [".metadata", "__0_0.distcp", "__1_0.distcp"])
+@pytest.mark.parametrize("damage", ["flip", "cut", "lose"])
+def test_damaged_file_makes_an_older_step_the_newest(folders, name, damage):
+    for folder in folders:
+        save(folder, 10)
+        save(folder, 20)
+    path = folders[0] / "step-20" / name
+    content = bytearray(path.read_bytes())
+    content[-1] ^= 1
+    match damage:
+        case "flip":
+            path.write_bytes(content)
+        case "cut":
+            path.write_bytes(content[:-1])
+        case "lose":
+            path.unlink()
+    found = newest(folders)
+    assert (found.step, found.replicas) == (10, [0, 1])
+    why = "cannot be read (No such file or directory)" if damage == "lose" else "has changed since it was written"
+    assert found.ignored == [f"replica_0/checkpoint/step-20: {name} {why}"]
+
+
+@pytest.mark.parametrize("content", ["", "[]", "{", '{"rank": 0}', "3"])
+def test_damaged_seal_is_no_seal(folders, content):
+    save(folders[0], 10)
+    part = save(folders[0], 20)
+    manifest_path(part, 0).write_text(content)
+    found = newest(folders[:1])
+    assert (found.step, found.ignored) == (10, ["replica_0/checkpoint/step-20: seal-0.json cannot be read"])
+
+
+def test_replica_that_has_no_part_of_any_step_is_left_to_heal(folders):
+    save(folders[1], 10)
+    save(folders[1], 20)
+    found = newest(folders)
+    assert (found.step, found.replicas, found.ignored) == (20, [1], [])
+
+
+def test_older_step_of_all_goes_before_a_newer_one_of_some(folders):
+    for folder in folders:
+        save(folder, 10)
+    save(folders[0], 20)
+    assert newest(folders).step == 10
+
+
+def test_replica_that_could_not_save_for_long_does_not_cost_the_others_their_training(folders):
+    for folder in folders:
+        save(folder, 10, members=2)
+    save(folders[0], 20, members=2)
+    found = newest(folders)
+    assert (found.step, found.replicas) == (10, [0, 1])
+    assert found.ignored == ["step-20: saved by 1 of 2 replicas"]
+    save(folders[0], 30, members=2)
+    found = newest(folders)
+    assert (found.step, found.replicas) == (30, [0])
+
+
+def test_step_is_whole_when_all_have_it_who_were_there(folders):
+    """The other replica had left the run, or was being relaunched: the newest step is not given up for an older one."""
+    for folder in folders:
+        save(folder, 10, members=2)
+    save(folders[0], 20, members=1)
+    found = newest(folders)
+    assert (found.step, found.replicas) == (20, [0])
+    save(folders[0], 30, members=3)
+    save(folders[1], 30, members=3)
+    assert newest(folders).step == 30, "the third is not to be in this run"
+
+
+def test_parts_of_different_runs_are_not_taken_for_one(folders):
+    three = [*folders, folders[0].parents[1] / "replica_2" / "checkpoint"]
+    for folder, state in zip(three, ["old", "new", "new"], strict=True):
+        save(folder, 20, state=state, replicas=3)
+    found = newest(three)
+    assert (found.step, found.replicas) == (20, [1, 2])
+    assert found.ignored == ["replica_0/checkpoint/step-20: from a different run than the other parts"]
+
+
+def test_data_goes_on_where_whoever_read_it_has_saved_last(folders):
+    away, reader = folders
+    save(away, 10, positions={0: {10: "a"}})
+    save(reader, 10, positions={1: {10: "b"}})
+    save(reader, 20, positions={1: {20: "c"}, 0: {20: "d"}})
+    save(reader, 30, positions={1: {30: "too late"}})
+    found = ledger(folders, 20)
+    assert found.left_by(1) == {0: {0: {10: "a", 20: "d"}, 1: {10: "a", 20: "d"}}, 1: {0: {20: "c"}, 1: {20: "c"}}}
+    assert found.for_launch(0, running={0, 1}).keys() == {0}
+
+
+def test_where_the_data_stood_is_not_taken_from_what_is_damaged(folders):
+    save(folders[0], 10, positions={0: {10: "a"}})
+    part = save(folders[0], 20, positions={0: {20: "b"}})
+    positions_path(part, 1).write_bytes(b"half")
+    assert ledger(folders, 20).left_by(0) == {0: {0: {10: "a"}, 1: {10: "a"}}}
+
+
+def test_all_damaged_is_told_and_not_loaded(folders):
+    part = save(folders[0], 10)
+    (part / ".metadata").unlink()
+    found = newest(folders)
+    assert found.step == 0
+    assert len(found.ignored) == 1
+
+
+# What the checkpoints of a replica rely on in TorchTitan's
+
+
+@pytest.mark.parametrize("hook", ["_save", "_load", "_should_save", "_find_load_step"])
+def test_torchtitan_calls_the_hooks_that_are_overridden(hook):
+    callers = [name for name, method in vars(CheckpointManager).items() if inspect.isfunction(method)]
+    callers = [getattr(CheckpointManager, name) for name in ("save", "load", *callers) if name != hook]
+    assert any(f"self.{hook}(" in inspect.getsource(caller) for caller in callers)
+
+
+def test_torchtitan_puts_a_step_where_it_is_looked_for(tmp_path):
+    assert "step-{step}" in inspect.getsource(CheckpointManager._create_checkpoint_id)
+
+
+def test_random_numbers_go_on_where_they_were():
+    def draw():
+        return torch.rand(3).tolist(), random.random(), numpy.random.rand(3).tolist()
+
+    draw()
+    saved = random_state()
+    drawn = draw()
+    set_random_state(saved)
+    assert draw() == drawn
+
+
+def test_full_disk_is_called_so_whatever_the_writer_says(tmp_path, monkeypatch):
+    odd = CheckpointException("write", {0: (RuntimeError("unexpected pos 704 vs 598\nand more"), None)})
+    assert failure_reason(odd, tmp_path / "step-20") == "unexpected pos 704 vs 598"
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
+    assert failure_reason(odd, tmp_path / "step-20") == "No space left on device"
+
+
+def test_file_with_links_is_verified_once_and_its_damage_counts_for_all(folders, monkeypatch):
+    first, second = (save(folder, 10) / "__0_0.distcp" for folder in folders)
+    second.unlink()
+    second.hardlink_to(first)
+    read, digest = [], hashlib.file_digest
+    monkeypatch.setattr(hashlib, "file_digest", lambda file, name: read.append(file.name) or digest(file, name))
+    assert newest(folders).replicas == [0, 1] and sum(name.endswith("__0_0.distcp") for name in read) == 1
+    first.write_bytes(bytes(first.stat().st_size))
+    assert newest(folders).step == 0
+
+
+# Saves of a real checkpointer
+
+
+class Saving:
+    """A single replica's checkpointer over a linear model. Its disk is full for the next ``failures`` files."""
+
+    def __init__(self, folder, monkeypatch):
+        self.reported, self.failures, self.model = [], 0, torch.nn.Linear(4, 4)
+        write = files._HashingFile.sync
+
+        def sync(file):
+            self.failures -= 1
+            if self.failures >= 0:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            write(file)
+
+        monkeypatch.setattr(files._HashingFile, "sync", sync)
+        monkeypatch.setattr(training_checkpoints, "RETRY_SECONDS", 0.0)
+        self.notes = Notes()
+        config = ReplicaCheckpoints.Config(enable=True, interval=10, last_save_model_only=False, keep_latest_k=2)
+        parts = {"model_parts": [self.model], "optimizers": {}, "lr_schedulers": {}, "dataloader": {}}
+        self.checkpoints = config.build(**parts, states={"user": self.notes}, sd_adapter=None, base_folder=str(folder))
+        context = context_of(1, report=self.reported.append, dump_folder=str(folder))
+        trainer = self.checkpoints.trainer = SimpleNamespace(
+            membership=None,
+            manager=None,
+            recorded_options={},
+            step=0,
+            context=context,
+            has_user_code=False,
+            device=torch.device("cpu"),
+            config=SimpleNamespace(monarch=Monarch()),
+        )
+        contents = SimpleNamespace(is_finite=lambda: True, equal_tensors=dict, full_bytes=lambda *_, **__: 1)
+        contents.capture = lambda: Snapshot({"weight": self.model.weight.detach()})
+        self.writer = SnapshotWriter(context, trainer.config.monarch)
+        self.checkpoints.join(Copies(trainer, context, self.writer, contents), contents)
+
+    def events(self, kind):
+        return [each for each in self.reported if isinstance(each, kind)]
+
+
+class Notes:
+    """A user's state, which changes in place."""
+
+    def __init__(self):
+        self.values = {"counts": torch.zeros(6)[:3], "names": {"a"}, "nested": {"number": 1}}
+
+    def state_dict(self):
+        return self.values
+
+    def load_state_dict(self, state):
+        self.values = state
+
+
+@pytest.fixture
+def saving(tmp_path, monkeypatch, new_store):
+    new_store()
+    own = not torch.distributed.is_initialized()
+    if own:
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    made = Saving(tmp_path, monkeypatch)
+    yield made
+    made.checkpoints.close()
+    if own:
+        torch.distributed.destroy_process_group()
+
+
+def test_checkpoint_has_the_state_of_its_step_however_training_changes_it(saving, tmp_path, monkeypatch):
+    goes_on, remove = threading.Event(), files.Shares.remove_old
+    monkeypatch.setattr(files.Shares, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
+    expected = copy.deepcopy({"user": saving.notes.values, **saving.model.state_dict()})
+    assert saving.checkpoints.save(10)
+    with torch.no_grad():
+        for tensor in (*saving.model.parameters(), saving.notes.values["counts"]):
+            tensor.add_(1)
+    saving.notes.values["names"].add("b")
+    saving.notes.values["nested"]["number"] = 2
+    assert newest([tmp_path / "checkpoint"]).step == 0 and saving.events(CheckpointSaved) == []
+    goes_on.set()
+    saving.checkpoints.maybe_wait_for_saving()
+    assert newest([tmp_path / "checkpoint"]).step == 10 and len(saving.events(CheckpointSaved)) == 1
+    loaded = {"user": saving.notes, **saving.model.state_dict()}
+    torch.distributed.checkpoint.load(loaded, checkpoint_id=tmp_path / "checkpoint/step-10")
+    assert saving.notes.values.pop("names") == expected["user"].pop("names")
+    torch.testing.assert_close(loaded | {"user": saving.notes.values}, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("last", [False, True])
+def test_tensor_subclasses_of_one_shape_keep_their_own_values(saving, tmp_path, last):
+    from torchao.optim.subclass_8bit import OptimState8bit
+
+    def moments(*values):
+        return {str(n): OptimState8bit.zeros((256,)).copy_(torch.full((256,), each)) for n, each in enumerate(values)}
+
+    saving.notes.values = moments(1.0, 2.0)
+    saving.checkpoints.save(10, last_step=last)
+    saving.checkpoints.maybe_wait_for_saving()
+    saving.notes.values = moments(0.0, 0.0)
+    torch.distributed.checkpoint.load({"user": saving.notes}, checkpoint_id=tmp_path / "checkpoint/step-10")
+    assert [float(each.dequantize()[0]) for each in saving.notes.values.values()] == [1.0, 2.0]
+
+
+def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_collector(saving):
+    saving.writer.slots.lasting = False
+    gc.collect()
+    gc.disable()  # as TorchTitan does
+    try:
+        saving.checkpoints.save(10)
+        saving.checkpoints.maybe_wait_for_saving()
+        until(lambda: not any(type(each) is Mapping for each in gc.get_objects()), 20)
+    finally:
+        gc.enable()
+
+
+def test_training_goes_on_without_a_checkpoint_that_cannot_be_written(saving, tmp_path):
+    for step in (10, 20, 30, 40, 50):
+        saving.failures = int(step == 30)
+        saving.checkpoints.save(step)
+        saving.checkpoints.maybe_wait_for_saving()
+        kept = sorted(int(path.name[5:]) for path in (tmp_path / "checkpoint").glob("step-??"))
+        assert kept == {10: [10], 20: [10, 20], 30: [10, 20], 40: [20, 40], 50: [40, 50]}[step]
+    failed = [(event.replica, event.step, event.error) for event in saving.events(WriteFailed)]
+    assert failed == [(1, 30, "No space left on device")] and saving.writer.slots.in_use() == set()
+
+
+def test_last_checkpoint_of_a_run_is_tried_until_there_is_room(saving, tmp_path):
+    saving.failures = 2
+    assert saving.checkpoints.save(20, last_step=True) and newest([tmp_path / "checkpoint"]).step == 20
+    assert [(event.step, event.again) for event in saving.events(WriteFailed)] == [(20, True)] * 2
+
+
+def test_last_checkpoint_of_a_run_has_to_be_written(saving, monkeypatch):
+    monkeypatch.setattr(training_checkpoints, "FINAL_SAVE_SECONDS", 0.0)
+    saving.failures = 1
+    with pytest.raises(OSError, match="the last checkpoint could not be written: No space left on device"):
+        saving.checkpoints.save(20, last_step=True)
+
+
+def test_disk_that_takes_no_bytes_counts_as_a_hang(saving, monkeypatch):
+    goes_on, remove = threading.Event(), files.Shares.remove_old
+    monkeypatch.setattr(files.Shares, "remove_old", lambda shares: goes_on.wait(60) and remove(shares))
+    saving.checkpoints.save(10)
+    waiting, progress = (
+        tasks.start(saving.checkpoints.maybe_wait_for_saving),
+        saving.checkpoints.trainer.context.progress,
+    )
+    until(lambda: progress.heartbeat().seconds > 3 * background.POLL_SECONDS)
+    assert progress.heartbeat().phase is Phase.PAUSE
+    goes_on.set()
+    waiting.result(60)

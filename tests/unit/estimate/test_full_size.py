@@ -1,0 +1,269 @@
+"""What the two published runs need on GPUs, as far as it shows without one."""
+
+import json
+import re
+import subprocess
+import sys
+import tomllib
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from monarch_titan import run, titan, upstream
+from monarch_titan.cli import main
+from monarch_titan.config.earlier_starts import keep_defaults
+from monarch_titan.config.loader import find, load, load_given
+from monarch_titan.config.recipes import available, compose
+from monarch_titan.config.writer import to_toml
+from monarch_titan.estimate.plan import Assumptions, plan
+from monarch_titan.gpu_check import devices
+from tests.support import ROOT
+from tests.titan4.float8_numbers import converted, scaled_grouped_mm
+
+LLAMA, DEEPSEEK = RUNS = "llama3_8b_diloco", "deepseek_v3_671b_float8_1024"
+FOR_GPUS = [each.name for each in available() if compose(each.name)["monarch"].get("target_gpu")]
+
+
+def planned(recipe, *options, **assumed):
+    return plan(load(recipe, *options), gpu=None, hosts=None, assumed=Assumptions(**assumed))
+
+
+# The recipes
+
+
+def test_large_run_has_8_replicas_of_128_gpus_and_the_options_of_the_small_one():
+    large, small = compose(DEEPSEEK), compose("deepseek_v3_671b_float8", {"replicas": "8x16x8"})
+    assert large | {"dump_folder": ""} == small | {"dump_folder": ""}
+    assert (load(DEEPSEEK).monarch.num_replicas, load(DEEPSEEK).monarch.ranks_per_replica) == (8, 128)
+
+
+@pytest.mark.parametrize("recipe", FOR_GPUS)
+def test_no_recipe_profiles(recipe):
+    assert not load(recipe).profiler.enable_profiling
+
+
+@pytest.mark.parametrize("recipe", [*RUNS, "deepseek_v3_16b_float8", "llama3_405b"])
+def test_recipes_compile_where_torchtitans_figures_do(recipe):
+    assert titan.facts(load(recipe)).compiled
+
+
+def earlier_run(folder, config, *, without=()):
+    """Leave what a run with a checkpoint has, from a version that lacks some options."""
+    (step := folder / "replica_0/checkpoint/step-500").mkdir(parents=True, exist_ok=True)
+    (step / "seal-0.json").write_text("{}")
+    lines = [line for line in to_toml(config).splitlines() if not line.startswith(without)]
+    (folder / "config.toml").write_text("\n".join(lines))
+
+
+@pytest.mark.parametrize(("recipe", "components"), [(LLAMA, []), ("deepseek_v3_16b_float8", ["loss"])])
+def test_run_that_began_uncompiled_stays_so_until_it_is_told(tmp_path, recipe, components):
+    before = f"compile.enable={bool(components)}", "compile.components=[loss]"
+    earlier_run(tmp_path, load(recipe, folder := f"dump_folder={tmp_path}", *before))
+    loaded = load_given(find(recipe, [folder]))
+    assert not titan.facts(loaded.config).compiled and loaded.config.compile.enable == bool(components)
+    assert main(["recipes", "copy", recipe, str(copy := tmp_path / "copy.toml"), folder]) == 0
+    assert to_toml(load(copy)) == to_toml(loaded.config)
+    (note,) = (each for each in loaded.notes if "stays uncompiled" in each)
+    earlier_run(tmp_path, load(recipe, folder, *note.split()[-2:]))
+    assert titan.facts(load(recipe, folder)).compiled
+
+
+@pytest.mark.parametrize("recipe", [*RUNS, "llama3_debug", "gpt_oss_20b_diloco"])
+def test_copy_of_a_recipe_is_the_same_run(tmp_path, recipe):
+    assert main(["recipes", "copy", recipe, str(file := tmp_path / "my run.toml"), "training.steps=77"]) == 0
+    assert to_toml(load(file)) == to_toml(load(recipe, "training.steps=77"))
+    assert f"monarch-titan train '{file}'" in file.read_text()
+
+
+@pytest.mark.parametrize("override", ["dump_folder=1.10", "dump_folder=2026", "hf_assets_path=null"])
+def test_copy_takes_every_override_as_the_recipe_does(tmp_path, override):
+    assert main(["recipes", "copy", LLAMA, str(file := tmp_path / "a.toml"), override]) == 0
+    assert to_toml(load(file)) == to_toml(load(LLAMA, override))
+
+
+def test_copy_keeps_the_reasons_and_shows_what_to_edit(tmp_path):
+    main(["recipes", "copy", DEEPSEEK, str(file := tmp_path / "a.toml"), "activation_checkpoint.mode=selective"])
+    text = file.read_text()
+    assert "would gather four times as much.\nexpert_parallel_degree = 8\n" in text
+    assert "# the same command continues from the newest one\nenable = true\n" in text
+    assert "[monarch]\n# 8 replicas of 16 hosts" in text and '# Hosts from SLURM.\nscheduler = "slurm"' in text
+    assert "Selective checkpointing would keep" not in text, "that was the reason for another value"
+    first = re.findall(r"^(\w+) = (\S+) # edit first: ", text, re.M)
+    assert first[2:7] == [
+        ("steps", "10000"),
+        ("local_batch_size", "4"),
+        ("seq_len", "4096"),
+        ("lr", "0.00022"),
+        ("dataset", '"c4"'),
+    ]
+
+
+@pytest.mark.parametrize("image", ["rocm", "cuda"])
+def test_images_have_the_extra_that_the_recipes_need(image):
+    extras = re.search(r"'\.\[(.*)\]'", (ROOT / f"docs/{image}.Dockerfile").read_text())[1].split(",")
+    known = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    packages = {re.match(r"\w+", each)[0] for extra in extras for each in known[extra]}
+    assert titan.facts(load(DEEPSEEK)).quantized and "torchao" in packages and "triton" not in packages
+
+
+def test_make_does_not_install_a_torch_for_nvidia_on_an_amd_machine(tmp_path):
+    command = ["make", "check-gpu", f"PYTHON={sys.executable}", f"VENV_GPU={tmp_path}/venv", "AMD_DRIVER=/dev/null"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 2 and "TORCH_INDEX=" in done.stderr and not (tmp_path / "venv").exists()
+
+
+# The hosts
+
+
+def test_hosts_of_float8_experts_need_torchao_and_the_kernel(monkeypatch):
+    needs = {name: run._host_requirements(load(name), SimpleNamespace(first_files=[])) for name in RUNS}
+    assert [("torchao" in each["versions"], each["float8_experts"]) for each in needs.values()] == [
+        (False,) * 2,
+        (True,) * 2,
+    ]
+    monkeypatch.setattr(devices, "select", lambda _: torch.device("cpu"))
+    monkeypatch.setattr(torch.cpu, "get_device_properties", lambda _: None, raising=False)
+    assert "_scaled_grouped_mm" in devices.experts_fault(0), "this torch has no such kernel"
+    monkeypatch.setattr(torch, "_scaled_grouped_mm", scaled_grouped_mm)
+    assert devices.experts_fault(0) == ""
+
+
+@pytest.mark.parametrize(
+    ("inherited", "used"), [(None, "/run/inductor"), ("/tmp/torchinductor_ann", "/run/inductor"), ("/nvme", "/nvme")]
+)
+def test_compile_caches_are_in_the_runs_folder_unless_the_user_has_chosen(inherited, used):
+    environment = {"TORCHINDUCTOR_CACHE_DIR": inherited} if inherited else {}
+    upstream.share_compile_caches(environment, "/run")
+    assert (environment["TORCHINDUCTOR_CACHE_DIR"], environment["TRITON_CACHE_DIR"]) == (used, "/run/triton")
+
+
+IMPORTS = """
+import sys, types, torch
+asked = []
+def properties(device=None):
+    asked.append(device)
+    return types.SimpleNamespace(major=9, minor=4, gcnArchName="gfx942:xnack-", name="MI325X")
+def current():
+    asked.append("current")
+    return 0
+torch.cuda.is_available = torch.accelerator.is_available = lambda: True
+torch.accelerator.current_accelerator, torch.cuda.device_count = lambda *_, **__: torch.device("cuda"), lambda: 1
+torch.cuda.get_device_properties, torch.cuda.current_device = properties, current
+torch.version.hip, torch.version.cuda = ("7.2.0", None) if sys.argv[1] == "gfx942" else (None, "13.0")
+
+from monarch_titan import upstream
+from monarch_titan.float8 import compiled
+compiled.architecture = lambda: sys.argv[1]
+import monarch_titan.host.preload
+assert asked == [] and "torchao" in sys.modules and torch.cuda.get_device_properties is properties, asked
+
+from torchao.float8.config import e4m3_dtype
+assert e4m3_dtype == (torch.float8_e4m3fnuz if torch.version.hip else torch.float8_e4m3fn)
+from torch._dynamo.device_interface import CudaInterface
+assert CudaInterface.Worker.get_device_properties(0).gcnArchName == "gfx942:xnack-", "what was kept asks the driver now"
+
+from tests.titan4.float8_numbers import converted
+converted("float8=on").layers[1].moe.routed_experts.inner_experts.build()
+from torchao.prototype.moe_training.kernels import jagged_float8_scales
+assert "K" not in jagged_float8_scales._triton_fp8_per_group_colwise_scales_dual_kernel.keys
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("architecture", ["gfx942", "sm_90"])
+def test_imports_leave_the_driver_alone_and_experts_are_not_tuned_for_each_number_of_tokens(architecture):
+    """The GPU is a mock. Beside torch 2.13, this environment has the Triton of 2.16."""
+    subprocess.run([sys.executable, "-c", IMPORTS, architecture], cwd=ROOT, check=True, timeout=300)
+
+
+@pytest.mark.parametrize("recipe", ["deepseek_v3_debug_float8", "gpt_oss_debug"])
+def test_float8_experts_have_plain_parameters(recipe):
+    from torchtitan.components.quantization.utils import has_quantization
+
+    model = converted("torchtitan.converters.float8_grouped_experts.enable=true", recipe=recipe)
+    experts = model.layers[1].moe.routed_experts.inner_experts.build()
+    assert {type(each.data) for each in experts.parameters()} == {torch.Tensor}
+    assert has_quantization(model) and "Float8" in type(experts).__name__
+
+
+@pytest.mark.parametrize("replicas", [True, False])
+def test_cuda_graphs_are_off_only_with_replicas(monkeypatch, replicas):
+    loaded = load_given(find(LLAMA, ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}"]))
+    monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
+    titan.adapt_to_device(loaded.config)
+    assert loaded.config.training.disable_cuda_graphs == replicas
+    options = ["monarch.num_replicas=1", f"fault_tolerance.enable={replicas}", "training.disable_cuda_graphs=false"]
+    loaded = load_given(find(LLAMA, options))
+    titan.adapt_to_device(loaded.config)
+    assert loaded.config.training.disable_cuda_graphs == any("CUDA graphs" in each for each in loaded.notes) == replicas
+
+
+@pytest.mark.parametrize(
+    ("without", "then", "kept"), [("state_transport", "auto", "gloo"), ((), "gloo", "gloo"), ((), "auto", "auto")]
+)
+def test_run_that_has_used_gloo_keeps_it(tmp_path, monkeypatch, without, then, kept):
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.16.0"))
+    folder = f"dump_folder={tmp_path}"
+    earlier_run(tmp_path, load(LLAMA, folder, f"fault_tolerance.process_group={then}"), without=without)
+    keep_defaults(config := load(LLAMA, folder))
+    assert config.fault_tolerance.process_group == kept
+
+
+# plan
+
+
+@pytest.mark.parametrize("recipe", RUNS)
+def test_defaults_keep_98_percent_of_a_lone_replicas_speed(recipe):
+    job = planned(recipe)
+    assert 0.98 <= job.efficiency < 0.999 and all(share > 0 for share in job.shares.values())
+    assert job.exchange.backend == "nccl" and job.copying > 5
+
+
+def test_gloo_costs_more_and_the_start_says_so():
+    option = "fault_tolerance.process_group=gloo"
+    gloo, nccl = planned(LLAMA, option), planned(LLAMA)
+    assert gloo.waiting > 5 * nccl.waiting and gloo.efficiency < 0.95
+    (note,) = (each for each in load_given(find(LLAMA, [option])).notes if "gloo" in each)
+    assert float(re.search(r"sends 6.02 GB .* about ([\d.]+) s in every 20 steps", note)[1]) == pytest.approx(
+        gloo.waiting, rel=0.1
+    )
+    assert not any("gloo" in each for each in load_given(find(LLAMA)).notes)
+
+
+def test_each_gpu_gathers_its_experts_through_its_own_card():
+    """237 GB per step at 45 GB/s."""
+    assert planned(DEEPSEEK).sensitivities["network"] > 0.05
+
+
+def test_plan_takes_the_rates_of_reports_and_a_slow_disk_stops_training(tmp_path, capsys):
+    def told(*options):
+        assert main(["plan", LLAMA, *options]) == 0
+        out = capsys.readouterr().out
+        return out, float(re.search(r"([\d.]+)% of the speed", out)[1]), re.search(r"([\d,]+) tokens/s", out)[1]
+
+    (host := tmp_path / "host.json").write_text(json.dumps({"rates": {"products": 400e12, "disk": 9e9, "new": 1}}))
+    (cluster := tmp_path / "cluster.json").write_text(json.dumps({"rates": {"disk": 0.02e9}}))
+    plain, measured = told(), told("--rates", str(host), "--rates", str(cluster))
+    assert "all assumed" in plain[0] and "0.02 GB/s from a host to the disk; measured: disk, products" in measured[0]
+    assert measured[1] < 60 and told("--rates", str(cluster), "--disk", "1")[1:] == plain[1:]
+    assert int(told("--rates", str(host))[2].replace(",", "")) < 0.7 * int(plain[2].replace(",", ""))
+
+
+def test_plan_refuses_the_rates_of_another_gpu(tmp_path, capsys):
+    findings = [{"subject": "GPU 0", "figures": {"name": "NVIDIA H200", "memory": 140 * 2**30}}]
+    (report := tmp_path / "a.json").write_text(json.dumps({"rates": {"products": 600e12}, "findings": findings}))
+    assert main(["plan", LLAMA, "--rates", str(report)]) == 2
+    assert "MI325X, got one of the H200; to plan for that, add --gpu H200." in capsys.readouterr().err
+    assert main(["plan", LLAMA, "--rates", str(report), "--gpu", "h200"]) == 0
+
+
+BAD_RATES = [{}, {"disk": 0}, {"disk": "1"}, {"foo": 1}, {"products": 1e-320}, {"disk": 10**400}]
+
+
+@pytest.mark.parametrize("content", [None, "", "[]", "{}", *(json.dumps({"rates": rates}) for rates in BAD_RATES)])
+def test_report_without_rates_is_one_line(tmp_path, capsys, content):
+    if content is not None:
+        (tmp_path / "report.json").write_text(content)
+    assert main(["plan", LLAMA, "--rates", str(tmp_path / "report.json")]) == 2
+    assert capsys.readouterr().err.startswith("monarch-titan: error: --rates must be a report of monarch-titan check")

@@ -1,0 +1,67 @@
+"""A host's identity, and the versions and GPUs that it must have."""
+
+import asyncio
+import importlib.metadata
+import json
+import socket
+import tomllib
+
+import pytest
+
+import monarch_titan as mt
+from monarch_titan import run
+from monarch_titan.host.host_check import GpuCheck, identity, unmet_requirement
+from monarch_titan.launch.contracts import HOST_NAME
+from tests.support import ROOT
+
+
+def test_host_uses_the_schedulers_name(monkeypatch):
+    for name in (HOST_NAME, "SLURMD_NODENAME"):
+        monkeypatch.delenv(name, raising=False)
+    assert identity("job")["host"] == socket.gethostname()
+    monkeypatch.setenv("SLURMD_NODENAME", "gpu-0")
+    assert identity("job")["host"] == "gpu-0"
+    monkeypatch.setenv(HOST_NAME, "me@node")
+    assert identity("job")["host"] == "me@node"
+
+
+def test_index_in_the_users_allocation_is_not_an_index_in_a_job(monkeypatch):
+    monkeypatch.setenv("SLURM_NODEID", "1")
+    assert (identity("job")["place"], identity(None)["place"]) == (1, None)
+    monkeypatch.setenv("MONARCH_TITAN_HOST", "2")
+    assert identity("job")["place"] == 2
+
+
+@pytest.mark.parametrize(
+    ("found", "asked", "fault"),
+    [
+        (0, {"accelerators": 2}, None),
+        (0, {"accelerators": 2, "require_gpus": True}, "finds no GPU"),
+        (0, {"accelerators": 0, "require_gpus": True}, "finds no GPU"),
+        (1, {"accelerators": 2, "require_gpus": True}, "it has 1 of the 2 GPUs"),
+        (2, {"accelerators": 2, "require_gpus": True}, None),
+    ],
+)
+def test_host_without_gpus_is_refused_only_if_they_are_required(found, asked, fault):
+    report = json.dumps({"devices": ["H100"] * found, "wrong": []})
+    _, reason = asyncio.run(GpuCheck().check(asked, {}, ["/bin/sh", "-c", 'echo "$0"', report]))
+    assert reason is None if fault is None else fault in reason
+
+
+def test_host_must_run_the_controllers_version_whatever_its_metadata_says(monkeypatch):
+    monkeypatch.setattr(importlib.metadata, "version", lambda _: "0.1.0")
+    assert unmet_requirement([], run._versions()) is None
+    refusal = f"it has monarch-titan {mt.__version__}, but the controller has 0.1.0"
+    assert unmet_requirement([], {"monarch-titan": "0.1.0"}) == refusal
+
+
+def test_agent_of_an_earlier_release_can_compare_the_versions():
+    """It looks each name up in its metadata, and names the first one that differs."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert next(iter(run._versions().items())) == (project["name"], project["version"])
+    assert project["version"] == mt.__version__ != "0.1.0"
+    assert all(map(importlib.metadata.version, run._versions()))
+
+
+def test_host_without_a_package_is_refused():
+    assert unmet_requirement([], {"absent": "1.0"}) == "it has no absent, but the controller has 1.0"

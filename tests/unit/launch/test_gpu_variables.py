@@ -1,0 +1,71 @@
+"""The software environment of GPUs: variables by model, visible devices and container images."""
+
+import os
+import re
+from unittest.mock import patch
+
+import pytest
+from packaging.specifiers import SpecifierSet
+
+from monarch_titan import versions
+from monarch_titan.cli import main
+from monarch_titan.float8 import compiled
+from monarch_titan.gpu_check.check import variable_findings
+from monarch_titan.launch import gpu_variables
+from monarch_titan.launch.gpu_variables import CUDA, HIP, ROCR, VARIABLES, set_gpu_environment
+from monarch_titan.launch.local import Devices
+from tests.support import ROOT
+
+
+@pytest.fixture
+def properties(tmp_path, monkeypatch):
+    """The sysfs file of a GPU, after one that cannot be read, as in a container. The environment is restored."""
+    monkeypatch.setattr(compiled, "TOPOLOGY", tmp_path)
+    (tmp_path / "0" / "properties").mkdir(parents=True)
+    (tmp_path / "1").mkdir()
+    with patch.dict(os.environ):
+        for name in (CUDA, HIP, ROCR, *(variable.name for variable in VARIABLES)):
+            os.environ.pop(name, None)
+        yield tmp_path / "1" / "properties"
+
+
+@pytest.mark.parametrize(
+    ("version", "values"), [(0, [None, None]), (90010, [None, None]), (90402, [None, "1"]), (90500, ["0", "1"])]
+)
+def test_commands_set_the_variables_of_the_architecture(properties, version, values):
+    properties.write_text(f"gfx_target_version {version}\n")
+    assert main(["recipes"]) == 0
+    assert [os.environ.get(name) for name in ("RCCL_WARP_SPEED_AUTO", "HSA_NO_SCRATCH_RECLAIM")] == values
+
+
+def test_value_of_the_user_stays_and_check_shows_it(properties):
+    properties.write_text("gfx_target_version 90500\n")
+    os.environ["RCCL_WARP_SPEED_AUTO"] = "1"
+    set_gpu_environment()
+    shown = [finding.message.partition(":")[0] for finding in variable_findings()]
+    assert shown == ["RCCL_WARP_SPEED_AUTO=1 (your value; the default is 0)", "HSA_NO_SCRATCH_RECLAIM=1"]
+
+
+@pytest.mark.parametrize(
+    ("rocm", "cuda", "expected"),
+    [(True, "4,5", (HIP, ("0", "1"))), (True, "1", (CUDA, ("1",))), (False, "4,5", (CUDA, ("4", "5")))],
+)
+def test_rocm_applies_the_schedulers_list_of_gpus_once(properties, monkeypatch, rocm, cuda, expected):
+    monkeypatch.setattr(gpu_variables, "_torch_uses_rocm", lambda: rocm)
+    os.environ.update({ROCR: "4,5", CUDA: cuda})
+    set_gpu_environment()
+    assert Devices.visible(os.environ, 2, rocm=rocm) == Devices(*expected)
+
+
+def test_page_lists_every_variable():
+    page = (ROOT / "docs" / "gpus.md").read_text()
+    for each in VARIABLES:
+        assert f"({', '.join(each.architectures)}) | `{each.name}={each.value}` | {each.reason} |" in page
+
+
+@pytest.mark.parametrize("platform", ["cuda", "rocm"])
+def test_image_pins_a_tested_torch_and_checks_for_rdma(platform):
+    text = (ROOT / "docs" / f"{platform}.Dockerfile").read_text()
+    (version,) = re.findall(r"torch(?:==|_release_)([\d.]+)", text)
+    assert version in SpecifierSet(str(next(each.range for each in versions.packages() if each.name == "torch")))
+    assert "CDLL('libibverbs.so.1')" in text

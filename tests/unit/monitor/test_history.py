@@ -1,0 +1,108 @@
+"""Curves of a run with several replicas: the thick one has the mean of one step, whichever replica is ahead."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+
+from monarch_titan.control.events import (
+    Event,
+    Metrics,
+    ReplicaFailed,
+    ReplicaStarted,
+    Resumed,
+    RunStarted,
+    Step,
+    Validation,
+    to_json,
+)
+from monarch_titan.monitor import event_file
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.history import History
+from monarch_titan.monitor.step_means import StepMeans
+from tests.support.faulty_run import START, run_with_a_fault
+
+
+def begun(replicas: int = 2) -> RunStarted:
+    return dataclasses.replace(next(run_with_a_fault(replicas)), time=START)
+
+
+def step(replica: int, number: int, loss: float) -> Step:
+    return Step(time=START + number, replica=replica, step=number, loss=loss, tokens=100, seconds=1.0)
+
+
+def page(*events: Event) -> dict:
+    history = History()
+    for event in events:
+        history(event)
+    return history.page(Path("outputs"), lives=True, now=START + 100)
+
+
+def test_all_is_the_mean_of_one_step():
+    """A new loss was averaged with the previous one of the other replica: 0.55 for 0.487 and 0.487."""
+    found = page(begun(), step(0, 1, 0.7), step(1, 1, 0.613), step(0, 2, 0.487), step(1, 2, 0.487))
+    assert found["curves"]["run_loss"] == [(1, pytest.approx(0.6565)), (2, 0.487)]
+    assert (found["loss"], found["loss_step"]) == (0.487, 2)
+
+
+def test_replica_that_is_ahead_is_waited_for():
+    steps = [*(step(0, number, 2.0) for number in range(1, 6)), *(step(1, number, 4.0) for number in range(1, 4))]
+    found = page(begun(), *steps)
+    assert found["curves"]["run_loss"] == [(1, 3.0), (2, 3.0), (3, 3.0)]
+    assert (found["step"], found["loss_step"]) == (5, 3)
+
+
+def test_replica_that_failed_is_not_waited_for_and_its_line_has_each_step_once():
+    found = page(*run_with_a_fault())
+    assert found["curves"]["run_loss"] == [(number, pytest.approx(9 - number / 10)) for number in range(1, 41)]
+    assert [x for x, _ in found["curves"]["loss"]["1"]] == list(range(1, 31))
+
+
+def test_validation_and_own_numbers_are_means_too():
+    validations = [Validation(time=START + 9, replica=replica, step=9, loss=replica) for replica in range(2)]
+    own = [Metrics(time=START + 9, replica=replica, step=9, values={"hours": replica}) for replica in range(2)]
+    alone = [Metrics(time=START + 9, replica=1, step=at, values={"only here": at}) for at in (3, 6)]
+    curves = page(begun(), step(0, 1, 1.0), step(1, 1, 1.0), *validations, *own, *alone)["curves"]
+    assert curves["validation"] == [(9, 0.5)]
+    assert curves["custom"] == {"hours": [(9, 0.5)], "only here": [(6, 6.0)]}
+
+
+def test_continued_run_has_its_earlier_failures_and_curves_once():
+    first = [event for event in run_with_a_fault() if getattr(event, "step", 0) <= 35]
+    start, *rest = (dataclasses.replace(event, time=event.time + 1000) for event in run_with_a_fault())
+    resumed = Resumed(time=start.time, step=20, outer_step=1, replicas=[0, 1, 2], ignored=[])
+    later = [event for event in rest if isinstance(event, Step) and event.step > 20 and event.replica != 1]
+    found = page(*first, start, resumed, *later)
+    assert (found["failure_count"], found["failures_since"], found["resumed"]) == (1, 0, 20)
+    (failure,) = found["failures"]
+    assert (failure["time"], failure["step"]) == (None, 30)
+    assert "into an earlier part of the run" in failure["text"]
+    for points in found["curves"]["loss"].values():
+        assert [x for x, _ in points] == sorted({x for x, _ in points})
+
+
+def test_long_file_has_the_same_mean(tmp_path, monkeypatch):
+    """Steps of a replica are read together there, and must end at the same step for all replicas."""
+    monkeypatch.setattr(event_file, "MERGE_BYTES", 0)
+    monkeypatch.setattr(event_file, "MAX_MERGED_STEPS", 8)
+    start = begun()
+    lagging = [step(replica, number - replica, number - replica) for number in range(1, 202) for replica in range(2)]
+    events = [start, *(event for event in lagging if 1 <= event.step <= 200)]
+    path = tmp_path / "events.jsonl"
+    path.write_text("".join(f"{to_json(event)}\n" for event in events))
+    curve = page(*EventFile(path).new())["curves"]["run_loss"]
+    assert len(curve) >= 25
+    assert all(value == at for at, value in curve)
+
+
+def test_replica_alone_that_goes_back_to_a_checkpoint_takes_its_losses_back():
+    means = StepMeans()
+    for at in (1, 2, 3, 2):
+        means.add(0, at, 10 * at)
+    assert means.newest({0: 0}) == (2, 20)
+    failure = [event for event in run_with_a_fault() if isinstance(event, ReplicaFailed | ReplicaStarted)][-2:]
+    again = [*(dataclasses.replace(event, replica=0) for event in failure), step(0, 2, 0.5)]
+    found = page(begun(1), *(step(0, number, 1.0) for number in range(1, 5)), *again)
+    assert found["curves"]["run_loss"] == found["curves"]["loss"]["0"] == [(1, 1.0), (2, 0.5)]

@@ -1,0 +1,71 @@
+"""The manual: pages made from docstrings are of today, links lead somewhere, and code in it is code."""
+
+import ast
+import re
+import tomllib
+
+import pytest
+
+from tests.pages import PAGES
+from tests.support import ROOT, messages
+
+MANUAL = sorted(page for folder in (".", "docs", "recipes", "kernels") for page in (ROOT / folder).glob("*.md"))
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_page_says_what_the_docstrings_say(name):
+    assert (ROOT / "docs" / name).read_text() == PAGES[name](), "write it again: python -m tests.pages"
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_links_lead_somewhere(page):
+    for link in re.findall(r"\]\((?!https?:)([^)]*)\)", page.read_text()):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        assert target.exists(), path
+        headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE) if anchor else []
+        known = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+        assert not anchor or anchor in known, link
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_python_in_it_is_python(page):
+    for code in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
+        ast.parse(code)
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_whole_files_in_it_save_checkpoints(page):
+    """They are copied as they are, and a month of training must not be lost."""
+    for text in re.findall(r"```toml\n(.*?)```", page.read_text(), re.DOTALL):
+        file = tomllib.loads(text)
+        if file.keys() & {"model", "torchtitan"} and "monarch" in file:
+            by_default = file["monarch"].get("scheduler", "local") != "local" or "model" in file.get("torchtitan", {})
+            assert file.get("checkpoint", {}).get("enable", by_default)
+
+
+def test_every_failure_message_has_advice():
+    rows = [row for row in PAGES["troubleshooting.md"]().splitlines() if re.search(r"\| *\|$", row)]
+    assert rows == [], "run python -m tests.pages, and write the advice in docs/troubleshooting.md"
+    assert "the lighthouse cannot be started: ..." in messages.unlisted("")
+
+
+def test_quoted_messages_are_in_the_code():
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    assert messages.outdated(page + "| `a removed message` | advice |") == ["a removed message"]
+
+
+def test_failure_messages_are_told_apart_from_other_strings():
+    source = """'docstring'; print('note'); self._fail(f'rank {n} broke'); Failure(cause='full'); x = 'it hung: a'"""
+    failures = {"rank ... broke", "full", "it hung: a"}
+    assert messages.scan(source) == (failures | {"note"}, failures)
+
+
+def test_every_option_is_described():
+    assert [row for row in PAGES["options.md"]().splitlines() if row.endswith("|  |")] == []
+
+
+@pytest.mark.parametrize("page", MANUAL, ids=lambda page: page.name)
+def test_page_avoids_vague_phrases(page):
+    phrases = r"\b(?:whoever|somebody|nobody|of which|is begun|anew|goes on|go on|those that)\b"
+    assert re.findall(phrases, " ".join(page.read_text().split()), re.IGNORECASE) == []

@@ -1,0 +1,253 @@
+"""Imports point downward, folders import only what they may, and private names stay in upstream.py."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import graphlib
+import itertools
+import re
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import pytest
+
+from monarch_titan import titan
+from monarch_titan.options.sections import SECTIONS
+from tests.support import ROOT
+from tests.support.layers import LAYERS
+
+PACKAGE = ROOT / "monarch_titan"
+
+RANK = {folder: rank for rank, folders in enumerate(LAYERS) for folder in folders}
+
+# Folder -> the only packages and modules it may import besides the standard library.
+CONFINED = {
+    "control": ("monarch_titan.control", "monarch_titan.runtime", "monarch_titan.errors", "monarch_titan.released"),
+    "runtime": ("monarch_titan.runtime",),
+}
+
+# Packages that are not named after what they are installed as.
+DISTRIBUTIONS = {
+    "huggingface_hub": "huggingface-hub",
+    "hydra": "hydra-core",
+    "monarch": "torchmonarch",
+    "opentelemetry": "opentelemetry-sdk",
+    "prometheus_client": "prometheus-client",
+    "sky": "skypilot",
+    "yaml": "pyyaml",
+}
+
+UPSTREAM = {"torch", "torchft", "torchtitan", "monarch"}
+
+
+@dataclass(frozen=True)
+class Module:
+    name: str
+    """Below monarch_titan: ``actors.trainer``."""
+    tree: ast.Module
+
+    @property
+    def folder(self) -> str:
+        return self.name.split(".")[0]
+
+    def imports(self) -> Iterator[str]:
+        """Dotted names of all that is imported when the code runs, inside functions too."""
+        for node in walk(self.tree):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                assert node.level == 0, f"{self.name}: imports are absolute"
+                yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def walk(tree: ast.AST) -> Iterator[ast.AST]:
+    """All nodes that are executed, so not those under ``if TYPE_CHECKING:``."""
+    for node in ast.iter_child_nodes(tree):
+        if isinstance(node, ast.If) and "TYPE_CHECKING" in ast.dump(node.test):
+            continue
+        yield node
+        yield from walk(node)
+
+
+@functools.cache
+def modules() -> list[Module]:
+    paths = sorted(PACKAGE.rglob("*.py"))
+    names = [".".join(path.relative_to(PACKAGE).with_suffix("").parts) for path in paths]
+    return [Module(name, ast.parse(path.read_text())) for name, path in zip(names, paths, strict=True)]
+
+
+def folder_of(imported: str) -> str | None:
+    """The folder an import reaches into; the package itself counts as the top layer."""
+    top, _, rest = imported.partition(".")
+    if top != "monarch_titan":
+        return None
+    folder = rest.split(".")[0]
+    return folder if folder in RANK else "__init__"
+
+
+def steps_up() -> set[tuple[str, str]]:
+    """All pairs of a module and the folder above it that it imports."""
+    return {
+        (module.name, folder)
+        for module in modules()
+        for folder in map(folder_of, module.imports())
+        if folder is not None and RANK[folder] < RANK[module.folder]
+    }
+
+
+def test_every_module_belongs_to_a_layer():
+    assert {module.folder for module in modules()} <= RANK.keys()
+
+
+def test_imports_point_downward():
+    assert sorted(steps_up()) == []
+
+
+def test_no_module_imports_itself_by_way_of_others():
+    known = {f"monarch_titan.{module.name.removesuffix('.__init__')}" for module in modules()}
+    graph = {}
+    for module in modules():
+        homes = ({name, name.rpartition(".")[0]} & known for name in module.imports())
+        graph[f"monarch_titan.{module.name.removesuffix('.__init__')}"] = {max(home, key=len) for home in homes if home}
+    assert len(graph) > 100
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names them
+
+
+@pytest.mark.parametrize("folder", CONFINED)
+def test_folder_imports_only_what_it_may(folder):
+    imports = {(module.name, name) for module in modules() if module.folder == folder for name in module.imports()}
+    allowed = (*CONFINED[folder], *sys.stdlib_module_names)
+    assert sorted((who, what) for who, what in imports if not any(is_in(what, package) for package in allowed)) == []
+
+
+def is_in(name: str, package: str) -> bool:
+    return name == package or name.startswith(f"{package}.")
+
+
+def test_views_of_a_run_load_no_torch():
+    views = ", ".join(f"monarch_titan.monitor.{name}" for name in ("dashboard", "logs", "report", "terminal"))
+    assert loaded_by(views) == []
+
+
+def torchtitan_imports(module: Module) -> list[str]:
+    """Imports of TorchTitan or of a version's folder, those for the type checker and by ``import_module`` included."""
+    names = []
+    for node in ast.walk(module.tree):
+        match node:
+            case ast.Import():
+                names += [alias.name for alias in node.names]
+            case ast.ImportFrom():
+                names += [f"{node.module}.{alias.name}" for alias in node.names]
+            case ast.Call(args=[ast.Constant(str(name)), *_]) if "import" in ast.unparse(node.func):
+                names.append(name)
+    return [name for name in names if re.match(r"(torchtitan|monarch_titan\.titan\.v\d)\b", name)]
+
+
+def torchtitan_options(module: Module) -> list[str]:
+    """Reads of ``config.section`` and of ``anything.section.option``, for TorchTitan's sections."""
+    options = {path for path in titan.native_paths() if path.split(".")[0] not in (*SECTIONS, "dump_folder")}
+    reads = []
+    for node in ast.walk(module.tree):
+        match node:
+            case ast.Attribute(owner, name) | ast.Call(
+                ast.Name("getattr" | "setattr"), [owner, ast.Constant(name), *_]
+            ):
+                last = getattr(owner, "attr", None) or getattr(owner, "id", "")
+                nested = isinstance(owner, ast.Attribute) and f"{last}.{name}" in options
+                if nested or (last.endswith("config") and name in options):
+                    reads.append(ast.unparse(node))
+    return reads
+
+
+@pytest.mark.parametrize("uses", [torchtitan_imports, torchtitan_options])
+def test_only_one_folder_knows_torchtitan(uses):
+    assert [(module.name, use) for module in modules() if module.folder != "titan" for use in uses(module)] == []
+
+
+@pytest.mark.parametrize(
+    ("uses", "code"),
+    [
+        (torchtitan_imports, "import torchtitan"),
+        (torchtitan_imports, "def f():\n from torchtitan.trainer import Trainer"),
+        (torchtitan_imports, "if TYPE_CHECKING:\n from torchtitan import trainer"),
+        (torchtitan_imports, "importlib.import_module('torchtitan.train')"),
+        (torchtitan_imports, "from monarch_titan.titan import v3"),
+        (torchtitan_options, "config.training.steps"),
+        (torchtitan_options, "job.training.steps"),
+        (torchtitan_options, "degrees = self._config.parallelism"),
+        (torchtitan_options, "getattr(config, 'model_spec', None)"),
+    ],
+)
+def test_uses_of_torchtitan_are_seen(uses, code):
+    assert uses(Module("training.example", ast.parse(code)))
+
+
+def private(name: str) -> bool:
+    return name.startswith("_") and not name.startswith("__")
+
+
+def private_imports(module: Module) -> Iterator[str]:
+    for imported in module.imports():
+        top, *parts = imported.split(".")
+        if top in UPSTREAM and any(map(private, parts)):
+            yield imported
+
+
+def foreign_attributes(module: Module) -> Iterator[str]:
+    """Private attributes that are neither made in this file nor the standard library's."""
+    own = {name for node in ast.walk(module.tree) for name in made_by(node)}
+    for node in ast.walk(module.tree):
+        if isinstance(node, ast.Attribute) and private(node.attr) and node.attr not in own:
+            of = ast.unparse(node.value)
+            if of.split(".")[0] not in sys.stdlib_module_names:
+                yield f"{of}.{node.attr}"
+
+
+def made_by(node: ast.AST) -> Iterator[str]:
+    """The names a node gives to something of this file: definitions, and attributes of ``self``."""
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+        yield node.name
+    elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+        yield node.id
+    elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and ast.unparse(node.value) == "self":
+        yield node.attr
+
+
+def test_only_upstream_touches_private_names():
+    for module in modules():
+        if module.name not in ("upstream", "titan.compat", "titan.v3.compat", "titan.v4.compat"):
+            assert sorted({*private_imports(module), *foreign_attributes(module)}) == [], module.name
+
+
+def test_private_names_are_seen():
+    code = "import torch.distributed as dist\ndist._some(torch._C)\nfrom torchft._x import y\nself._own = os._exit"
+    module = Module("training.example", ast.parse(code))
+    assert sorted(foreign_attributes(module)) == ["dist._some", "torch._C"]
+    assert list(private_imports(module)) == ["torchft._x.y"]
+
+
+def test_what_is_imported_is_declared():
+    project = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text())["project"]
+    extras = (
+        project["optional-dependencies"][name]
+        for name in ("float8", "kubernetes", "prometheus", "skypilot", "transformers")
+    )
+    needed = [*project["dependencies"], *itertools.chain(*extras)]
+    declared = {re.match(r"[\w-]+", requirement)[0] for requirement in needed}
+    imported = {name.split(".")[0] for module in modules() for name in module.imports()}
+    foreign = imported - sys.stdlib_module_names - {"monarch_titan"}
+    assert {DISTRIBUTIONS.get(name, name) for name in foreign} <= declared
+
+
+def loaded_by(names: str) -> list[str]:
+    """The large libraries that a new process has loaded after importing some modules."""
+    code = f"import sys, {names}; print(*{UPSTREAM} & set(sys.modules))"
+    return subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
+
+
+def test_importing_the_package_loads_neither_torch_nor_monarch():
+    assert loaded_by("monarch_titan, monarch_titan.cli, monarch_titan.config.loader") == []

@@ -1,0 +1,56 @@
+"""Every shell block of the documentation has valid commands, and either runs in a test or states why it cannot."""
+
+import pytest
+
+from monarch_titan import cli
+from monarch_titan.config.checks import check
+from monarch_titan.config.loader import find, load_given
+from monarch_titan.errors import ConfigError
+from tests.support.shell_blocks import PAGES, Block, shell_blocks, write_inputs, write_toml
+
+
+@pytest.fixture
+def load_commands(tmp_path, monkeypatch):
+    """Return a function that parses a block's ``monarch-titan`` commands and checks their options at full size."""
+
+    def load_only(_, options):
+        source = getattr(options, "config", None) or getattr(options, "name", None)
+        if source or getattr(options, "model", None):
+            check(load_given(find(source, options.overrides)).config, files=False)
+
+    def load_commands(block):
+        write_toml(tmp_path, block)
+        for words in block.commands():
+            for program in {"monarch-titan", "monarch_titan"} & set(words[:-1]):
+                cli.main(words[words.index(program) + 1 :])
+
+    write_inputs(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(cli, "guarded", load_only)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    return load_commands
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_parse_and_their_options_load(page, load_commands):
+    for block in PAGES[page]:
+        load_commands(block)
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [("train llama3_debug training.stepz=1", ConfigError), ("train no.toml", ConfigError), ("stop -x run", SystemExit)],
+)
+def test_wrong_command_is_found_in_an_excused_block(command, error, load_commands):
+    with pytest.raises(error):
+        load_commands(Block(f"# Not run in CI: needs GPUs.\ntrue && monarch-titan {command} | cat  # it's wrong\n"))
+
+
+def test_output_of_a_transcript_is_not_run():
+    assert shell_blocks("```\n$ ls\nfile\n$ pwd\n/\n```") == [Block("ls\npwd\n")]
+
+
+def test_only_a_stated_reason_excuses_a_block():
+    page = "```sh\n# Not run in CI: needs GPUs.\nls\n```\n  ```bash\n  # Not run in CI\n  ls\n  ```\n```\npip list\n```"
+    assert [block.excused for block in shell_blocks(page)] == [True, False, False]

@@ -1,0 +1,178 @@
+"""A model comes out of a checkpoint as TorchTitan's adapter converts it, bit for bit."""
+
+import errno
+import json
+import shutil
+import tarfile
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+import transformers
+from safetensors.torch import load_file
+from torch.distributed.checkpoint.api import CheckpointException
+from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
+from torchtitan.models.gpt_oss.config_registry import gpt_oss_debugmodel
+from torchtitan.models.llama3.config_registry import llama3_debugmodel
+from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_debug
+
+from monarch_titan import upstream
+from monarch_titan.cli import main
+from monarch_titan.control.folder.checkpoint_files import step_folder
+from monarch_titan.control.folder.checkpoints import newest_part
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
+from monarch_titan.titan.hf import export
+from monarch_titan.titan.hf.export import Export, require_exportable
+from monarch_titan.titan.hf.hugging_face import find_experts, for_transformers
+from tests.support import ROOT
+
+RELEASED = ROOT / "tests/integration/released_run.tar.xz"
+
+
+class Joining:
+    """Makes one tensor of a layer's two, as TorchTitan's adapter for Qwen3.5 does."""
+
+    def to_hf(self, state):
+        joined = {name.replace(".a", ".ab"): (name, name.replace(".a", ".b")) for name in state if name.endswith(".a")}
+        others = {name: tensor for name, tensor in state.items() if "layers" not in name}
+        return others | {name: torch.cat([state[part] for part in parts]) for name, parts in joined.items()}
+
+
+def write(folder, state, adapter, model=None, dtype="float32", ranks=1):
+    """Save a state as TorchTitan does, beside an optimizer's, and export it; the weights by name, and their files."""
+    optimizer = {f"state.{name}": torch.ones(2) for name in state}
+    dcp.save({**state, "optimizer": optimizer}, checkpoint_id=folder / "step-1", no_dist=True)
+    made = Export(
+        checkpoint=folder / "step-1", folder=folder / "model", model=model, adapter=adapter, tokenizer=ByteTokenizer(),
+        assets="none", dtype=dtype,
+    )  # fmt: skip
+    made.begin()
+    for rank in range(ranks):
+        made.write(rank, ranks)
+    made.finish()
+    places = json.loads((folder / "model" / "model.safetensors.index.json").read_text())["weight_map"]
+    files = {file: load_file(folder / "model" / file) for file in places.values()}
+    assert {(name, file) for file, tensors in files.items() for name in tensors} == set(places.items())
+    return {name: tensor for tensors in files.values() for name, tensor in tensors.items()}, files
+
+
+def assert_same(found, expected):
+    assert found.keys() == expected.keys()
+    for name, tensor in expected.items():
+        assert found[name].dtype == tensor.dtype and torch.equal(found[name], tensor), name
+
+
+@pytest.mark.parametrize(
+    "make", [llama3_debugmodel, qwen3_debugmodel, qwen3_moe_debug, deepseek_v3_debugmodel, gpt_oss_debugmodel]
+)
+def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, make, monkeypatch):
+    monkeypatch.setattr(export, "FILE_BYTES", 2**20)
+    spec = make().model_spec
+    spec.model.layers = spec.model.layers[:2]
+    for layer in spec.model.layers:
+        if getattr(layer, "moe", None) is not None:
+            experts = layer.moe.routed_experts.inner_experts
+            experts.hidden_dim = 16
+            experts.num_experts = layer.moe.num_experts = layer.moe.router.num_experts = 8
+    with torch.device("meta"):
+        model = spec.model.build()
+    state = {name: torch.rand(tensor.shape) for name, tensor in model.state_dict().items()}
+    adapter = spec.state_dict_adapter(spec.model, None)
+    find_experts(adapter)
+    found, files = write(tmp_path, state, adapter, spec.model, "bfloat16", ranks=2)
+    given = {name: tensor.bfloat16() for name, tensor in state.items()}
+    assert_same(found, for_transformers(adapter).to_hf(given))
+    assert len(files) > 1
+
+
+def test_tensors_that_are_joined_are_read_together(tmp_path):
+    state = {f"layers.{layer}.{part}": torch.randn(2, 3) for layer in range(2) for part in "ab"} | {
+        "norm": torch.ones(3)
+    }
+    found, _ = write(tmp_path, state, Joining())
+    assert_same(found, Joining().to_hf(state))
+
+
+def test_all_ranks_hear_of_one_that_cannot_write(tmp_path, monkeypatch):
+    """The last step of a run is tried again by all of them, or those that wait for the others would hang."""
+
+    def gather(failures, own):
+        failures[:] = [own, OSError(errno.ENOSPC, "No space left on device")]
+
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    monkeypatch.setattr(torch.distributed, "all_gather_object", gather)
+    model = Export(
+        checkpoint=tmp_path, folder=tmp_path / "model", model=None, adapter=None, tokenizer=None, assets="", dtype=""
+    )
+    with pytest.raises(CheckpointException) as failure:
+        model.on_all_ranks()
+    assert upstream.root_cause(failure.value).errno == errno.ENOSPC
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Of the first release: two replicas, saved at step 8."""
+    with tarfile.open(RELEASED) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path / "released"
+
+
+def contents(folder):
+    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_command_exports_the_newest_whole_checkpoint(run, tmp_path, capsys):
+    for replica in range(2):  # a step that the run was writing when it was killed
+        checkpoints = run / f"replica_{replica}" / "checkpoint"
+        shutil.copytree(checkpoints / "step-8", checkpoints / "step-12", ignore=shutil.ignore_patterns("seal-*"))
+    folder = run / "replica_0" / "model" / "step-8"
+    folder.mkdir(parents=True)
+    (folder / ".metadata").touch()  # of a model that the run saved for plain PyTorch
+    before = contents(run)
+    assert main(["export", str(run)]) == 0
+    printed = capsys.readouterr()
+    assert printed.out == f"{folder}\n"
+    assert "not exported: replica_0/checkpoint/step-12: rank 0 had not finished writing" in printed.err
+    assert {name: content for name, content in contents(run).items() if name in before} == before
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    stored = {"norm.weight": torch.empty_like(model.model.norm.weight)}
+    dcp.load(stored, checkpoint_id=run / "replica_0" / "checkpoint" / "step-8", no_dist=True)
+    assert torch.equal(stored["norm.weight"], model.model.norm.weight)
+    assert main(["export", str(run)]) == 2
+    assert "--output must be given for another export" in capsys.readouterr().err
+    assert main(["export", str(run), "--step", "8", "-o", str(tmp_path / "half"), "--dtype", "bfloat16"]) == 0
+    assert transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "half", dtype="auto").dtype == torch.bfloat16
+
+
+def test_command_refuses_in_a_line(run, tmp_path, capsys):
+    refused = {
+        (str(tmp_path / "nowhere"),): "nowhere must be the dump_folder of a run",
+        (str(run), "--step", "9"): "--step must be one with a whole checkpoint, got 9; ",
+        (str(run), "-o", str(run)): "--output must be a new or an empty folder, got ",
+    }
+    for arguments, message in refused.items():
+        assert main(["export", *arguments]) == 2
+        (line,) = capsys.readouterr().err.splitlines()
+        assert message in line
+    for replica in range(2):
+        (run / f"replica_{replica}" / "checkpoint" / "step-8" / "__0_0.distcp").write_bytes(b"cut short")
+    assert main(["export", str(run)]) == 2
+    assert "must have a whole checkpoint, got" in capsys.readouterr().err.splitlines()[-1]
+
+
+def test_model_without_an_adapter_is_refused():
+    spec = SimpleNamespace(state_dict_adapter=None, name="mine", flavor="7B")
+    with pytest.raises(ConfigError, match="that TorchTitan has a Hugging Face adapter for, got mine 7B"):
+        require_exportable(SimpleNamespace(model_spec=spec))
+
+
+def test_damaged_part_is_left_for_another_replicas(run):
+    folders = [run / f"replica_{replica}" / "checkpoint" for replica in range(2)]
+    path = folders[0] / "step-8" / "__0_0.distcp"
+    path.write_bytes(path.read_bytes()[:-1] + b"x")  # as long as before
+    part, ignored = newest_part(folders)
+    assert part == step_folder(folders[1], 8)
+    assert ignored == ["replica_0/checkpoint/step-8: __0_0.distcp has changed since it was written"]

@@ -1,0 +1,93 @@
+"""Checks, estimates and update of ``torchtitan.optimizer = "muon"``. Also run on TorchTitan 0.4."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from monarch_titan import titan, versions
+from monarch_titan.config.checks import check
+from monarch_titan.config.loader import load
+from monarch_titan.config.writer import to_toml
+from monarch_titan.errors import ConfigError
+from monarch_titan.titan import muon
+from tests.bench import loss_muon
+
+MUON = "torchtitan.optimizer=muon"
+GROUPS = "optimizer.param_groups=[{{pattern:'{}',optimizer_name:AdamW,optimizer_kwargs:{{lr:0.1}}}},{}]"
+REST = "{pattern:'.*',optimizer_name:AdamW,optimizer_kwargs:{lr:0.01}}"
+
+
+@pytest.fixture
+def loaded(tmp_path):
+    (file := tmp_path / "a.toml").write_text('[torchtitan]\nmodule = "llama3"\nflavor = "debugmodel"\n[monarch]\n')
+    return lambda *options: load(file, "hf_assets_path=byte_tokenizer", "dataloader.dataset=local_text", *options)
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["parallelism.tensor_parallel_degree=2"], "parallelism.tensor_parallel_degree must be 1 with torchtitan.opt"),
+        (["training.enable_cpu_offload=true"], "training.enable_cpu_offload must be false with torchtitan.optimizer"),
+        ([GROUPS.format("attention", REST)], "one optimizer's pattern must match all matrices"),
+        (
+            ["torchtitan.module=deepseek_v3", "parallelism.expert_parallel_degree=2", "monarch.procs_per_host=16"],
+            "parallelism.data_parallel_shard_degree must shard layers.1.* over at most its 8 experts",
+        ),
+    ],
+)
+def test_layout_that_muon_cannot_run_is_refused_by_name(loaded, options, said):
+    check(loaded(*options), files=False)
+    with pytest.raises(ConfigError, match=said):
+        check(loaded(MUON, *options), files=False)
+
+
+def test_adapters_of_lora_are_not_given_to_muon():
+    model = torch.nn.ModuleDict({"layers": torch.nn.ModuleList([torch.nn.Linear(4, 4).requires_grad_(False)])})
+    model.layers[0].lora_a = torch.nn.Linear(4, 2)
+    with pytest.raises(ConfigError, match="a matrix to train, other than LoRA's"):
+        muon.divide([model], [])
+
+
+def test_option_is_all_that_changes_in_the_runs_file(loaded):
+    assert to_toml(loaded(MUON)) == to_toml(loaded()).replace('optimizer = "adamw"', 'optimizer = "muon"')
+
+
+def test_estimates_count_one_state_for_each_matrix_and_its_products(loaded):
+    model = titan.MetaModel(config := loaded(MUON)).whole
+    named = list(model.named_parameters())
+    matrices = sum(each.numel() for name, each in named if name.startswith("layers.") and "norm" not in name)
+    assert titan.optimizer_bytes(loaded(), named) - titan.optimizer_bytes(config, named) == 4 * matrices
+    per_matrix = lambda short, long: 5 * (4 * short * short * long + 2 * short**3)  # noqa: E731
+    assert titan.costs(model).muon == pytest.approx(6 * (4 * per_matrix(256, 768) + per_matrix(256, 256)))
+
+
+@pytest.fixture
+def mesh():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield init_device_mesh("cpu", (1,), mesh_dim_names=("dp_shard",))
+    dist.destroy_process_group()
+
+
+def test_update_has_the_configured_rate_and_equals_that_of_the_loss_bench(loaded, mesh):
+    torch.manual_seed(0)
+    model = torch.nn.Module()
+    model.layers = torch.nn.ModuleList([torch.nn.Linear(16, 48)])
+    model.forward = model.layers[0].forward
+    plain = torch.nn.Parameter(before := model.layers[0].weight.detach().clone())
+    before, sharded = before.clone(), fully_shard(model, mesh=mesh)
+    titan.prepare(config := loaded(MUON, GROUPS.format("weight", REST)))
+    container = config.optim.optimizer if versions.torchtitan() > 3 else config.optimizer
+    ours = container.build(model_parts=[sharded])
+    assert [type(each).__name__ for each in ours.optimizers] == ["DistMuon", "AdamW"]
+    theirs = loss_muon.Muon([[plain]], momentum=muon.ARGUMENTS["momentum"], weight_decay=0.01, lr=0.1)
+    weight = sharded.layers[0].weight
+    for _ in range(3):
+        plain.grad, weight.grad = torch.randn(48, 16), torch.empty_like(weight)
+        weight.grad.to_local().copy_(plain.grad)
+        ours.step()
+        theirs.step()
+    assert (weight.to_local() - plain).norm() < 0.03 * (plain - before).norm()

@@ -1,0 +1,266 @@
+"""Copies in host memory: when a rank writes them, and which one it restores."""
+
+import gc
+import threading
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from monarch_titan.control import events
+from monarch_titan.control.copies import CopyLost, automatic_interval
+from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
+from monarch_titan.monitor.committed_tokens import CommittedTokens
+from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
+from monarch_titan.training.state import copies, sources
+from monarch_titan.training.state.memory import Memory
+from monarch_titan.training.state.slots import Written
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.training.sync.diloco import OuterSync
+from tests.support.stores import context_of, memory_bytes
+
+
+class Rank:
+    """A trainer whose state is one weight, which equals its step. It is also its own ``Contents``."""
+
+    def __init__(self, interval=1, membership=None, order=None):
+        self.config = SimpleNamespace(monarch=Monarch(num_replicas=2))
+        self.config.monarch.recovery.copy_interval = interval
+        self.device, self.step, self.weight = torch.device("meta"), 0, torch.zeros(1)
+        self.has_user_code = False
+        self.manager, self.membership, self.reports = None, membership, []
+        context = context_of(report=self.reports.append, sources=Sources(order) if order else Sources())
+        self.writer = SnapshotWriter(context, self.config.monarch)
+        self.copies = copies.Copies(self, context, self.writer, self)
+        sources.StateSources(self, context, self.writer.slots, self).load()
+
+    def is_finite(self):
+        return bool(self.weight.isfinite())
+
+    def capture(self):
+        return Snapshot({"weight": self.weight})
+
+    def full_bytes(self, snapshot, at_outer_steps):
+        return 2**21
+
+    def load(self, parts):
+        self.step = int(self.weight.copy_(parts["weight"]))
+
+    def train(self, steps):
+        for _ in range(steps):
+            self.writer.before_update()
+            self.weight += 1
+            self.step += 1
+            self.copies.between_steps()
+        self.writer.finish()
+        return self
+
+    def restarted(self, min_step=0, peer=None):
+        own = OwnCopy(location=self.reports[0].location, min_step=min_step)
+        if peer is None:
+            return Rank(order=(own,))
+        membership = Mock(rejoin=Mock(settled_peer=lambda: peer))
+        return Rank(membership=membership, order=(own, NextQuorum()))
+
+    def copied(self):
+        return [report.step for report in self.reports if isinstance(report, events.CopyKept)]
+
+
+@pytest.fixture
+def host(new_store, monkeypatch):
+    """Give ranks a host, and return a function that replaces it."""
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
+    new_store()
+    return new_store
+
+
+def test_optimizer_step_waits_for_a_slow_copy(host, monkeypatch):
+    fast = Memory.write
+    monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
+    assert Rank(interval=4).train(8).restarted().step == 5
+
+
+def test_parameters_that_are_not_finite_are_not_copied(host):
+    rank = Rank().train(3)
+    rank.weight.fill_(torch.nan)
+    assert rank.train(5).restarted().step == 3
+
+
+def test_ranks_restore_the_newest_step_that_all_have(host, monkeypatch):
+    rank = Rank().train(6)
+    behind = lambda own: {each for each in own if each.step < 6} if isinstance(own, set) else own  # noqa: E731
+    monkeypatch.setattr(sources, "from_all_ranks", lambda own: [own, behind(own)])
+    assert rank.restarted().step == 5
+
+
+@pytest.mark.parametrize(("outer_step", "lineage", "step"), [(0, "", 3), (1, "", 0), (0, "other", 0)])
+def test_copy_is_restored_only_at_the_outer_step_of_the_peers(host, outer_step, lineage, step):
+    back = Rank().train(3).restarted(peer=SimpleNamespace(outer_step=outer_step, lineage=lineage))
+    assert back.step == step
+    if not step:
+        back.membership.manager.on_first_state()
+    (used,) = (each for each in back.reports if isinstance(each, events.SourceUsed))
+    expected = ("own copy", {}) if step else ("outer step", {"own copy": "the peers have taken an outer step since"})
+    assert (used.source, used.passed_over) == expected
+
+
+def test_replica_never_starts_from_scratch_instead_of_its_copy(host):
+    rank = Rank().train(3)
+    rank.writer.slots.keep_only([])
+    with pytest.raises(CopyLost):
+        rank.restarted()
+
+
+def test_copies_that_do_not_fit_are_turned_off_with_one_line_before_the_first_is_written(host, monkeypatch):
+    host(free=2**21 + 2**20)  # enough for one of the two slots
+    monkeypatch.setattr(Memory, "write", lambda *_: pytest.fail("written"))
+    rank, summary = Rank().train(10), RunSummary()
+    (off,) = rank.reports
+    summary(off)
+    summary(off)
+    (note,) = summary.notes
+    assert note.text.startswith("copies in host memory are off for replica 0: they need")
+
+
+def test_copies_that_keep_failing_are_turned_off_and_freed(host, monkeypatch):
+    store, rank = host(), Rank().train(3)
+    monkeypatch.setattr(Memory, "write", Mock(side_effect=OSError("no luck")))
+    assert rank.train(2).restarted().step == 3, "the complete copy is not overwritten"
+    assert rank.train(2).reports[-1].reason == "OSError: no luck" and memory_bytes(store) == 0
+
+
+def test_automatic_interval_follows_the_cost_of_copies(host, monkeypatch):
+    rank, taken = Rank(interval=None), []
+    rank.capture = lambda: taken.append(rank.step) or Snapshot({"weight": rank.weight})
+    rank.writer.take_delay = lambda: 0.0
+    monkeypatch.setattr(copies, "time", SimpleNamespace(monotonic=lambda: rank.step + 0.1 * len(taken)))
+    rank.train(100)
+    assert taken[-1] - taken[-2] == automatic_interval(0.1, 1) == 15
+
+
+def test_copies_go_on_while_a_checkpoint_is_written_from_one_of_them(host):
+    store, rank = host(), Rank().train(3)
+    size, written = memory_bytes(store), rank.copies.for_checkpoint()[1].result(60)
+    assert rank.train(5).copied()[-1] == 8 and rank.restarted().step == 8
+    assert written.memory.tensor(written.blocks[0]).view(torch.float32) == 3 and memory_bytes(store) == size
+    rank.copies.release(written)
+    assert sorted(each.step for each in rank.train(2).writer.slots.find(0, written.label.writer, ())) == [9, 10]
+
+
+def test_users_code_after_a_checkpoint_changes_only_the_copy_that_follows(host, monkeypatch):
+    fast, rank = Memory.write, Rank().train(3)
+    monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
+    for step in (4, 5):  # in either order of the slots
+        rank.step, rank.has_user_code = step, True
+        rank.weight.fill_(step)
+        written = rank.copies.for_checkpoint()[1]
+        rank.weight.fill_(70)  # as in on_validation
+        rank.copies.between_steps()
+        rank.writer.finish()
+        assert written.result().memory.tensor(written.result().blocks[0]).view(torch.float32) == step
+        assert rank.restarted().step == 70
+        rank.copies.release(written.result())
+        rank.train(1)
+
+
+def test_copies_leave_no_garbage(host):
+    gc.collect()
+    gc.disable()  # as TorchTitan does
+    try:
+        rank = Rank().train(20)
+        assert sum(type(each) is Written for each in gc.get_objects()) <= 2 and rank.step == 20
+    finally:
+        gc.enable()
+
+
+@pytest.mark.parametrize("room", [True, False])
+def test_checkpoint_without_copies_has_a_snapshot_of_its_own_if_there_is_room(host, room):
+    store, rank = host(free=2**20 if room else 4), Rank(interval=0).train(3)
+    staged = rank.copies.for_checkpoint()
+    assert bool(staged) == room and rank.copied() == []
+    if room:
+        written = staged[1].result(60)
+        assert memory_bytes(store) > 0
+        rank.copies.release(written)
+    assert memory_bytes(store) == 0
+
+
+class Counter:
+    """A dataloader of (shard, index)."""
+
+    def __init__(self, shard):
+        self.shard, self.index = shard, 0
+
+    def __iter__(self):
+        while True:
+            self.index += 1
+            yield self.shard, self.index - 1
+
+    def state_dict(self):
+        return self.index
+
+    def load_state_dict(self, index):
+        self.index = index
+
+
+def test_window_in_the_shard_of_an_absent_replica_continues():
+    seen = CommittedBatches(2, 0)
+    seen.counts, seen.readers.readers = [20, 10], [0, 0]
+    old, new = (Shards(Batches(Counter(0)), seen, lambda shard: Batches(Counter(shard), shard=shard)) for _ in range(2))
+    old.begin_window()
+    assert next(old) == (1, 10)
+    new.load_state_dict(old.state_dict())
+    assert next(new) == (1, 11) and new.present.began == 10
+    seen.counts = [20, 30]
+    new.begin_window()
+    assert next(new) == (0, 20)
+
+
+def test_tokens_up_to_the_restored_copy_count_as_committed():
+    def steps(*numbers):
+        return [events.Step(replica=0, step=step, loss=1, tokens=10, seconds=1) for step in numbers]
+
+    outcome = {"participants": 2, "committed": True, "contributed": True, "seconds": 1, "bytes": 1}
+    tokens = CommittedTokens()
+    for event in (
+        *steps(1, 2, 3),
+        events.ReplicaFailed(replica=0, attempt=0, rank=0, step=3, cause="", log="", action="respawn"),
+        events.CopyRestored(replica=0, step=2, outer_step=0),
+        *steps(5),
+        events.OuterStep(replica=0, outer_step=1, step=5, **outcome),
+    ):
+        tokens(event)
+    assert tokens.total == 30
+
+
+@pytest.mark.parametrize(
+    ("given", "chosen", "steps", "after_outer_step", "within_window"),
+    [
+        (None, 7, 0, True, False),
+        (None, 7, 7, True, True),
+        (None, 11, 10, False, False),
+        (None, 11, 11, True, False),
+        (7, 7, 0, False, False),
+        (11, 11, 11, True, True),
+    ],
+)
+def test_automatic_interval_follows_the_windows(host, given, chosen, steps, after_outer_step, within_window):
+    sync = Mock(spec=OuterSync, exchanging=False, interval=10)
+    rank = Rank(interval=given, membership=SimpleNamespace(sync=sync, committed=True, rejoin=None))
+    rank.copies._interval, rank.copies._steps = chosen, steps
+    assert rank.copies._is_due() == after_outer_step
+    rank.membership.committed = False
+    assert rank.copies._is_due() == within_window
+
+
+def test_controller_learns_of_a_copy_in_the_step_that_writes_it(host):
+    assert Rank(interval=4).train(6).copied() == [1, 5]
+
+
+def test_copy_from_before_the_checkpoint_is_not_restored(host):
+    with pytest.raises(CopyLost):
+        Rank().train(3).restarted(min_step=4)
