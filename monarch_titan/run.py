@@ -132,77 +132,6 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
         return _run_with_event_log(config, started, checkpoint, data, observers)
 
 
-def _checkpoint_to_continue(config: MonarchTrainer.Config, folder: Path, notes: list[str]) -> ResumePoint:
-    """Choose the checkpoint, check the model against it, and add ``notes`` to its own. Raises ConfigError."""
-    checkpoint, folders = resume_point(config, folder), checkpoint_folders(config, folder)
-    if checkpoint.step:
-        titan.check_continued(config, saved := step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
-        notes = [*notes, *titan.model_notes(config, saved)]
-    keep_first_model(config, checkpoint.step)
-    if checkpoint.step:
-        checkpoint.notes.extend([*notes, *keep_checkpoints(config, folders)])
-    return checkpoint
-
-
-def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
-    """Let trainers that outlived their controller save and stop, and collect their events."""
-    if Lease.all(folder) and not quiet:
-        with messages() as output:
-            print("waiting for the hosts of the previous controller to save and stop", file=output)
-    end_previous_run(folder)
-    merge_backlogs(folder)
-
-
-def planned(config: MonarchTrainer.Config) -> list[str]:
-    """Print the data that ``train`` would read, and return the commands that it would submit. Raises ConfigError."""
-    from monarch_titan.launch import launcher
-
-    check(config, files=False)
-    for line in list_data(config).lines:
-        print(line, file=sys.stderr)
-    check_here(config, create=False)
-    return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
-
-
-def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
-    """Allocate the hosts of a run, test their links and return the exit code. Raises ConfigError."""
-    from monarch_titan.gpu_check.cluster import check_cluster
-
-    rule = "name a cluster to test (check without CONFIG tests this host)"
-    require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
-    check(config, files=False)
-    requirements = _host_requirements(config, list_data(config))
-    check_here(config)
-    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report)
-
-
-def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
-    """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
-    options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus
-    if storage:
-        require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
-        require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)
-        return manifests.render_storage(options)
-    config.monarch.scheduler = "kubernetes"
-    check(config, files=False)
-    check_kubernetes(options)
-    check_folder_on_volume(config.dump_folder, options)
-    if options.storage:
-        print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
-    port = parse_address(metrics)[1] if metrics else None
-    return manifests.render(to_toml(config), options, Path(config.dump_folder), port)
-
-
-def _write_config(text: str, path: Path) -> None:
-    """Atomically replace the previous run's configuration, which may be this run's input file."""
-    try:
-        write_atomically(path, text)
-    except OSError as error:
-        raise ConfigError(
-            f"dump_folder must have room for {path.name}, got {str(path.parent)!r}: {error.strerror}."
-        ) from error
-
-
 @contextlib.contextmanager
 def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
     """Lock the folder against other runs. The lock also shows commands that this run is alive.
@@ -217,6 +146,56 @@ def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
             value = f"{str(folder)!r}, where {other} writes"
             raise ConfigError(f"dump_folder must be no other run's, got {value}.") from other
         yield
+
+
+def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
+    """Let trainers that outlived their controller save and stop, and collect their events."""
+    if Lease.all(folder) and not quiet:
+        with messages() as output:
+            print("waiting for the hosts of the previous controller to save and stop", file=output)
+    end_previous_run(folder)
+    merge_backlogs(folder)
+
+
+def _checkpoint_to_continue(config: MonarchTrainer.Config, folder: Path, notes: list[str]) -> ResumePoint:
+    """Choose the checkpoint, check the model against it, and add ``notes`` to its own. Raises ConfigError."""
+    checkpoint, folders = resume_point(config, folder), checkpoint_folders(config, folder)
+    if checkpoint.step:
+        titan.check_continued(config, saved := step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
+        notes = [*notes, *titan.model_notes(config, saved)]
+    keep_first_model(config, checkpoint.step)
+    if checkpoint.step:
+        checkpoint.notes.extend([*notes, *keep_checkpoints(config, folders)])
+    return checkpoint
+
+
+def _write_config(text: str, path: Path) -> None:
+    """Atomically replace the previous run's configuration, which may be this run's input file."""
+    try:
+        write_atomically(path, text)
+    except OSError as error:
+        raise ConfigError(
+            f"dump_folder must have room for {path.name}, got {str(path.parent)!r}: {error.strerror}."
+        ) from error
+
+
+def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
+    facts, ranks = titan.facts(config), config.monarch.ranks_per_replica
+    return RunStarted(
+        dump_folder=str(folder),
+        num_replicas=config.monarch.num_replicas,
+        min_replicas=config.monarch.live_replicas_needed,
+        ranks_per_replica=ranks,
+        steps=facts.steps,
+        method=config.fault_tolerance.semi_sync_method if config.fault_tolerance.enable else "none",
+        sync_steps=config.fault_tolerance.sync_steps,
+        device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
+        versions=_versions(),
+        spares=config.monarch.spares,
+        rank_tokens=facts.step_batch * facts.seq_len // ranks if facts.is_language_model else 0,
+        notes=[*data.lines, *notes(config)],
+        exportable=exportable,
+    )
 
 
 def _run_with_event_log(
@@ -255,25 +234,6 @@ def _run_with_event_log(
         events(RunFinished(status=status, seconds=round(time.time() - began, 3), reason=reason))
         events.close()
     return summary
-
-
-def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
-    facts, ranks = titan.facts(config), config.monarch.ranks_per_replica
-    return RunStarted(
-        dump_folder=str(folder),
-        num_replicas=config.monarch.num_replicas,
-        min_replicas=config.monarch.live_replicas_needed,
-        ranks_per_replica=ranks,
-        steps=facts.steps,
-        method=config.fault_tolerance.semi_sync_method if config.fault_tolerance.enable else "none",
-        sync_steps=config.fault_tolerance.sync_steps,
-        device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
-        versions=_versions(),
-        spares=config.monarch.spares,
-        rank_tokens=facts.step_batch * facts.seq_len // ranks if facts.is_language_model else 0,
-        notes=[*data.lines, *notes(config)],
-        exportable=exportable,
-    )
 
 
 def _resumed(checkpoint: ResumePoint) -> Resumed:
@@ -388,6 +348,49 @@ def _handle_request(controller: Controller, stop_command: asyncio.Event, request
         os.kill(os.getpid(), signal.SIGTERM)
         return "the run is stopping; repeat the command to stop it immediately"
     return controller.scale(request["replicas"], reason="monarch-titan scale")
+
+
+# Commands that look at a run without starting it -------------------------------------------------------------------
+
+
+def planned(config: MonarchTrainer.Config) -> list[str]:
+    """Print the data that ``train`` would read, and return the commands that it would submit. Raises ConfigError."""
+    from monarch_titan.launch import launcher
+
+    check(config, files=False)
+    for line in list_data(config).lines:
+        print(line, file=sys.stderr)
+    check_here(config, create=False)
+    return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
+
+
+def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
+    """Allocate the hosts of a run, test their links and return the exit code. Raises ConfigError."""
+    from monarch_titan.gpu_check.cluster import check_cluster
+
+    rule = "name a cluster to test (check without CONFIG tests this host)"
+    require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
+    check(config, files=False)
+    requirements = _host_requirements(config, list_data(config))
+    check_here(config)
+    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report)
+
+
+def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
+    """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
+    options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus
+    if storage:
+        require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
+        require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)
+        return manifests.render_storage(options)
+    config.monarch.scheduler = "kubernetes"
+    check(config, files=False)
+    check_kubernetes(options)
+    check_folder_on_volume(config.dump_folder, options)
+    if options.storage:
+        print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
+    port = parse_address(metrics)[1] if metrics else None
+    return manifests.render(to_toml(config), options, Path(config.dump_folder), port)
 
 
 __all__ = ["ConfigError", "Interrupted", "RunFailed", "train"]

@@ -124,6 +124,97 @@ class TrainerActor(Actor):
         finally:
             self.will_save = False
 
+    def _train(self) -> Cause | None:
+        enable_dumps()
+        select_gloo_interface()
+        folder = self.setup.folder(self.launch)
+        self._redirect_output(folder)
+        try:
+            trainer = self._build(folder)
+        except BaseException as error:  # includes a user's sys.exit and torch's CheckpointException
+            return _cause(error)
+        try:
+            trainer.train()
+        except BaseException as error:
+            if trainer.manager is not None:
+                trainer.manager.shutdown(wait=False)  # a failed replica must not look alive to the lighthouse
+            return _cause(error, trainer.state_fault(error))
+        trainer.close()
+        for worker in multiprocessing.active_children():  # dataloader workers, which nothing else stops
+            worker.kill()
+        return None
+
+    def _build(self, folder: Path) -> Any:
+        import monarch_titan.host.preload  # noqa: F401
+        from monarch_titan.training.context import Assignment
+        from monarch_titan.training.progress import Progress
+
+        if os.environ[ADDRESS] == upstream.LOOPBACK:
+            upstream.bind_to_loopback()
+        elif self.setup.manager_port:
+            upstream.hide_manager_server(self.setup.manager_port)
+            upstream.reach_managers(through_guard)
+        multiprocessing.set_forkserver_preload(["monarch_titan.host.dataloader_worker"])
+        # Use the run's socket folder: a killed trainer cannot clean up, and socket paths must be short.
+        sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])
+        multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
+        config = pickle.loads(self.setup.config)
+        config.dump_folder = str(folder)
+        self.will_save = self.will_save and titan.facts(config).checkpoints
+        titan.start_logging(config)
+        logging.getLogger("monarch_titan").setLevel(logging.INFO)
+        if self.setup.spare is not None:
+            setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")
+        self.assignment = Assignment(Progress(config.monarch.recovery))
+        self.loaded.set()
+        self._deliver_context()
+        return config.build(place=self.assignment)
+
+    def _deliver_context(self) -> None:
+        """Create the context once the libraries are loaded and the replica is known. Called after either event."""
+        with self.context_lock:
+            if self.assignment is None or self.launch is None or self.context is not None:
+                return
+            from monarch_titan.training.context import ReplicaContext
+
+            launch, folder = self.launch, self.setup.folder(self.launch)
+            setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
+            self._redirect_output(folder)
+            self.context = ReplicaContext.of(
+                launch,
+                self.rank,
+                lighthouse=self.setup.lighthouse,
+                lighthouse_attempt=self.lighthouse_attempt,
+                hostname=os.environ[ADDRESS],
+                dump_folder=str(folder),
+                report=self._report,
+                actor=self.variables,
+                positions=self.positions,
+                progress=self.assignment.progress,
+            )
+            self.assignment.give(self.context)
+
+    def _redirect_output(self, folder: Path) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.log = Log(log_path(folder, self.rank), self.setup.log_bytes)
+        # A failed log write must not break the server that sends state to peers.
+        sys.stdout, sys.stderr = lossy(1), lossy(2)
+
+    # While it trains -----------------------------------------------------------------------------------------------
+
+    def _report(self, message: Event | Report) -> None:
+        """Send a message to the controller. Never blocks: Monarch queues it while the controller is away."""
+        self.port.send(message)
+        match message:
+            case Event():
+                self.backlog.add(message)
+            case QuorumRequested():
+                self.awaits_quorum = True
+            case QuorumFormed(has_state=has_state):
+                self.awaits_quorum, self.in_quorum = False, self.in_quorum or has_state
+            case TrainerFinished():
+                self.will_save = False
+
     async def _end_as_orphan(self) -> bool:
         """Request a final checkpoint in place of the controller. Return whether it is still worth waiting for."""
         busy = False
@@ -142,19 +233,6 @@ class TrainerActor(Actor):
         """Return whether this rank waits for a lighthouse that is gone. Only a controller could start another."""
         gone = self.awaits_quorum and not await lighthouse_answers(self.setup.lighthouse)
         return gone and self.awaits_quorum  # the quorum may have formed meanwhile
-
-    def _report(self, message: Event | Report) -> None:
-        """Send a message to the controller. Never blocks: Monarch queues it while the controller is away."""
-        self.port.send(message)
-        match message:
-            case Event():
-                self.backlog.add(message)
-            case QuorumRequested():
-                self.awaits_quorum = True
-            case QuorumFormed(has_state=has_state):
-                self.awaits_quorum, self.in_quorum = False, self.in_quorum or has_state
-            case TrainerFinished():
-                self.will_save = False
 
     @concurrent_endpoint
     async def ready(self) -> None:
@@ -214,82 +292,6 @@ class TrainerActor(Actor):
     async def save_flight_record(self, folder: Path) -> None:
         """Save this rank's recent collectives. This runs on a thread, because a hung GPU can block it."""
         await run_in_thread(lambda: save_flight_record(folder / f"rank_{self.rank}"))
-
-    def _train(self) -> Cause | None:
-        enable_dumps()
-        select_gloo_interface()
-        folder = self.setup.folder(self.launch)
-        self._redirect_output(folder)
-        try:
-            trainer = self._build(folder)
-        except BaseException as error:  # includes a user's sys.exit and torch's CheckpointException
-            return _cause(error)
-        try:
-            trainer.train()
-        except BaseException as error:
-            if trainer.manager is not None:
-                trainer.manager.shutdown(wait=False)  # a failed replica must not look alive to the lighthouse
-            return _cause(error, trainer.state_fault(error))
-        trainer.close()
-        for worker in multiprocessing.active_children():  # dataloader workers, which nothing else stops
-            worker.kill()
-        return None
-
-    def _redirect_output(self, folder: Path) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
-        self.log = Log(log_path(folder, self.rank), self.setup.log_bytes)
-        # A failed log write must not break the server that sends state to peers.
-        sys.stdout, sys.stderr = lossy(1), lossy(2)
-
-    def _build(self, folder: Path) -> Any:
-        import monarch_titan.host.preload  # noqa: F401
-        from monarch_titan.training.context import Assignment
-        from monarch_titan.training.progress import Progress
-
-        if os.environ[ADDRESS] == upstream.LOOPBACK:
-            upstream.bind_to_loopback()
-        elif self.setup.manager_port:
-            upstream.hide_manager_server(self.setup.manager_port)
-            upstream.reach_managers(through_guard)
-        multiprocessing.set_forkserver_preload(["monarch_titan.host.dataloader_worker"])
-        # Use the run's socket folder: a killed trainer cannot clean up, and socket paths must be short.
-        sockets = tempfile.mkdtemp(prefix="pymp-", dir=os.environ["XDG_RUNTIME_DIR"])
-        multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
-        config = pickle.loads(self.setup.config)
-        config.dump_folder = str(folder)
-        self.will_save = self.will_save and titan.facts(config).checkpoints
-        titan.start_logging(config)
-        logging.getLogger("monarch_titan").setLevel(logging.INFO)
-        if self.setup.spare is not None:
-            setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")
-        self.assignment = Assignment(Progress(config.monarch.recovery))
-        self.loaded.set()
-        self._deliver_context()
-        return config.build(place=self.assignment)
-
-    def _deliver_context(self) -> None:
-        """Create the context once the libraries are loaded and the replica is known. Called after either event."""
-        with self.context_lock:
-            if self.assignment is None or self.launch is None or self.context is not None:
-                return
-            from monarch_titan.training.context import ReplicaContext
-
-            launch, folder = self.launch, self.setup.folder(self.launch)
-            setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
-            self._redirect_output(folder)
-            self.context = ReplicaContext.of(
-                launch,
-                self.rank,
-                lighthouse=self.setup.lighthouse,
-                lighthouse_attempt=self.lighthouse_attempt,
-                hostname=os.environ[ADDRESS],
-                dump_folder=str(folder),
-                report=self._report,
-                actor=self.variables,
-                positions=self.positions,
-                progress=self.assignment.progress,
-            )
-            self.assignment.give(self.context)
 
 
 def _cause(error: BaseException, state_fault: StateFault | None = None) -> Cause:

@@ -182,6 +182,168 @@ class Controller:
             await cancel(*pending, *background)
             await self._limits.close()
 
+    # Replicas ------------------------------------------------------------------------------------------------------
+
+    async def _supervise(self, record: ReplicaRecord) -> None:
+        """Run one replica whenever it is wanted, restarting it as the policy allows, until the run ends."""
+        action = Action.START
+        while True:
+            if not record.wanted or action is Action.START:
+                await self._launcher.release_hosts(record)
+            if not record.wanted or record.lost:
+                record.copies.forget("it had left the run")
+                self._free_copies(record.replica_id)
+            await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
+            if self._released:
+                return
+            if action is Action.GIVE_UP:
+                action = Action.RESPAWN  # scaling gives it another chance
+            if (delay := self._policy.delay(record.failures)) > 0:
+                await self._changes.until(lambda: not record.wanted or self._barrier.early, within=delay)
+            if record.wanted:
+                action = await self._attempt(record, action)
+
+    async def _attempt(self, record: ReplicaRecord, action: Action) -> Action:
+        """Run one attempt of a replica, from launch to cleanup, and return the next action."""
+        attempt, launched, training = record.attempt.number, None, None
+        try:
+            try:
+                failure = None
+                if (launched := await self._launcher.processes(record, action)) is not None:
+                    training = launched.spare_run or asyncio.ensure_future(launched.replica.run())
+                    record.replica = launched.replica
+                    self._changes.notify()
+                    await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
+                    failure = await self._wait_for_end(record, training, launched.hosts)
+            except (LaunchError, HostsLost) as error:
+                failure = Failure(cause=str(error), hopeless=isinstance(error, LaunchError))
+            except Exception as error:
+                failure = Failure(cause=one_line(error))
+            if self._released:
+                return Action.GIVE_UP
+            if failure is None:
+                assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
+                if record.attempt.recalled and record.wanted:
+                    self._end_attempt(record)
+                    return Action.RESPAWN
+                return self._record_departure(record)
+            return self._record_failure(record, failure)
+        finally:
+            record.replica = None
+            if launched is not None and training is not None:
+                ended = (cancel(training), launched.replica.stop(), self._tell_peers(record, attempt))
+                await finish_uncancelled(asyncio.gather(*ended))
+
+    async def _wait_for_end(
+        self, record: ReplicaRecord, training: asyncio.Future[Failure | None], hosts: Allocation
+    ) -> Failure | None:
+        """Wait until a replica ends or must be stopped. Returns its failure, or None if it has not failed."""
+        attempt = record.attempt
+        over = lambda: attempt.forced_failure is not None or attempt.dismissed or attempt.recalled  # noqa: E731
+        stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
+        longest_save = self._policy.stall_timeout_seconds
+        moves = asyncio.create_task(move_or_save(record, hosts, self._changes, self._tell_all, longest_save))
+        try:
+            await asyncio.wait([training, stopped, lost], return_when=asyncio.FIRST_COMPLETED)
+            if training.done():
+                return training.result()
+            if lost.done():
+                await self._launcher.release_hosts(record)
+                return Failure(cause=lost.result())
+            return record.attempt.forced_failure
+        finally:
+            await cancel(training, stopped, lost, moves)
+
+    def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
+        """Record a failure and return the next action. May fail the whole run."""
+        attempt, fault = record.attempt.number, (record.attempt.forced_failure or failure).state_fault
+        record.failures += 1
+        self._end_attempt(record)
+        action, cause = self._next_action(record, failure)
+        # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
+        harmless = fault is StateFault.DIVERGED and self._restart.single
+        record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=record.hosts is None)
+        if action is not Action.RESPAWN:
+            record.copies.forget("its hosts are replaced")  # they may be faulty
+        self._restart.note_failure(fault, host_lost=record.hosts is None, ending=self._barrier.early)
+        if stateless := self._restart.needed and (self._failing is not None or not self._restart.possible):
+            action = Action.GIVE_UP
+        self._log(
+            ReplicaFailed(
+                replica=record.replica_id,
+                attempt=attempt,
+                rank=failure.rank,
+                step=record.step,
+                cause=cause,
+                log=failure.log,
+                action=action.value,
+                last_lines=failure.last_lines,
+            )
+        )
+        where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
+        self._last_failure = where, cause
+        if action is Action.GIVE_UP and record.wanted:
+            record.lost = True
+            self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
+        if stateless:
+            self._fail_without_state()
+        else:
+            self._require_replicas()
+        if not record.wanted:
+            self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt))
+            return Action.START
+        return action
+
+    def _next_action(self, record: ReplicaRecord, failure: Failure) -> tuple[Action, str]:
+        """Return the policy's action after a failure, and the cause to log."""
+        if not record.wanted or failure.hopeless or self._failing is not None:
+            return Action.GIVE_UP, failure.cause
+        try:
+            return self._policy.next(record.failures, failure.cause), failure.cause
+        except Exception as error:
+            cause = f"{failure.cause} ({type(self._policy).__name__}.next raised {one_line(error)})"
+            return RecoveryPolicy.next(self._policy, record.failures), cause
+
+    def _require_replicas(self) -> None:
+        """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
+        joined = [peer for peer in self._records if peer.joined]
+        left, minimum = sum(not peer.lost for peer in joined), self._replicas_needed(1)
+        if left >= minimum:
+            return
+        count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")
+        where, cause = self._last_failure
+        fail = self._save_and_fail if left else self._fail_with
+        fail(f"{count}; the last failure: {where}: {cause}")
+
+    def _record_departure(self, record: ReplicaRecord) -> Action:
+        """Record that a replica left, because the run scaled down, it moves to other hosts, or it is replaced."""
+        attempt = record.attempt
+        record.copies.forget("it has left its hosts")
+        self._end_attempt(record)
+        self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
+        record.slow_hosts = attempt.gives_way
+        return Action.RESPAWN if attempt.gives_way else Action.START
+
+    def _end_attempt(self, record: ReplicaRecord) -> None:
+        record.end_attempt()
+        self._agreement.forget(record.replica_id)
+        self._changes.notify()
+
+    async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
+        """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
+        if self._released:
+            return
+        await self._tell_all(PeerGone(record.replica_id, attempt), but=record)
+        if positions := self._ledger.left_by(record.replica_id):
+            await self._tell_all(DataPositions(positions), but=record)
+
+    async def _tell_all(self, order: Order, but: ReplicaRecord | None = None) -> None:
+        """Send an order to all running replicas. A replica that is still launching catches up afterwards."""
+        running = [record.replica for record in self._records if record is not but and record.replica is not None]
+        await broadcast(replica.tell(order) for replica in running)
+
+    # Messages of trainers, and requests of the user ----------------------------------------------------------------
+
     def receive(self, message: Event | Report) -> None:
         """Handle a message from a trainer. Reports from ended attempts are dropped."""
         if isinstance(message, Report):
@@ -260,6 +422,8 @@ class Controller:
         self._log(RunEnding(reason=reason))
         return True
 
+    # Tasks in the background ---------------------------------------------------------------------------------------
+
     def _fail_with(self, reason: str) -> None:
         self._fatal = self._fatal or reason
         self._changes.notify()
@@ -280,176 +444,16 @@ class Controller:
         await self._restart.keep()
         self._fail_without_state()
 
-    def _fail_without_state(self) -> None:
-        peers = "no other replica is" if sum(each.joined for each in self._records) > 1 else "there is no other replica"
-        where, cause = self._last_failure
-        self._fail_with(self._failing or f"{where} failed and {peers} left to heal from: {cause}")
-
-    # Replicas ------------------------------------------------------------------------------------------------------
-
-    async def _supervise(self, record: ReplicaRecord) -> None:
-        """Run one replica whenever it is wanted, restarting it as the policy allows, until the run ends."""
-        action = Action.START
-        while True:
-            if not record.wanted or action is Action.START:
-                await self._launcher.release_hosts(record)
-            if not record.wanted or record.lost:
-                record.copies.forget("it had left the run")
-                self._free_copies(record.replica_id)
-            await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
-            if self._released:
-                return
-            if action is Action.GIVE_UP:
-                action = Action.RESPAWN  # scaling gives it another chance
-            if (delay := self._policy.delay(record.failures)) > 0:
-                await self._changes.until(lambda: not record.wanted or self._barrier.early, within=delay)
-            if record.wanted:
-                action = await self._attempt(record, action)
-
-    async def _attempt(self, record: ReplicaRecord, action: Action) -> Action:
-        """Run one attempt of a replica, from launch to cleanup, and return the next action."""
-        attempt, launched, training = record.attempt.number, None, None
-        try:
-            try:
-                failure = None
-                if (launched := await self._launcher.processes(record, action)) is not None:
-                    training = launched.spare_run or asyncio.ensure_future(launched.replica.run())
-                    record.replica = launched.replica
-                    self._changes.notify()
-                    await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
-                    failure = await self._wait_for_end(record, training, launched.hosts)
-            except (LaunchError, HostsLost) as error:
-                failure = Failure(cause=str(error), hopeless=isinstance(error, LaunchError))
-            except Exception as error:
-                failure = Failure(cause=one_line(error))
-            if self._released:
-                return Action.GIVE_UP
-            if failure is None:
-                assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
-                if record.attempt.recalled and record.wanted:
-                    self._end_attempt(record)
-                    return Action.RESPAWN
-                return self._record_departure(record)
-            return self._record_failure(record, failure)
-        finally:
-            record.replica = None
-            if launched is not None and training is not None:
-                ended = (cancel(training), launched.replica.stop(), self._tell_peers(record, attempt))
-                await finish_uncancelled(asyncio.gather(*ended))
-
     async def _keep_spare(self, number: int) -> None:
         """Maintain a spare, starting once every replica that has hosts is launched."""
         up = lambda: all(record.replica is not None or record.queued for record in self._records if record.wanted)  # noqa: E731
         await self._changes.until(up)
         await self._spares.keep(number)
 
-    async def _wait_for_end(
-        self, record: ReplicaRecord, training: asyncio.Future[Failure | None], hosts: Allocation
-    ) -> Failure | None:
-        """Wait until a replica ends or must be stopped. Returns its failure, or None if it has not failed."""
-        attempt = record.attempt
-        over = lambda: attempt.forced_failure is not None or attempt.dismissed or attempt.recalled  # noqa: E731
-        stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
-        longest_save = self._policy.stall_timeout_seconds
-        moves = asyncio.create_task(move_or_save(record, hosts, self._changes, self._tell_all, longest_save))
-        try:
-            await asyncio.wait([training, stopped, lost], return_when=asyncio.FIRST_COMPLETED)
-            if training.done():
-                return training.result()
-            if lost.done():
-                await self._launcher.release_hosts(record)
-                return Failure(cause=lost.result())
-            return record.attempt.forced_failure
-        finally:
-            await cancel(training, stopped, lost, moves)
-
-    async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
-        """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
-        if self._released:
-            return
-        await self._tell_all(PeerGone(record.replica_id, attempt), but=record)
-        if positions := self._ledger.left_by(record.replica_id):
-            await self._tell_all(DataPositions(positions), but=record)
-
-    async def _tell_all(self, order: Order, but: ReplicaRecord | None = None) -> None:
-        """Send an order to all running replicas. A replica that is still launching catches up afterwards."""
-        running = [record.replica for record in self._records if record is not but and record.replica is not None]
-        await broadcast(replica.tell(order) for replica in running)
-
-    def _record_departure(self, record: ReplicaRecord) -> Action:
-        """Record that a replica left, because the run scaled down, it moves to other hosts, or it is replaced."""
-        attempt = record.attempt
-        record.copies.forget("it has left its hosts")
-        self._end_attempt(record)
-        self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
-        record.slow_hosts = attempt.gives_way
-        return Action.RESPAWN if attempt.gives_way else Action.START
-
-    def _end_attempt(self, record: ReplicaRecord) -> None:
-        record.end_attempt()
-        self._agreement.forget(record.replica_id)
-        self._changes.notify()
-
-    def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
-        """Record a failure and return the next action. May fail the whole run."""
-        attempt, fault = record.attempt.number, (record.attempt.forced_failure or failure).state_fault
-        record.failures += 1
-        self._end_attempt(record)
-        action, cause = self._next_action(record, failure)
-        # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
-        harmless = fault is StateFault.DIVERGED and self._restart.single
-        record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=record.hosts is None)
-        if action is not Action.RESPAWN:
-            record.copies.forget("its hosts are replaced")  # they may be faulty
-        self._restart.note_failure(fault, host_lost=record.hosts is None, ending=self._barrier.early)
-        if stateless := self._restart.needed and (self._failing is not None or not self._restart.possible):
-            action = Action.GIVE_UP
-        self._log(
-            ReplicaFailed(
-                replica=record.replica_id,
-                attempt=attempt,
-                rank=failure.rank,
-                step=record.step,
-                cause=cause,
-                log=failure.log,
-                action=action.value,
-                last_lines=failure.last_lines,
-            )
-        )
-        where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
-        self._last_failure = where, cause
-        if action is Action.GIVE_UP and record.wanted:
-            record.lost = True
-            self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
-        if stateless:
-            self._fail_without_state()
-        else:
-            self._require_replicas()
-        if not record.wanted:
-            self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt))
-            return Action.START
-        return action
-
-    def _next_action(self, record: ReplicaRecord, failure: Failure) -> tuple[Action, str]:
-        """Return the policy's action after a failure, and the cause to log."""
-        if not record.wanted or failure.hopeless or self._failing is not None:
-            return Action.GIVE_UP, failure.cause
-        try:
-            return self._policy.next(record.failures, failure.cause), failure.cause
-        except Exception as error:
-            cause = f"{failure.cause} ({type(self._policy).__name__}.next raised {one_line(error)})"
-            return RecoveryPolicy.next(self._policy, record.failures), cause
-
-    def _require_replicas(self) -> None:
-        """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
-        joined = [peer for peer in self._records if peer.joined]
-        left, minimum = sum(not peer.lost for peer in joined), self._replicas_needed(1)
-        if left >= minimum:
-            return
-        count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")
+    def _fail_without_state(self) -> None:
+        peers = "no other replica is" if sum(each.joined for each in self._records) > 1 else "there is no other replica"
         where, cause = self._last_failure
-        fail = self._save_and_fail if left else self._fail_with
-        fail(f"{count}; the last failure: {where}: {cause}")
+        self._fail_with(self._failing or f"{where} failed and {peers} left to heal from: {cause}")
 
     # End of the run ------------------------------------------------------------------------------------------------
 
