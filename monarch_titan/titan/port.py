@@ -13,23 +13,6 @@ BuildShard: TypeAlias = Callable[[int], Any]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Hooks:
-    """The calls that ``titan.Trainer`` makes at the same moments in every version, in this order.
-
-    ``titan.Trainer`` stands between TorchTitan's trainer and ours. Its attributes have the names of TorchTitan 0.3,
-    which users' trainers and callbacks rely on: ``step``, ``model_parts``, ``optimizers``, ``checkpointer`` and so on.
-    The hooks are not methods, so that a user's subclass cannot replace one by accident.
-    """
-
-    on_process_group: Callable[[], None]
-    """The ranks of the replica have formed their process group. No model and no dataloader exist yet."""
-    on_loaded: Callable[[], None]
-    """The checkpoint, if there is one, is loaded, and no step has been taken."""
-    on_gradients: Callable[[], None]
-    """The gradients of a step are complete, and neither clipped nor applied."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
 class Dataset:
     """The options of one dataloader."""
 

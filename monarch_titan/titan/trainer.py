@@ -1,8 +1,9 @@
-"""The parts of the port's trainer that all versions of TorchTitan share."""
+"""The base class of ``titan.Trainer``, and the code that the trainers of all versions of TorchTitan share."""
 
 from __future__ import annotations
 
 import importlib
+from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -12,31 +13,77 @@ import torch
 from monarch_titan import titan, upstream
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import compat, cpu
+from monarch_titan.titan.optimizers import follow_schedules
 from monarch_titan.titan.port import BuildShard
 
 
-class ReplicaServices:
-    """Methods of ``titan.Trainer`` that MonarchTrainer calls."""
+class BaseTrainer:
+    """The contract between MonarchTrainer and the trainer of each version, which derives from this and TorchTitan's.
+
+    Each version calls three methods of MonarchTrainer, at the same moments. Its attributes have the names of
+    TorchTitan 0.3, which users' trainers and callbacks rely on: ``step``, ``model_parts``, ``optimizers`` and so on.
+    """
 
     config: Any
+    step: int
+    lr_schedulers: Any
     parallel_dims: Any
     pp_has_last_stage: bool
-    replica_parts: tuple[Callable[[BuildShard], Any], Any] | None = None
-    """The arguments of ``build_as_replica``."""
 
-    def build_as_replica(self, open_data: Callable[[BuildShard], Any], checkpointer: type) -> None:
-        """Replace the dataloader and the checkpointer, and hold back TensorBoard and W&B.
+    replica_checkpointer: Any = None
+    """The class that replaces TorchTitan's checkpointer, but not a user's. Set it to build a rank of a replica."""
 
-        Call it in ``on_process_group``.
+    # MonarchTrainer implements these. They are called in this order, and the first two only for a replica ------------
 
-        Args:
-            open_data: returns the dataloader. It is called after model and optimizers are built, so a spare can wait
-                in it, and before the checkpointer is built, so it can change ``config.dump_folder``.
-            checkpointer: replaces TorchTitan's checkpointer, but not a user's.
+    @abstractmethod
+    def _on_process_group(self) -> None:
+        """Act once the ranks have formed their process group. No model and no dataloader exist yet."""
+
+    @abstractmethod
+    def _open_data(self, build: BuildShard) -> Any:
+        """Return the dataloader.
+
+        Model and optimizers are built, so a spare can wait here. The checkpointer is not, so ``config.dump_folder``
+        can still change.
         """
-        self.replica_parts, self.tracked_metrics = (open_data, checkpointer), self.config.metrics
+
+    @abstractmethod
+    def _on_gradients(self) -> None:
+        """Act once the gradients of a step are complete, and neither clipped nor applied."""
+
+    # Each version implements these -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    def start_trackers(self) -> None:
+        """Start TensorBoard and W&B, which ``hold_back_trackers`` has kept from starting."""
+
+    @abstractmethod
+    def warm_up(self, batch: Any) -> None:
+        """Compile and tune the kernels of a step, which changes no state. Call it in ``_open_data``."""
+
+    @abstractmethod
+    def use_training_timeouts(self) -> None:
+        """Replace the long startup timeout of the replica's process groups."""
+
+    @abstractmethod
+    def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
+        """Return the replica's tokens and the seconds since the last logged step. Call it once per logged step."""
+
+    # The same in all versions, unless one overrides them -------------------------------------------------------------
+
+    def hold_back_trackers(self) -> None:
+        """Keep TensorBoard and W&B from starting with the trainer. Call it in ``_on_process_group``."""
+        self.tracked_metrics = self.config.metrics
         self.config.metrics = replace(self.config.metrics, enable_tensorboard=False, enable_wandb=False)
-        compat.skip_final_sleep()  # the controller waits for all ranks
+
+    def skip_final_sleep(self) -> None:
+        """Omit the 2 s that TorchTitan's rank 0 waits for the others after the last step."""
+        compat.skip_final_sleep()
+
+    def follow_schedules(self) -> None:
+        """Set the learning rates from the configured schedules, which may differ from those of a loaded checkpoint."""
+        if self.step:
+            follow_schedules(self.lr_schedulers.schedulers)
 
     def reports_loss(self) -> bool:
         """Return whether this is the first rank that knows the loss. In a pipeline, only the last stage knows it."""

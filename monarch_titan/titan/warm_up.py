@@ -6,13 +6,11 @@ import contextlib
 import copy
 import itertools
 from collections.abc import Callable, Generator, Iterator
-from dataclasses import replace
 from typing import Any
 
 import torch
 
 from monarch_titan.titan.model_parts import local
-from monarch_titan.titan.port import Hooks
 
 
 class _PassEnded(Exception):
@@ -36,16 +34,16 @@ def replaced(owner: Any, **values: Any) -> Generator[None]:
         vars(owner).update(before)
 
 
-def run_pass(trainer: Any, hooks: Hooks, train_step: Callable[[Iterator[Any]], object], batch: Any) -> None:
+def run_pass(trainer: Any, train_step: Callable[[Iterator[Any]], object], batch: Any) -> None:
     """Run TorchTitan's step on a batch until its gradients are complete, and undo its effects.
 
     The caller restores the random state.
     """
     buffers = [local(buffer) for model in trainer.model_parts for buffer in model.buffers()]
     values, tokens = [buffer.clone() for buffer in buffers], trainer.ntokens_seen
-    ending, metrics = replace(hooks, on_gradients=_end_pass), copy.copy(trainer.metrics_processor)
+    metrics = copy.copy(trainer.metrics_processor)
     with (
-        replaced(trainer, _port_hooks=ending, metrics_processor=metrics, gradient_accumulation_steps=1),
+        replaced(trainer, _on_gradients=_end_pass, metrics_processor=metrics, gradient_accumulation_steps=1),
         contextlib.suppress(_PassEnded),
     ):
         train_step(itertools.repeat(batch))

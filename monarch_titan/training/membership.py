@@ -137,7 +137,7 @@ class Membership:
         return self.trainer.step, self._schedule_steps
 
     def _load_end(self, end: tuple[int, bool]) -> None:
-        self._facts.steps, self.trainer.interrupted = end
+        self.trainer.end_at(end[0], interrupted=end[1])
 
     def _request(self) -> GlobalRequest:
         """Return this replica's request, merged over its ranks so that all of them send the same one."""
@@ -196,7 +196,7 @@ class Membership:
         if manager.healed or isinstance(self.sync, GradientSync):
             self.batches.rejoin()
         self.committed = False
-        self._facts.steps, trainer.interrupted = trainer.step, True
+        trainer.end_at(trainer.step, interrupted=True)
 
     def begin_step(self) -> None:
         self.committed = False

@@ -21,7 +21,7 @@ from monarch_titan.control.events import WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
-from monarch_titan.titan.port import BuildShard, Hooks
+from monarch_titan.titan.port import BuildShard
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
@@ -94,13 +94,12 @@ class MonarchTrainer(titan.Trainer):
         """Whether an order or a lack of replicas has ended training before its last step."""
         self._role = Standalone(self)
         self._facts = facts = titan.facts(config)
-        self._stepped, wandb = False, facts.wandb
-        if place is not None and config.fault_tolerance.enable:
-            upstream.disable_nccl_monitor()
-        hooks = Hooks(
-            on_process_group=self._connect_early, on_loaded=self._take_role, on_gradients=self._after_backward
-        )
-        super().__init__(config, hooks)
+        self._joined, self._stepped, wandb = False, False, facts.wandb
+        if place is not None:
+            self.replica_checkpointer = ReplicaCheckpoints
+            if config.fault_tolerance.enable:
+                upstream.disable_nccl_monitor()
+        super().__init__(config)  # for a replica, this calls _on_process_group and then _open_data
         if self.context is not None and config.monarch.tracker.replicas:
             self._start_replica_trackers(self.context, wandb=wandb)
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
@@ -118,15 +117,16 @@ class MonarchTrainer(titan.Trainer):
         if config.monarch.callbacks and self.reports_loss():
             metrics.logger = CallbackLogger(metrics.logger, self.callbacks)
 
-    def _connect_early(self) -> None:
+    def _on_process_group(self) -> None:
         """Connect to the lighthouse before the model is built, so that peers wait for a replica that has a state.
 
         A replica that heals connects once it can train. Until then, its peers take their outer steps without it.
         """
-        if self.place is not None:
-            self.build_as_replica(self._open_data, ReplicaCheckpoints)
-            if self.place.given and not self.place.wait().sources.heals:
-                self._connect()
+        assert self.place is not None
+        self.hold_back_trackers()  # a spare does not know its folder yet
+        self.skip_final_sleep()  # the controller waits for all ranks
+        if self.place.given and not self.place.wait().sources.heals:
+            self._connect()
 
     def _connect(self) -> ReplicaContext:
         """Wait for the assignment to a replica and start the heartbeat to the lighthouse, once."""
@@ -193,12 +193,24 @@ class MonarchTrainer(titan.Trainer):
         self.callbacks.call("on_end")
         self._role.finish()
 
-    def _wait_for_checkpoint(self, seconds: float | None = None) -> None:
-        if self.replica_checkpoints is not None:
-            self.replica_checkpoints.maybe_wait_for_saving(seconds)
+    def _continues(self) -> bool:
+        """Call the subclass's ``should_continue_training``, and let the role decide."""
+        self._take_role()
+        method = type(self).should_continue_training
+        wanted, overridden = method(self), method is not MonarchTrainer.should_continue_training
+        continues = self._role.continues(
+            wanted, steps_remain=self.step < self._facts.steps, ranks_may_differ=overridden
+        )
+        if continues and self._stepped:
+            self._role.between_steps()
+        return continues
 
     def _take_role(self) -> None:
-        """Choose the role, and get a state from its sources."""
+        """Choose the role and get a state from its sources, once. TorchTitan has loaded its checkpoint by now."""
+        if self._joined:
+            return
+        self._joined = True
+        self.follow_schedules()
         if (context := self.context) is not None and self.manager is not None:
             drawn = 0 if self.replica_checkpoints is None else self.replica_checkpoints.resume_data()
             self.membership = Membership(self, self.manager, context, drawn)
@@ -210,18 +222,8 @@ class MonarchTrainer(titan.Trainer):
 
     def should_continue_training(self) -> bool:
         """Return whether steps remain and no callback has ended the run."""
+        self._take_role()  # for a subclass whose ``train`` does not call ours
         return super().should_continue_training() and not self.callbacks.ended
-
-    def _continues(self) -> bool:
-        """Call the subclass's ``should_continue_training``, and let the role decide."""
-        method = type(self).should_continue_training
-        wanted, overridden = method(self), method is not MonarchTrainer.should_continue_training
-        continues = self._role.continues(
-            wanted, steps_remain=self.step < self._facts.steps, ranks_may_differ=overridden
-        )
-        if continues and self._stepped:
-            self._role.between_steps()
-        return continues
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
@@ -241,9 +243,15 @@ class MonarchTrainer(titan.Trainer):
             # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
             self.use_training_timeouts()
 
-    def _after_backward(self) -> None:
+    def _on_gradients(self) -> None:
         # A subclass's step may change the parameters before this point.
         self._role.after_backward(update_is_next=type(self).train_step is MonarchTrainer.train_step)
+
+    def _wait_for_checkpoint(self, seconds: float | None = None) -> None:
+        if self.replica_checkpoints is not None:
+            self.replica_checkpoints.maybe_wait_for_saving(seconds)
+
+    # For roles, callbacks and the actor ------------------------------------------------------------------------------
 
     @property
     def has_user_code(self) -> bool:
@@ -257,8 +265,11 @@ class MonarchTrainer(titan.Trainer):
 
     def end_here(self, *, interrupted: bool) -> None:
         """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
-        self.interrupted |= interrupted and self.step < self._facts.steps
-        self._facts.steps = self.step
+        self.end_at(self.step, interrupted=self.interrupted or (interrupted and self.step < self._facts.steps))
+
+    def end_at(self, step: int, *, interrupted: bool) -> None:
+        """Set the last step of this start, and ``interrupted``."""
+        self._facts.steps, self.interrupted = step, interrupted
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the run's events and trackers.

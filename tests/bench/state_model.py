@@ -54,7 +54,7 @@ def _noting(train):
 
     def noting(trainer):
         _note("parameters", sum(map(torch.numel, trainer.model_parts[0].parameters())))
-        save, hooks, pauses = trainer.checkpointer.save, trainer._port_hooks, []
+        save, pauses = trainer.checkpointer.save, []
 
         def timed(call, step):
             def run(*arguments, **keywords):
@@ -66,7 +66,10 @@ def _noting(train):
             return run
 
         trainer.checkpointer.save = timed(save, 8)
-        object.__setattr__(hooks, "on_gradients", timed(hooks.on_gradients, 9))
+        if hooks := getattr(trainer, "_port_hooks", None):  # in the checkout of 84bb2be
+            object.__setattr__(hooks, "on_gradients", timed(hooks.on_gradients, 9))
+        else:
+            trainer._on_gradients = timed(trainer._on_gradients, 9)
         train(trainer)
 
     return noting

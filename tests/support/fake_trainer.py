@@ -6,7 +6,7 @@ from torchtitan.components.optimizer.lr_scheduler import LRSchedulersContainer
 from torchtitan.components.optimizer.optimizer import ParamGroupConfig
 from torchtitan.trainer import Trainer
 
-from monarch_titan.titan.trainer import ReplicaServices
+from monarch_titan.titan.trainer import BaseTrainer
 from monarch_titan.training.state import healing
 
 
@@ -26,7 +26,7 @@ class Model(torch.nn.Module):
         return self.rare(self.layer(x)) if rare else self.layer(x)
 
 
-class FakeTrainer(ReplicaServices):
+class FakeTrainer(BaseTrainer):
     """The parts of TorchTitan's trainer that healing moves, with TorchTitan's own optimizers and schedule."""
 
     state_dict, load_state_dict = Trainer.state_dict, Trainer.load_state_dict

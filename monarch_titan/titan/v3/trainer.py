@@ -1,4 +1,4 @@
-"""The port's trainer and checkpointer over those of TorchTitan 0.3.
+"""The trainer and the checkpointer for TorchTitan 0.3.
 
 No code of TorchTitan's trainer is copied. Its components are replaced while it builds itself, and its loop stays the
 loop.
@@ -27,12 +27,11 @@ from monarch_titan.titan.hf.hugging_face import find_experts
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.local_text import data_record
-from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
-from monarch_titan.titan.port import Hooks
+from monarch_titan.titan.optimizers import ChangedOptions
 from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
-from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
+from monarch_titan.titan.trainer import BaseTrainer, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
 from monarch_titan.titan.v3.facts import facts
 from monarch_titan.titan.v3.muon_config import use_muon
@@ -59,15 +58,14 @@ class Checkpointer(CheckpointManager):
         return False
 
 
-class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
-    """TorchTitan's trainer, which calls the port's hooks."""
+class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
+    """TorchTitan's trainer with the contract of ``BaseTrainer``. Its methods appear in call order."""
 
     DataExhausted = DataloaderExhaustedError
     """Raised by ``train_step`` at the end of the data."""
 
-    def __init__(self, config: Any, hooks: Hooks) -> None:
-        self._port_hooks, self._joined = hooks, False
-        self._micro_batches = 0
+    def __init__(self, config: Any) -> None:
+        self._micro_batches, self._sharded_data = 0, False
         upstream.install_loaded_positions()
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
@@ -83,10 +81,41 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         if self.parallel_dims.pp_enabled:
             compat.take_microbatches(self.pp_schedule)
 
+    def init_distributed(self) -> ParallelDims:
+        dims = super().init_distributed()
+        if self.replica_checkpointer is not None:
+            self._on_process_group()
+        spec = self.config.model_spec
+        parallelize = spec.parallelize_fn
+        spec.parallelize_fn = lambda model, **arguments: self._after_parallelize(parallelize(model, **arguments))
+        return dims
+
+    def _after_parallelize(self, model: torch.nn.Module) -> torch.nn.Module:
+        config = self.config
+        install_collectives(model, config)
+        # TorchTitan calls no method between applying the user's overrides and building the dataloader.
+        if self.replica_checkpointer is not None and not self._sharded_data:
+            self._sharded_data = True  # a pipeline comes here once per stage
+            config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, self._open_data)
+            if type(config.checkpoint) is CheckpointManager.Config:
+                config.checkpoint = derive(config.checkpoint, self.replica_checkpointer.Config)
+                config.checkpoint.last_save_model_only |= config.checkpoint.last_save_in_hf
+        return model
+
+    def train_step(self, data_iterator: Any) -> None:
+        self._micro_batches = 0
+        super().train_step(data_iterator)
+
+    def forward_backward_step(self, **kwargs: Any) -> torch.Tensor:
+        loss = super().forward_backward_step(**kwargs)
+        self._micro_batches += 1
+        if self._micro_batches == self.gradient_accumulation_steps:
+            self._on_gradients()
+        return loss
+
     # Services for MonarchTrainer -------------------------------------------------------------------------------------
 
     def start_trackers(self) -> None:
-        """Start TensorBoard and W&B, which ``build_as_replica`` has held back."""
         config = self.config
         config.metrics = self.tracked_metrics
         self.metrics_processor.logger = config.metrics.build(
@@ -97,7 +126,6 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         ).logger
 
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
-        """Return the replica's tokens and the seconds since the last logged step. Call it once per logged step."""
         seconds = metrics["time_metrics/end_to_end(s)"] * facts(self.config).log_interval
         return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
 
@@ -106,59 +134,14 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         return super().diverged(error) or str(error).startswith("Loss is not finite")
 
     def warm_up(self, batch: Any) -> None:
-        """Compile and tune the kernels of a step, which changes no state. Call it in ``open_data``."""
         if self.parallel_dims.pp_enabled:
             compat.take_microbatches(self.pp_schedule)
         with replaced(self, **compat.pass_attributes(self)):
-            run_pass(self, self._port_hooks, functools.partial(Trainer.train_step, self), batch)
+            run_pass(self, functools.partial(Trainer.train_step, self), batch)
 
     def use_training_timeouts(self) -> None:
-        """Replace the long startup timeout of the replica's process groups."""
         timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
         set_pg_timeouts(timeout=timeout, parallel_dims=self.parallel_dims)
-
-    # TorchTitan's methods that lead to the hooks ---------------------------------------------------------------------
-
-    def init_distributed(self) -> ParallelDims:
-        dims = super().init_distributed()
-        self._port_hooks.on_process_group()
-        spec = self.config.model_spec
-        parallelize = spec.parallelize_fn
-        spec.parallelize_fn = lambda model, **arguments: self._after_parallelize(parallelize(model, **arguments))
-        return dims
-
-    def _after_parallelize(self, model: torch.nn.Module) -> torch.nn.Module:
-        config = self.config
-        install_collectives(model, config)
-        # TorchTitan calls no method between applying the user's overrides and building the dataloader.
-        if self.replica_parts is not None:
-            open_data, checkpointer = self.replica_parts
-            self.replica_parts = None  # a pipeline comes here once per stage
-            config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, open_data)
-            if type(config.checkpoint) is CheckpointManager.Config:
-                config.checkpoint = derive(config.checkpoint, checkpointer.Config)
-                config.checkpoint.last_save_model_only |= config.checkpoint.last_save_in_hf
-        return model
-
-    def should_continue_training(self) -> bool:
-        # This is the first method that every loop calls after loading, including the loop of a derived trainer.
-        if not self._joined:
-            self._joined = True
-            if self.step:
-                follow_schedules(self.lr_schedulers.schedulers)
-            self._port_hooks.on_loaded()
-        return super().should_continue_training()
-
-    def train_step(self, data_iterator: Any) -> None:
-        self._micro_batches = 0
-        super().train_step(data_iterator)
-
-    def forward_backward_step(self, **kwargs: Any) -> torch.Tensor:
-        loss = super().forward_backward_step(**kwargs)
-        self._micro_batches += 1
-        if self._micro_batches == self.gradient_accumulation_steps:
-            self._port_hooks.on_gradients()
-        return loss
 
 
 def prepare(config: Any) -> None:

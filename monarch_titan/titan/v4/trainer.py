@@ -1,4 +1,4 @@
-"""The port's trainer over that of TorchTitan 0.4.
+"""The trainer for TorchTitan 0.4.
 
 TorchTitan's loop stays the loop. Model, optimizers and checkpointer belong to its engine, and the trainer offers them
 under the names of 0.3. As in 0.3, ``step`` includes the step in progress, which the engine counts after the update.
@@ -32,12 +32,11 @@ from monarch_titan.titan.compat import read_whole_mxfp4_tensors
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.local_text import data_record
-from monarch_titan.titan.optimizers import ChangedOptions, follow_schedules
-from monarch_titan.titan.port import Hooks
+from monarch_titan.titan.optimizers import ChangedOptions
 from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
-from monarch_titan.titan.trainer import ReplicaServices, adapt_float8_comm, install_collectives, sharded_loader
+from monarch_titan.titan.trainer import BaseTrainer, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v4 import compat, cpu
 from monarch_titan.titan.v4.checkpointer import Checkpointer
 from monarch_titan.titan.v4.finite import FiniteClipper
@@ -57,7 +56,7 @@ MOVED_METHODS = {
 }
 """Methods of the trainer of 0.3 that nothing calls on 0.4, and their successors."""
 
-PORT_METHODS = {
+FORWARDED_METHODS = {
     "batch_generator": "microbatch_generator",
     "state_dict": "state_dict of its engine_cls",
     "load_state_dict": "load_state_dict of its engine_cls",
@@ -80,8 +79,8 @@ def _forwarded(path: str) -> Any:
     return property(attrgetter(path), lambda self, value: setattr(attrgetter(owner)(self), name, value))
 
 
-class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
-    """TorchTitan's trainer, which calls the port's hooks. A subclass may have its own ``engine_cls``."""
+class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
+    """TorchTitan's trainer with the contract of ``BaseTrainer``. A subclass may have its own ``engine_cls``."""
 
     DataExhausted = DataloaderExhaustedError
     """Raised by ``train_step`` at the end of the data."""
@@ -102,8 +101,8 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         super().__init_subclass__(**keywords)
         _refuse_unused_overrides(cls)
 
-    def __init__(self, config: Any, hooks: Hooks) -> None:
-        self._port_hooks, self._joined = hooks, False
+    def __init__(self, config: Any) -> None:
+        self._in_loop = False
         self._finite: FiniteClipper | None = None
         self._uncounted = 0
         """1 from the start of a step until the engine has counted it."""
@@ -132,8 +131,8 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         engine.has_quantization |= bool(enabled_converters(config))  # no bfloat16 MFU with FP8 layers
         engine.optim_step = functools.partial(self._update_parameters, engine.optim_step)
         compat.before_checkpointer(engine, self._after_optimizers)
-        self._port_hooks.on_process_group()
-        if self.replica_parts is not None:
+        if self.replica_checkpointer is not None:
+            self._on_process_group()
             # TorchTitan builds the dataloader before the model. It gets a BuildShard, which is called after the model.
             config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, lambda build: build)
         return engine
@@ -146,9 +145,8 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         if not config.optim.enable_cuda_graph:  # a captured update runs no Python
             self._finite = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
             engine.optim.gradient_clipper = self._finite
-        if self.replica_parts is not None:
-            open_data, checkpointer = self.replica_parts
-            self.dataloader = open_data(self.dataloader)
+        if self.replica_checkpointer is not None:
+            self.dataloader, checkpointer = self._open_data(self.dataloader), self.replica_checkpointer
             engine.output_dir = config.dump_folder  # a spare has become a replica
         if type(config.checkpointer) in (CheckpointManager.Config, Checkpointer.Config):
             config.checkpointer.last_save_model_only |= config.checkpointer.last_save_in_hf
@@ -193,7 +191,6 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
     # Services for MonarchTrainer -------------------------------------------------------------------------------------
 
     def start_trackers(self) -> None:
-        """Start TensorBoard and W&B, which ``build_as_replica`` has held back."""
         self.config.metrics = self.tracked_metrics
         self.metrics_processor.logger = self.tracked_metrics.build(
             parallelism_context=self.parallel_dims,
@@ -204,10 +201,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         ).logger
 
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
-        """Return the replica's tokens and the seconds since the last logged step. Call it once per logged step.
-
-        The times in ``metrics`` omit an outer step or a checkpoint that follows a logged step.
-        """
+        # The times in ``metrics`` omit an outer step or a checkpoint that follows a logged step.
         tokens, since = self._unlogged_tokens, self._logged_at
         self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
         return tokens, self._logged_at - since
@@ -217,24 +211,18 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
         return {} if (ema := self.engine.optim.ema) is None else {EMA: ema}
 
     def warm_up(self, batch: Any) -> None:
-        """Compile and tune the kernels of a step, which changes no state. Call it in ``open_data``."""
         if self.config.dist_moe_runtime is None and self.config.sdc_replayer is None:  # neither can be built twice
             compat.prepare_passes(self.engine)
-            run_pass(self, self._port_hooks, functools.partial(torchtitan.trainer.Trainer.train_step, self), batch)
+            run_pass(self, functools.partial(torchtitan.trainer.Trainer.train_step, self), batch)
 
     def use_training_timeouts(self) -> None:
-        """Replace the long startup timeout of the replica's process groups."""
         set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
 
     # The loop --------------------------------------------------------------------------------------------------------
 
     def should_continue_training(self) -> bool:
-        if not self._joined:  # the first call after the checkpoint is loaded
-            self._joined = True
-            if self.step:
-                follow_schedules(self.lr_schedulers.schedulers)
-            self._port_hooks.on_loaded()
-            self._logged_at = time.perf_counter()
+        if not self._in_loop:  # loading and healing do not count as time of the first steps
+            self._in_loop, self._logged_at = True, time.perf_counter()
         continues = super().should_continue_training()
         self._require_finite(wait=not continues)
         return continues
@@ -251,7 +239,7 @@ class Trainer(ReplicaServices, torchtitan.trainer.Trainer):
             self.engine.num_completed_steps, self._uncounted = self.step, 0
 
     def _update_parameters(self, optim_step: Any) -> torch.Tensor:
-        self._port_hooks.on_gradients()
+        self._on_gradients()
         with contextlib.nullcontext() if self._finite is None else compat.without_device_assertions():
             norm, self._uncounted = optim_step(), 0
         dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
@@ -264,7 +252,7 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
     """Raise ConfigError for a method or a section of 0.3, without which the class would silently train."""
     bases = trainer.__mro__
     for index, base in enumerate(bases):
-        for name, successor in (MOVED_METHODS | (PORT_METHODS if index > bases.index(Trainer) else {})).items():
+        for name, successor in (MOVED_METHODS | (FORWARDED_METHODS if index > bases.index(Trainer) else {})).items():
             if name in vars(base):
                 raise ConfigError(f"TorchTitan 0.4 never calls {base.__name__}.{name}: override {successor} instead.")
     for each in fields(trainer.Config):

@@ -74,15 +74,14 @@ def llama3_networked() -> NetworkedTrainer.Config:
 
 
 class ContentTrainer(MonarchTrainer):
-    """One that has replica 1 end after 13 steps."""
+    """Ends replica 1 after 13 steps. It does not call ``super()``, and must join its peers all the same."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(MonarchTrainer.Config):
         pass
 
     def should_continue_training(self) -> bool:
-        continues = super().should_continue_training()
-        return continues and (self.context.replica == 0 or self.step < 13)
+        return self.step < (13 if self.context.replica else self.config.training.steps)
 
 
 def llama3_content() -> ContentTrainer.Config:

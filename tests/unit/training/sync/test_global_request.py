@@ -76,7 +76,7 @@ def test_ranks_without_peers_end_together_when_one_has_had_enough(monkeypatch):
     """Each may go by a clock of its own, and would wait for the others for ever."""
     monkeypatch.setattr("monarch_titan.training.roles.on_all_ranks", lambda continues, device: False)
     trainer = object.__new__(OwnEnd)
-    trainer._role, trainer.interrupted = Standalone(trainer), False
+    trainer._role, trainer._joined, trainer.interrupted = Standalone(trainer), True, False
     trainer.step, trainer.device, trainer.checkpointer = 3, "cpu", Mock()
     trainer.config = SimpleNamespace(training=SimpleNamespace(steps=9))
     trainer._facts = titan.facts(trainer.config)
