@@ -369,7 +369,7 @@ def traces_are_optional(manager: type[M]) -> type[M]:
     """
     make_folder = manager._update_fr_path
 
-    def make_folder_if_possible(self: torchft.Manager) -> None:
+    def make_folder_if_possible(self: Any) -> None:
         with contextlib.suppress(OSError):
             make_folder(self)
 

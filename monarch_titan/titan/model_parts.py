@@ -18,16 +18,14 @@ import contextlib
 import copy
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from monarch_titan.errors import ConfigError
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
+from monarch_titan.titan.port import TrainerConfig
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -66,7 +64,7 @@ class BaseMetaModel:
     whole: Any
     """The unsharded model."""
 
-    def __init__(self, config: MonarchTrainer.Config) -> None:
+    def __init__(self, config: TrainerConfig) -> None:
         self.config: Any = copy.deepcopy(config)
         self.world_size = config.monarch.ranks_per_replica
 

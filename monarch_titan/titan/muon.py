@@ -24,6 +24,7 @@ from monarch_titan.options.given import require
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import compat
 from monarch_titan.titan.model_parts import axis_size, sharded_dim
+from monarch_titan.titan.port import TrainerConfig
 
 WITH_MUON = 'with torchtitan.optimizer = "muon"'
 
@@ -149,7 +150,7 @@ def allocate_state(optimizer: torch.optim.Optimizer) -> None:
         optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
 
 
-def check_muon(config: Any) -> None:
+def check_muon(config: TrainerConfig) -> None:
     """Raise ConfigError for options with which TorchTitan's Muon cannot run."""
     facts, groups = titan.facts(config), titan.optimizer_groups(config)
     require(facts.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", facts.tp)

@@ -4,12 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from monarch_titan import upstream
 
+if TYPE_CHECKING:
+    from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+
 BuildShard: TypeAlias = Callable[[int], Any]
 """Builds this rank's dataloader for one of the ``monarch.shards`` shards of the data."""
+
+
+class TrainerConfig(Protocol):
+    """A ``MonarchTrainer.Config``: this package's sections, and TorchTitan's, which differ between its versions."""
+
+    torchtitan: Base
+    fault_tolerance: FaultTolerance
+    float8_comm: Float8Comm
+    monarch: Monarch
+
+    def __getattr__(self, name: str) -> Any: ...
+
+    def __setattr__(self, name: str, value: Any) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -18,6 +18,7 @@ from typing import Any
 
 from monarch_titan import titan, upstream
 from monarch_titan.titan import compat
+from monarch_titan.titan.port import TrainerConfig
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ PACKAGES = {*sys.stdlib_module_names, "typing_extensions", "spmd_types", "torch"
 """Code from any other package is a user's."""
 
 
-def fsdp_if_needed(trainer: Any, config: Any) -> contextlib.AbstractContextManager[None]:
+def fsdp_if_needed(trainer: Any, config: TrainerConfig) -> contextlib.AbstractContextManager[None]:
     """Return the context in which to build a trainer. Call it after ``prepare``."""
     if os.environ.get("WORLD_SIZE") != "1" or upstream.accelerator() is not None:
         return contextlib.nullcontext()
@@ -39,7 +40,7 @@ def fsdp_if_needed(trainer: Any, config: Any) -> contextlib.AbstractContextManag
     return compat.without_fsdp()
 
 
-def _need_for_fsdp(trainer: Any, config: Any) -> str | None:
+def _need_for_fsdp(trainer: Any, config: TrainerConfig) -> str | None:
     """Return the first reason to keep FSDP on one CPU rank, if there is one."""
     facts, groups = titan.facts(config), trainer.recorded_options["optimizer"]["param_groups"]
     overrides = [entry if isinstance(entry, str) else entry[0] for entry in config.override.imports]

@@ -47,7 +47,7 @@ def patience(interval: int) -> int:
 class ShardOwners:
     """The replica that reads each shard, updated at every outer step."""
 
-    readers: list[int]
+    by_shard: list[int]
     """Shard -> replica."""
     missed: list[int]
     """Replica -> outer steps since the last one that it took part in."""
@@ -59,7 +59,7 @@ class ShardOwners:
 
     def of(self, replica: int) -> list[int]:
         """Return the shards that a replica reads. A long-absent replica has none until its next outer step."""
-        return [shard for shard, reader in enumerate(self.readers) if reader == replica]
+        return [shard for shard, reader in enumerate(self.by_shard) if reader == replica]
 
     def note(self, present: Sequence[bool], patience: int, ended: Sequence[bool] = ()) -> None:
         """Reassign the shards after an outer step in which the ``present`` replicas took part.
@@ -69,19 +69,19 @@ class ShardOwners:
         """
         self.missed = [0 if active else missed + 1 for active, missed in zip(present, self.missed, strict=True)]
         active = [replica for replica, missed in enumerate(self.missed) if not missed]
-        unread = [shard for shard in range(len(self.readers)) if not (ended and ended[shard])]
+        unread = [shard for shard in range(len(self.by_shard)) if not (ended and ended[shard])]
 
         def load(replica: int) -> int:
-            return sum(self.readers[shard] == replica for shard in unread)
+            return sum(self.by_shard[shard] == replica for shard in unread)
 
-        for shard, reader in enumerate(self.readers):
+        for shard, reader in enumerate(self.by_shard):
             if present[shard]:
-                self.readers[shard] = shard
+                self.by_shard[shard] = shard
             elif self.missed[reader] >= patience:
-                self.readers[shard] = min(active, key=load)
+                self.by_shard[shard] = min(active, key=load)
         for shard in unread:
-            if not present[shard] and present[reader := self.readers[shard]] and load(reader) > 1:
-                self.readers[shard] = next((replica for replica in active if not load(replica)), reader)
+            if not present[shard] and present[reader := self.by_shard[shard]] and load(reader) > 1:
+                self.by_shard[shard] = next((replica for replica in active if not load(replica)), reader)
 
 
 class CommittedBatches:
@@ -102,7 +102,7 @@ class CommittedBatches:
         """Shard -> committed batches."""
         self.lineage = ""
         """Hash of the participants and positions of all outer steps, to distinguish states with different histories."""
-        self.readers = ShardOwners.initial(replicas)
+        self.owners = ShardOwners.initial(replicas)
         self.request: Callable[[], GlobalRequest] = GlobalRequest
         """Returns this replica's request for the next outer step."""
         self.agreed = GlobalRequest()
@@ -118,7 +118,7 @@ class CommittedBatches:
 
     def reads(self, shard: int) -> bool:
         """Return whether this replica owns a shard."""
-        return self.readers.readers[shard] == self.replica
+        return self.owners.by_shard[shard] == self.replica
 
     def write(self, tail: torch.Tensor, shard: int, drawn: int, ended: bool = False) -> None:
         """Write our request and the batches drawn from ``shard`` into ``tail``: float32 zeros of shape (size,)."""
@@ -141,16 +141,16 @@ class CommittedBatches:
             self.ended = [ended or bool(row[COLUMNS]) for ended, row in zip(self.ended, rows, strict=True)]
             self.agreed = replace(self.agreed, ends=self.agreed.ends or all(self.ended))
         self.lineage = hashlib.sha256(f"{self.lineage} {counts} {requests}".encode()).hexdigest()[:16]
-        self.readers.note([bool(code) for code, _ in requests], self._patience, self.ended)
+        self.owners.note([bool(code) for code, _ in requests], self._patience, self.ended)
 
     def state_dict(self) -> dict[str, Any]:
-        readers = {"readers": list(self.readers.readers), "missed": list(self.readers.missed)}
+        readers = {"readers": list(self.owners.by_shard), "missed": list(self.owners.missed)}
         ended = {"ended": list(self.ended)} if self.finite else {}
         return {"counts": list(self.counts), "lineage": self.lineage, **readers, **ended}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.counts, self.lineage = list(state["counts"]), state["lineage"]
-        self.readers = ShardOwners(list(state["readers"]), list(state["missed"]))
+        self.owners = ShardOwners(list(state["readers"]), list(state["missed"]))
         self.ended = list(state.get("ended", [False] * len(self.counts)))
 
 
@@ -312,7 +312,7 @@ class Shards:
     def begin_window(self) -> None:
         """Choose the shard of the next window."""
         counts, own = self._seen.counts, self.own.shard
-        owned = [shard for shard in self._seen.readers.of(own) if not self._seen.ended[shard]] or [own]
+        owned = [shard for shard in self._seen.owners.of(own) if not self._seen.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
         self._positions.learn({other: each.marks for other, each in self._others.items() if self._seen.ended[other]})
         self._others = {other: batches for other, batches in self._others.items() if other in owned}

@@ -55,7 +55,7 @@ class State:
     def first(cls, replicas: int) -> State:
         """Before any outer step."""
         readers = ShardOwners.initial(replicas)
-        return cls(counts=(0,) * replicas, readers=tuple(readers.readers), missed=tuple(readers.missed))
+        return cls(counts=(0,) * replicas, readers=tuple(readers.by_shard), missed=tuple(readers.missed))
 
     @property
     def digest(self) -> str:
@@ -104,7 +104,7 @@ class Quorum:
         readers = ShardOwners(list(self._base.readers), list(self._base.missed))
         here = {peer.launch.replica for peer in self.members}
         readers.note([replica in here for replica in range(len(counts))], self._world.schedule.away)
-        who = tuple(readers.readers), tuple(readers.missed)
+        who = tuple(readers.by_shard), tuple(readers.missed)
         return State(self.newest + 1, (*self._base.windows, *given), tuple(counts), *who)
 
     @property

@@ -74,7 +74,7 @@ class Audit(mt.Callback):
         """Record the samples that this rank is about to send."""
         seen = self.trainer.membership.seen
         self._before = {"parent": seen.lineage, "before": list(seen.counts)}
-        self._owned = seen.readers.of(seen.replica)
+        self._owned = seen.owners.of(seen.replica)
         # With a sync delay, the last samples of another shard count when the replica returns to that shard.
         delay = self.trainer.config.fault_tolerance.fragment_sync_delay
         sent = {self.trainer.membership.batches.present.shard} & {*self._owned} if delay else self._owned

@@ -24,10 +24,10 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
 from monarch_titan.titan.local_text import continue_data
+from monarch_titan.titan.port import TrainerConfig
 
 if TYPE_CHECKING:
     from monarch_titan.control.folder.checkpoints import ResumePoint
-    from monarch_titan.training.trainer import MonarchTrainer
 
 SECTIONS = ("torchtitan", "optimizer", "lr_scheduler")
 
@@ -130,7 +130,7 @@ def _keep_config_of_0_3(run: Path) -> None:
                 write_atomically(run / CONFIG_OF_0_3, text)
 
 
-def check_changes(previous: Mapping[str, Any], config: MonarchTrainer.Config) -> None:
+def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
     """Raise ConfigError for an option with which the checkpoint cannot be loaded, and adopt its order of the data.
 
     Args:
@@ -174,7 +174,7 @@ def _optimizer_states(options: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
         yield "Adam" if name == "AdamW" else name, bool(group.get("optimizer_kwargs", {}).get("amsgrad"))
 
 
-def change_notes(previous: Mapping[str, Any], config: MonarchTrainer.Config, resume_point: ResumePoint) -> list[str]:
+def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_point: ResumePoint) -> list[str]:
     """Return a note for each changed option that is ignored or has a surprising effect.
 
     ``previous`` and ``config`` are as in ``check_changes``.

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -16,11 +16,8 @@ from monarch_titan.control.folder.checkpoint_files import MODELS
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, positive, require
-from monarch_titan.titan.port import Facts
+from monarch_titan.titan.port import Facts, TrainerConfig
 from monarch_titan.titan.registry import BYTE_TOKENIZER
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 FLOAT8_BLOCK = 128
 """Elements per FP8 scale."""
@@ -114,7 +111,7 @@ def check_vocabulary(facts: Facts) -> None:
         raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
 
 
-def check_ids(config: MonarchTrainer.Config) -> None:
+def check_ids(config: TrainerConfig) -> None:
     """Raise ConfigError if a new run may not get the ids of ``transformers``. An update of it never stops a run."""
     from monarch_titan.titan.tokenizer import require_known_ids
 
@@ -132,7 +129,7 @@ def _download_command(path: str) -> str:
     return f"hf download {model} tokenizer.json tokenizer_config.json --local-dir {shlex.quote(path)}"
 
 
-def _tokenizer(config: MonarchTrainer.Config) -> Any:
+def _tokenizer(config: TrainerConfig) -> Any:
     """Build the Hugging Face tokenizer. Returns None for other kinds, such as the byte tokenizer."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
@@ -169,7 +166,7 @@ def schedule_notes(facts: Facts) -> list[str]:
     ]
 
 
-def tokenizer_notes(config: MonarchTrainer.Config) -> list[str]:
+def tokenizer_notes(config: TrainerConfig) -> list[str]:
     """Return a note if documents lack a BOS token that the settings ask for, or have no EOS token."""
     from monarch_titan.titan.hf.hugging_face import document_delimiters, read_json
     from monarch_titan.titan.tokenizer import begin_notes

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from monarch_titan import titan
 from monarch_titan.control.folder.checkpoint_files import read_options
@@ -16,10 +16,8 @@ from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.trained_model import RECORD, changed_fields, model_record
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 FLOATS = ("F16", "BF16", "F32", "F64")
 
@@ -33,7 +31,7 @@ def _name(option: str) -> str:
     return titan.CheckpointFormat.name(option)
 
 
-def first_weights(config: MonarchTrainer.Config) -> str | None:
+def first_weights(config: TrainerConfig) -> str | None:
     """Return the local folder from which a run started now would load its initial weights.
 
     Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
@@ -47,7 +45,7 @@ def first_weights(config: MonarchTrainer.Config) -> str | None:
     return folder
 
 
-def check_weights(config: MonarchTrainer.Config) -> None:
+def check_weights(config: TrainerConfig) -> None:
     """Raise ConfigError if the initial weights cannot be read or belong to a different model."""
     if (folder := first_weights(config)) is None:
         return
@@ -70,7 +68,7 @@ def check_weights(config: MonarchTrainer.Config) -> None:
         raise ConfigError(f"{option} must hold the weights of {model}, got {folder!r}, where {difference}.")
 
 
-def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
+def check_continued(config: TrainerConfig, step: Path) -> None:
     """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
     Reader(step).read_metadata()
     options, now = read_options(step), recorded(config)
@@ -87,7 +85,7 @@ def check_continued(config: MonarchTrainer.Config, step: Path) -> None:
         raise ConfigError(f"the model must {rule}, got {titan.facts(config).model_name}: {remedy}.")
 
 
-def model_notes(config: MonarchTrainer.Config, step: Path) -> list[str]:
+def model_notes(config: TrainerConfig, step: Path) -> list[str]:
     """Return a note for each change since a checkpoint with which its weights compute something else."""
     if (before := read_options(step).get(RECORD)) is None or not titan.facts(config).is_language_model:
         return []
@@ -98,7 +96,7 @@ def model_notes(config: MonarchTrainer.Config, step: Path) -> list[str]:
     return [f"the model's {name} was {old} and is now {new}, so the loss may jump" for name, old, new in changes]
 
 
-def _difference(config: MonarchTrainer.Config, folder: str, *, in_hf: bool) -> str:
+def _difference(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
     """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
     if not titan.facts(config).is_language_model:
         return ""  # MetaModel can only build language models

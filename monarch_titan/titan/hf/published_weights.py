@@ -6,19 +6,19 @@ Their folder depends on the host, so it enters the configuration only when a run
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 from monarch_titan import titan
 from monarch_titan.options.given import require
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.transformers_config import moe_of
+from monarch_titan.titan.port import TrainerConfig
 
 SHARED_FOLDER = "published_model"
 """The folder in ``dump_folder`` that holds the download for a cluster."""
 
 
-def check_published(config: Any) -> None:
+def check_published(config: TrainerConfig) -> None:
     """Raise ConfigError for an option that contradicts ``torchtitan.model``."""
     base, facts = config.torchtitan, titan.facts(config)
     if not base.model:
@@ -32,7 +32,7 @@ def check_published(config: Any) -> None:
         require(facts.checkpoints, facts.option_name("checkpoint.enable"), rule, False)
 
 
-def published_notes(config: Any) -> list[str]:
+def published_notes(config: TrainerConfig) -> list[str]:
     """Return a note if nothing balances the load of a published model's experts."""
     layers = titan.facts(config).model.layers if config.torchtitan.model else ()
     experts = [moe for moe in map(moe_of, layers) if moe is not None]
@@ -41,7 +41,7 @@ def published_notes(config: Any) -> list[str]:
     return ["torchtitan.model: the experts' load is not balanced, because this model needs the loss of TorchTitan 0.4"]
 
 
-def fetch_published(config: Any) -> None:
+def fetch_published(config: TrainerConfig) -> None:
     """Download the model once for all replicas, and set its folder in the configuration. Raises ConfigError."""
     if not (base := config.torchtitan).model:
         return
@@ -52,7 +52,7 @@ def fetch_published(config: Any) -> None:
     use_published_weights(config, folder)
 
 
-def use_published_weights(config: Any, folder: Path | None = None) -> None:
+def use_published_weights(config: TrainerConfig, folder: Path | None = None) -> None:
     """Set the initial weights in place, unless they are set. Without a folder, they come from this host's cache."""
     if not _needs_weights(config):
         return
@@ -64,7 +64,7 @@ def use_published_weights(config: Any, folder: Path | None = None) -> None:
     options.initial_load_in_hf_quantized = Architecture(folder).is_quantized()
 
 
-def _needs_weights(config: Any) -> bool:
+def _needs_weights(config: TrainerConfig) -> bool:
     base = config.torchtitan
     return bool(base.model) and not (
         base.train_from_scratch or titan.CheckpointFormat(config).options.initial_load_path

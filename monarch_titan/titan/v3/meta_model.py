@@ -6,7 +6,7 @@ import contextlib
 import copy
 from collections.abc import Generator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torchtitan.config import TORCH_DTYPE_MAP
@@ -15,16 +15,14 @@ from torchtitan.distributed import ParallelDims
 from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3 import compat
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 
 class MetaModel(BaseMetaModel):
     """A model that is sharded by the functions of its ``ModelSpec``."""
 
-    def __init__(self, config: MonarchTrainer.Config) -> None:
+    def __init__(self, config: TrainerConfig) -> None:
         super().__init__(config)
         config = self.config
         if compat.spmd_backend_needs_dtensor():

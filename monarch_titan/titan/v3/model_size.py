@@ -8,7 +8,7 @@ activations. A memory budget interpolates linearly between full checkpointing (0
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
@@ -24,15 +24,13 @@ from monarch_titan.titan.model_size import (
     peak_elements,
 )
 from monarch_titan.titan.muon import is_matrix
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3.facts import facts
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 __all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts", "saving_bytes"]
 
 
-def activation_bytes(config: MonarchTrainer.Config, part: Part) -> tuple[int, int]:
+def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
     """Return a rank's peak activation bytes: of its micro-batches in flight, and of one recomputed block."""
     tokens = tokens_per_microbatch(config)
     size = 2 if config.training.mixed_precision_param == "bfloat16" else 4
@@ -56,7 +54,7 @@ def saving_bytes(part: Part) -> int:
     return sum(each.numel() * each.element_size() for name, each in named if ".wqkv." in name)
 
 
-def tokens_per_microbatch(config: MonarchTrainer.Config) -> int:
+def tokens_per_microbatch(config: TrainerConfig) -> int:
     """Return the number of tokens that pass through a rank's blocks at once."""
     options = facts(config)
     return options.microbatch * options.seq_len // options.cp
@@ -71,12 +69,12 @@ def _kept(counts: Block, checkpointing: Any) -> float:
     return counts.input + checkpointing.memory_budget * (counts.everything - counts.input)
 
 
-def logit_bytes(config: MonarchTrainer.Config, part: Part) -> int:
+def logit_bytes(config: TrainerConfig, part: Part) -> int:
     """Return the bytes that the loss of a micro-batch needs."""
     return loss_bytes(part, config.loss, tokens_per_microbatch(config))
 
 
-def optimizer_bytes(config: MonarchTrainer.Config, parameters: list[tuple[str, torch.Tensor]]) -> int:
+def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
     """Return the bytes of a rank's optimizer state. A parameter belongs to the first group whose pattern matches."""
     optimizer = config.optimizer
     bf16 = optimizer.implementation == "fused_opt_states_bf16"

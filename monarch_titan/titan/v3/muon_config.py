@@ -10,14 +10,15 @@ import torch
 from torchtitan.components.optimizer import ParamGroupConfig
 
 from monarch_titan.titan import muon
+from monarch_titan.titan.port import TrainerConfig
 
 
-def optimizer_groups(config: Any) -> list[Any]:
+def optimizer_groups(config: TrainerConfig) -> list[Any]:
     """Return the configured optimizers, each with a ``pattern``."""
     return config.optimizer.param_groups
 
 
-def use_muon(config: Any) -> None:
+def use_muon(config: TrainerConfig) -> None:
     """Apply ``torchtitan.optimizer`` in place. A second call changes nothing."""
     if config.torchtitan.optimizer == "muon":
         config.optimizer = muon.with_muon(config.optimizer, _add)

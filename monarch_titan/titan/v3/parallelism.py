@@ -22,16 +22,15 @@ from monarch_titan.titan.checks.common_parallelism import (
     module_configs,
     require_whole_backward,
 )
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.v3.facts import facts
 
 if TYPE_CHECKING:
     from torchtitan.distributed import ParallelDims
 
-    from monarch_titan.training.trainer import MonarchTrainer
 
-
-def check_parallelism(config: MonarchTrainer.Config) -> None:
+def check_parallelism(config: TrainerConfig) -> None:
     """Raise ConfigError for invalid parallelism. The world size is the number of ranks of one replica."""
     from torchtitan.distributed import ParallelDims
 
@@ -48,7 +47,7 @@ def check_parallelism(config: MonarchTrainer.Config) -> None:
         _check_pipeline_parallel(config, dims)
 
 
-def _check_shapes(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
+def _check_shapes(config: TrainerConfig, dims: ParallelDims) -> None:
     training, sequence_parallel = config.training, config.parallelism.enable_sequence_parallel
     divisor = (dims.tp if sequence_parallel else 1) * (2 * dims.cp if dims.cp > 1 else 1)
     rule = f"be divisible by {divisor} for tensor_parallel_degree ({dims.tp}) and context_parallel_degree ({dims.cp})"
@@ -63,7 +62,7 @@ def _check_shapes(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
     require(size < 0 or (size > 0 and size % (batch * ranks) == 0), "training.global_batch_size", rule, size)
 
 
-def _check_model(config: MonarchTrainer.Config) -> None:
+def _check_model(config: TrainerConfig) -> None:
     """Run the model's checks, such as the maximum sequence length and tied weights in a pipeline."""
     spec, backend = config.model_spec, config.parallelism.spmd_backend
     needs_spmd_types = spec.name == "muse_glimmer"
@@ -75,7 +74,7 @@ def _check_model(config: MonarchTrainer.Config) -> None:
         raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {flat_message(error)}") from error
 
 
-def _check_experts(config: MonarchTrainer.Config) -> None:
+def _check_experts(config: TrainerConfig) -> None:
     from torchtitan.models.common.token_dispatcher import LocalTokenDispatcher
 
     degrees, path = config.parallelism, "parallelism"
@@ -91,7 +90,7 @@ def _check_experts(config: MonarchTrainer.Config) -> None:
     require(works or degrees.tensor_parallel_degree == 1, f"{path}.enable_sequence_parallel", rule, False)
 
 
-def _check_context_parallel(config: MonarchTrainer.Config) -> None:
+def _check_context_parallel(config: TrainerConfig) -> None:
     from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 
     degrees, path, spec = config.parallelism, "parallelism", config.model_spec
@@ -111,7 +110,7 @@ def _check_context_parallel(config: MonarchTrainer.Config) -> None:
     require(fits, "training.seq_len", rule, config.training.seq_len)
 
 
-def _check_pipeline_parallel(config: MonarchTrainer.Config, dims: ParallelDims) -> None:
+def _check_pipeline_parallel(config: TrainerConfig, dims: ParallelDims) -> None:
     from torchtitan.distributed.activation_checkpoint import SelectiveAC
 
     path, spec, schedule = "parallelism", config.model_spec, config.parallelism.pipeline_parallel_schedule
@@ -131,7 +130,7 @@ def _check_pipeline_parallel(config: MonarchTrainer.Config, dims: ParallelDims) 
     check_chunked_loss(config)
 
 
-def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
+def _check_stages(config: TrainerConfig, pp: int) -> None:
     """Check the pipeline rules for which torch's messages are unclear."""
     from torch.distributed.pipelining.schedules import Schedule1F1B, get_schedule_class
 
@@ -152,7 +151,7 @@ def _check_stages(config: MonarchTrainer.Config, pp: int) -> None:
     check_stage_count(facts(config), degrees.module_fqns_per_model_part)
 
 
-def check_without_accelerator(config: MonarchTrainer.Config) -> None:
+def check_without_accelerator(config: TrainerConfig) -> None:
     from torchtitan.models.common import dist_gemm, token_dispatcher
 
     dispatchers = [getattr(token_dispatcher, f"{name}EPTokenDispatcher") for name in ("Deep", "Hybrid", "MinimalAsync")]

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from monarch_titan.options.given import SourcedValue
 from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3 import compat
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 CONVERTERS = {
     "float8_linear": "Float8LinearConverter",
@@ -31,11 +29,11 @@ def check_converters(given: SourcedValue, classes: Mapping[str, Any] | None = No
     check_tables(given, CONVERTERS, lambda name: _defaults(name, False, classes))
 
 
-def compiles_model(config: MonarchTrainer.Config) -> bool:
+def compiles_model(config: TrainerConfig) -> bool:
     return config.compile.enable and "model" in config.compile.components
 
 
-def enabled_converters(config: MonarchTrainer.Config) -> list[Any]:
+def enabled_converters(config: TrainerConfig) -> list[Any]:
     """Return TorchTitan's configurations of the enabled converters."""
     tables, compiled = config.torchtitan.converters, compiles_model(config)
     return list(enabled_tables(tables, CONVERTERS, lambda name: _defaults(name, compiled)).values())
@@ -51,7 +49,7 @@ def _defaults(name: str, model_compile_enabled: bool, classes: Mapping[str, Any]
     return kind(model_compile_enabled=model_compile_enabled)
 
 
-def unmatched_filter_notes(config: MonarchTrainer.Config) -> list[str]:
+def unmatched_filter_notes(config: TrainerConfig) -> list[str]:
     """Return a note for each entry of ``filter_fqns`` that matches no layer.
 
     Layer names differ between versions of TorchTitan, so an old filter can let a layer be converted by accident.
@@ -67,7 +65,7 @@ def unmatched_filter_notes(config: MonarchTrainer.Config) -> list[str]:
     ]
 
 
-def convert_model(config: MonarchTrainer.Config) -> None:
+def convert_model(config: TrainerConfig) -> None:
     """Convert the layers of ``config.model_spec`` in place, in the process that builds the model.
 
     Raises ImportError without torchao and ValueError on a device that cannot compute in the format.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -22,18 +21,15 @@ from monarch_titan.titan.checks.common_rules import (
     schedule_notes,
     tokenizer_notes,
 )
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3.facts import facts
 from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
-
 
 OPTIMIZERS = ("Adam", "AdamW", "DistMuon")
 """The optimizer names that TorchTitan 0.3 accepts."""
 
 
-def check_training(config: MonarchTrainer.Config) -> None:
+def check_training(config: TrainerConfig) -> None:
     """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
     at_least(1, config.training, "training", "steps", "seq_len", "local_batch_size", "gc_freq")
     positive(config.training, "training", "max_norm")
@@ -44,7 +40,7 @@ def check_training(config: MonarchTrainer.Config) -> None:
     _check_optimizer(config)
 
 
-def _check_optimizer(config: MonarchTrainer.Config) -> None:
+def _check_optimizer(config: TrainerConfig) -> None:
     """Check the arguments of each parameter group by passing them to its optimizer."""
     for index, group in enumerate(config.optimizer.param_groups):
         path = f"optimizer.param_groups.{index}"
@@ -63,12 +59,12 @@ def _check_optimizer(config: MonarchTrainer.Config) -> None:
         check_optimizer_arguments(f"{path}.optimizer_kwargs", name, arguments)
 
 
-def check_converters_here(config: MonarchTrainer.Config) -> None:
+def check_converters_here(config: TrainerConfig) -> None:
     """Raise ConfigError if this host cannot run the converters. TorchTitan checks this only in the trainers."""
     check_buildable(lambda: enabled_converters(config))
 
 
-def check_float8_comm(config: MonarchTrainer.Config, paths: Iterable[str]) -> None:
+def check_float8_comm(config: TrainerConfig, paths: Iterable[str]) -> None:
     """Raise ConfigError if TorchTitan's options or the model rule out one of these options of ``[float8_comm]``."""
     from torchtitan.models.common import token_dispatcher
 
@@ -81,12 +77,12 @@ def check_float8_comm(config: MonarchTrainer.Config, paths: Iterable[str]) -> No
             check_dispatch(facts(config), token_dispatcher)
 
 
-def check_tokenizer(config: MonarchTrainer.Config) -> None:
+def check_tokenizer(config: TrainerConfig) -> None:
     """Raise ConfigError if the tokenizer is missing or has more tokens than the model's vocabulary."""
     check_vocabulary(facts(config))
 
 
-def notes(config: MonarchTrainer.Config) -> list[str]:
+def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
     view = facts(config)
     loses_graphs = view.may_use_gpus and config.fault_tolerance.enable and not config.training.disable_cuda_graphs

@@ -14,6 +14,7 @@ from torch.nn.attention.flex_attention import AuxOutput, AuxRequest, BlockMask
 
 from monarch_titan import upstream
 from monarch_titan.titan.cpu import OutTransform, attend, block_mask, dense_mask
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.base_config import disable_cuda_graphs
 
@@ -116,7 +117,7 @@ def grouped_product(
     return torch.cat([*products, padding.new_zeros(len(padding), weight_EOI.shape[1])]).to(input_RI.dtype)
 
 
-def adapt_to_device(config: Any) -> None:
+def adapt_to_device(config: TrainerConfig) -> None:
     """Adapt a configuration in place to the device. A second call changes nothing."""
     device = upstream.accelerator()
     if device != "cuda" or (hasattr(config, "fault_tolerance") and config.fault_tolerance.enable):

@@ -13,6 +13,7 @@ from torchtitan.distributed.parallelism_context import DistributedTopology, Para
 from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}
@@ -22,7 +23,7 @@ AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} |
 class MetaModel(BaseMetaModel):
     """A model that is sharded by its own methods."""
 
-    def __init__(self, config: Any) -> None:
+    def __init__(self, config: TrainerConfig) -> None:
         super().__init__(config)
         self.config.parallelism.fsdp_symm_mem_scope = None
         self.config.parallelism.save_parallelism_folder = None

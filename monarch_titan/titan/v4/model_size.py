@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import Any
 
 import torch
 from torchtitan.config import TORCH_DTYPE_MAP
@@ -12,13 +11,14 @@ from torchtitan.config import TORCH_DTYPE_MAP
 from monarch_titan.titan.model_parts import Part, local
 from monarch_titan.titan.model_size import OPTIMIZER_STATES, costs, loss_bytes, parameter_counts, peak_elements
 from monarch_titan.titan.muon import is_matrix
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 __all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts", "saving_bytes"]
 
 
-def activation_bytes(config: Any, part: Part) -> tuple[int, int]:
+def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
     """Return a rank's peak activation bytes under ``activation_remat``: the saved ones, and one recomputed block."""
     policy, parallelism = config.activation_remat, config.parallelism
     sharded = parallelism.enable_sequence_parallel
@@ -35,16 +35,16 @@ def saving_bytes(part: Part) -> int:
     return 0
 
 
-def logit_bytes(config: Any, part: Part) -> int:
+def logit_bytes(config: TrainerConfig, part: Part) -> int:
     """Return the bytes that the loss of a micro-batch needs."""
     return loss_bytes(part, config.loss, _tokens(config))
 
 
-def _tokens(config: Any) -> int:
+def _tokens(config: TrainerConfig) -> int:
     return config.training.num_tokens_per_microbatch_per_dp_rank // config.parallelism.context_parallel_degree
 
 
-def optimizer_bytes(config: Any, parameters: list[tuple[str, torch.Tensor]]) -> int:
+def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
     """Return the bytes of a rank's optimizer state and moving averages. The first matching optimizer is used."""
     ema, total = config.optim.ema, 0
     averages = 0 if ema is None or ema.offload_to_cpu else len(ema.decays) + len(ema.half_life_fractions)

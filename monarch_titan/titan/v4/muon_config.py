@@ -10,13 +10,14 @@ import torch
 from torchtitan.components.optim import DistMuon
 
 from monarch_titan.titan import muon
+from monarch_titan.titan.port import TrainerConfig
 
 
-def optimizer_groups(config: Any) -> list[Any]:
+def optimizer_groups(config: TrainerConfig) -> list[Any]:
     return config.optim.optimizer.optimizers
 
 
-def use_muon(config: Any) -> None:
+def use_muon(config: TrainerConfig) -> None:
     if config.torchtitan.optimizer == "muon":
         config.optim = replace(config.optim, optimizer=muon.with_muon(config.optim.optimizer, _add))
 

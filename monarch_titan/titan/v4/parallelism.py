@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from typing import Any
 
 from torchtitan.models.common.attention.attention import InnerAttention
 from torchtitan.models.common.attention.cp_attention import AllGatherKVFlex, Ulysses
@@ -16,7 +15,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan.checks import common_parallelism as common
 from monarch_titan.titan.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
-from monarch_titan.titan.port import Facts
+from monarch_titan.titan.port import Facts, TrainerConfig
 from monarch_titan.titan.v4 import compat, models
 from monarch_titan.titan.v4.base_config import disable_cuda_graphs
 from monarch_titan.titan.v4.components import BALANCER, selecting_keys
@@ -25,7 +24,7 @@ from monarch_titan.titan.v4.facts import facts
 EXPERTS = "parallelism.expert_parallel_degree"
 
 
-def check_parallelism(config: Any) -> None:
+def check_parallelism(config: TrainerConfig) -> None:
     """Raise ConfigError for invalid parallelism. The world size is the number of ranks of one replica."""
     view = facts(config)
     common.check_degrees(view)
@@ -122,7 +121,7 @@ def _check_pipeline_parallel(view: Facts) -> None:
     common.check_chunked_loss(view.config)
 
 
-def check_without_accelerator(config: Any) -> None:
+def check_without_accelerator(config: TrainerConfig) -> None:
     """Raise ConfigError for an option or a part of the model that needs a GPU."""
     require(not models.has_async_tp(config.model), ASYNC_TP, "be false without a GPU", True)
     common.check_on_cpu(facts(config), config.checkpointer, list(models.BUFFERED))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from torchtitan.models.common.moe import token_dispatcher
 
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan.checks import common_rules
 from monarch_titan.titan.names import MICROBATCHES, OPTIMIZERS, REGIONS
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.registry import LOCAL_TEXT
 from monarch_titan.titan.v4 import compat, datasets
 from monarch_titan.titan.v4.facts import facts
@@ -19,7 +19,7 @@ from monarch_titan.titan.v4.from_v3.translation import PIPELINE_BATCH
 from monarch_titan.titan.v4.text_loader import samples_per_microbatch
 
 
-def check_training(config: Any) -> None:
+def check_training(config: TrainerConfig) -> None:
     """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
     at_least(1, config.training, "training", "steps", "max_context_length", "num_tokens_per_microbatch_per_dp_rank")
     at_least(1, config.garbage_collector, "garbage_collector", "gc_freq")
@@ -40,7 +40,7 @@ def check_training(config: Any) -> None:
         require(not str(entry).startswith("torchtitan.overrides."), "override.imports", rule, entry)
 
 
-def _check_optimizers(config: Any) -> None:
+def _check_optimizers(config: TrainerConfig) -> None:
     for index, optimizer in enumerate(config.optim.optimizer.optimizers):
         path = f"{OPTIMIZERS}.{index}"
         common_rules.check_pattern(f"{path}.pattern", optimizer.pattern)
@@ -51,7 +51,7 @@ def _check_optimizers(config: Any) -> None:
             require(not both, f"{path}.foreach", f"be false unless {path}.fused is", True)
 
 
-def _check_data(config: Any) -> None:
+def _check_data(config: TrainerConfig) -> None:
     view, tokens = facts(config), config.training.num_tokens_per_microbatch_per_dp_rank
     if any(each is not None and each.name == LOCAL_TEXT for each in (view.data, view.validation_data)):
         samples_per_microbatch(tokens, view.seq_len)
@@ -64,12 +64,12 @@ def _check_data(config: Any) -> None:
         require(view.validation_steps > 0 or readers == 1, "validator.steps", f"be at least 1 {reason}", -1)
 
 
-def check_converters_here(config: Any) -> None:
+def check_converters_here(config: TrainerConfig) -> None:
     """Raise ConfigError if this host cannot run the converters."""
     common_rules.check_buildable(lambda: enabled_converters(config))
 
 
-def check_float8_comm(config: Any, paths: Iterable[str]) -> None:
+def check_float8_comm(config: TrainerConfig, paths: Iterable[str]) -> None:
     """Raise ConfigError if TorchTitan's options or the model rule out one of these options of ``[float8_comm]``."""
     scope = config.parallelism.fsdp_symm_mem_scope
     for path in paths:
@@ -80,12 +80,12 @@ def check_float8_comm(config: Any, paths: Iterable[str]) -> None:
             require(scope is None, "parallelism.fsdp_symm_mem_scope", rule, scope)
 
 
-def check_tokenizer(config: Any) -> None:
+def check_tokenizer(config: TrainerConfig) -> None:
     """Raise ConfigError if the tokenizer is missing or has more tokens than the model's vocabulary."""
     common_rules.check_vocabulary(facts(config))
 
 
-def notes(config: Any) -> list[str]:
+def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
     lines, view = [], facts(config)
     if config.fault_tolerance.enable:

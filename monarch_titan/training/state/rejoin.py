@@ -68,7 +68,7 @@ class Rejoin:
             step=step,
             quorum_step=self._quorum_step(),
             step_seconds=None,
-            readers=list(seen.readers.readers),
+            readers=list(seen.owners.by_shard),
             members=self._manager.members,
             following=self.following,
         )

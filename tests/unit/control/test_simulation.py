@@ -275,7 +275,7 @@ def _go_on_where_it_was_last(monkeypatch):
 
 def _read_on_by_everybody(monkeypatch):
     def of(self, replica):
-        return [shard for shard, reader in enumerate(self.readers) if reader == replica or self.missed[shard]]
+        return [shard for shard, reader in enumerate(self.by_shard) if reader == replica or self.missed[shard]]
 
     monkeypatch.setattr(ShardOwners, "of", of)
 

@@ -54,9 +54,9 @@ class Module:
     def folder(self) -> str:
         return self.name.split(".")[0]
 
-    def imports(self) -> Iterator[str]:
-        """Dotted names of all that is imported when the code runs, inside functions too."""
-        for node in walk(self.tree):
+    def imports(self, *, for_types: bool = False) -> Iterator[str]:
+        """Dotted names of all that is imported when the code runs, inside functions too, or also for types alone."""
+        for node in (ast.walk if for_types else walk)(self.tree):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
@@ -94,7 +94,7 @@ def steps_up() -> set[tuple[str, str]]:
     return {
         (module.name, folder)
         for module in modules()
-        for folder in map(folder_of, module.imports())
+        for folder in map(folder_of, module.imports(for_types=True))
         if folder is not None and RANK[folder] < RANK[module.folder]
     }
 

@@ -156,7 +156,7 @@ def test_lineage_tells_states_apart_that_came_about_differently():
 def test_everything_is_healed_with_the_state():
     peer, seen = committed(*AWAY), CommittedBatches(3, 2)
     seen.load_state_dict(peer.state_dict())
-    assert (seen.counts, seen.lineage, seen.readers) == (peer.counts, peer.lineage, peer.readers)
+    assert (seen.counts, seen.lineage, seen.owners) == (peer.counts, peer.lineage, peer.owners)
 
 
 # Shards of those who stay away
@@ -276,7 +276,7 @@ def delayed_windows(data, seen, count):
 @pytest.mark.parametrize("source", ["copy", "checkpoint"])
 def test_loaded_state_continues_every_shard_after_the_batches_of_a_sync_delay(source, before):
     seen = CommittedBatches(3, 0)
-    seen.readers.readers, seen.readers.missed = [0, 0, 0], [0, 9, 9]
+    seen.owners.by_shard, seen.owners.missed = [0, 0, 0], [0, 9, 9]
     data = shards(seen)
     delayed_windows(data, seen, before)
     again, loaded = data, CommittedBatches(3, 0)
@@ -294,7 +294,7 @@ def test_loaded_state_continues_every_shard_after_the_batches_of_a_sync_delay(so
 
 def test_batches_that_healing_has_undone_are_not_in_the_weights():
     seen = CommittedBatches(3, 0)
-    seen.readers.readers, seen.readers.missed = [0, 0, 0], [0, 9, 9]
+    seen.owners.by_shard, seen.owners.missed = [0, 0, 0], [0, 9, 9]
     data = shards(seen)
     delayed_windows(data, seen, 3)
     (again := shards(seen)).load_state_dict(data.state_dict())

@@ -11,7 +11,7 @@ def after(*outer_steps: str, patience: int = 2) -> list[int]:
     readers = ShardOwners.initial(4)
     for there in outer_steps:
         readers.note([str(replica) in there for replica in range(4)], patience)
-    return readers.readers
+    return readers.by_shard
 
 
 def test_each_reads_its_own():
@@ -46,17 +46,17 @@ def test_whoever_takes_part_reads_its_own_and_nobody_is_given_what_is_not_there(
     readers = ShardOwners.initial(4)
     for there in outer_steps:
         readers.note([replica in there for replica in range(4)], patience)
-        assert all(readers.readers[replica] == replica for replica in there)
+        assert all(readers.by_shard[replica] == replica for replica in there)
         assert sorted(shard for replica in range(4) for shard in readers.of(replica)) == [0, 1, 2, 3]
         # Nobody reads for others who has been away for that long.
-        assert all(readers.missed[reader] < patience for reader in readers.readers)
+        assert all(readers.missed[reader] < patience for reader in readers.by_shard)
 
 
 def test_shard_moves_from_a_replica_with_other_data_to_one_whose_data_has_ended():
     owners, present = ShardOwners.initial(4), [True, True, True, False]
     owners.note(present, 1, [False] * 4)
-    assert owners.readers == [0, 1, 2, 0]
+    assert owners.by_shard == [0, 1, 2, 0]
     owners.note(present, 1, [False, False, True, False])
-    assert owners.readers == [0, 1, 2, 2]
+    assert owners.by_shard == [0, 1, 2, 2]
     owners.note(present, 1, [False, True, True, False])
-    assert owners.readers == [0, 1, 2, 2], "a reader keeps its last shard"
+    assert owners.by_shard == [0, 1, 2, 2], "a reader keeps its last shard"

@@ -26,6 +26,7 @@ from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, require
 from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
+from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 
@@ -161,17 +162,17 @@ def check_converters(given: SourcedValue) -> None:
     check_tables(given, CONVERTERS, _defaults)
 
 
-def compiles_model(config: Any) -> bool:
+def compiles_model(config: TrainerConfig) -> bool:
     """Return whether any part of the model other than the loss is compiled."""
     return _compiles(config.model)
 
 
-def enabled_converters(config: Any) -> list[Any]:
+def enabled_converters(config: TrainerConfig) -> list[Any]:
     """Return the configurations of the enabled converters, with the layer names of TorchTitan 0.4."""
     return list(_enabled(config).values())
 
 
-def convert_model(config: Any) -> None:
+def convert_model(config: TrainerConfig) -> None:
     """Convert the layers of ``config.model`` in place, in the process that builds the model.
 
     Raises ImportError without torchao and ValueError on a device that cannot compute in the format.
@@ -180,7 +181,7 @@ def convert_model(config: Any) -> None:
         config.model = converter.build().convert(config.model)
 
 
-def _enabled(config: Any) -> dict[str, Any]:
+def _enabled(config: TrainerConfig) -> dict[str, Any]:
     converters = enabled_tables(config.torchtitan.converters, CONVERTERS, _defaults)
     for name, option in SELECTORS.items():
         if name in converters:
@@ -189,7 +190,7 @@ def _enabled(config: Any) -> dict[str, Any]:
     return converters
 
 
-def _named(config: Any, part: str) -> list[str]:
+def _named(config: TrainerConfig, part: str) -> list[str]:
     """Return the linear layers whose names contain ``part``.
 
     The versions disagree on some parts: ``feed_forward`` includes shared experts only in 0.4. The names of 0.3 have
@@ -209,7 +210,7 @@ def _old_names(fqn: str) -> list[str]:
 # Checks and notes -----------------------------------------------------------------------------------------------------
 
 
-def check_convertible(config: Any) -> None:
+def check_convertible(config: TrainerConfig) -> None:
     """Raise ConfigError if a converter does not fit the model. This needs neither torchao nor a GPU."""
     for name, converter in _enabled(config).items():
         if name.startswith("float8"):
@@ -245,7 +246,7 @@ def _check_experts(model: Any, option: str) -> None:
         require(pads, option, f"be false with {kind}, which cannot pad the tokens of an expert", True)
 
 
-def unmatched_filter_notes(config: Any) -> list[str]:
+def unmatched_filter_notes(config: TrainerConfig) -> list[str]:
     """Return a note for each layer name that selects no layer or half of one, and for layers that FP8 skips."""
     notes = [
         f"{OPTION}.{name}.{option}: {part!r} {remark}"
@@ -261,7 +262,7 @@ def unmatched_filter_notes(config: Any) -> list[str]:
     return notes
 
 
-def _remarks(config: Any, part: str, parts: list[str]) -> Iterator[str]:
+def _remarks(config: TrainerConfig, part: str, parts: list[str]) -> Iterator[str]:
     if not (layers := _named(config, part)):
         yield "matches no layer of this model"
     for fqn in layers:

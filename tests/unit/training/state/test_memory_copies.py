@@ -209,7 +209,7 @@ class Counter:
 
 def test_window_in_the_shard_of_an_absent_replica_continues():
     seen = CommittedBatches(2, 0)
-    seen.counts, seen.readers.readers = [20, 10], [0, 0]
+    seen.counts, seen.owners.by_shard = [20, 10], [0, 0]
     old, new = (Shards(Batches(Counter(0)), seen, lambda shard: Batches(Counter(shard), shard=shard)) for _ in range(2))
     old.begin_window()
     assert next(old) == (1, 10)

@@ -114,7 +114,7 @@ class Member(outer_steps.Replica):
         manager, model = Manager(self.context, monarch), torch.nn.ModuleList(self.trainer.model_parts)
         super().__init__(manager, model, sync_steps=WINDOW)
         healing.register(self.manager, self.trainer)
-        manager.register_state_dict_fn("batches", lambda _: None, lambda: {"readers": self.seen.readers.readers})
+        manager.register_state_dict_fn("batches", lambda _: None, lambda: {"readers": self.seen.owners.by_shard})
         self.source, self.writer = manager.server.board, manager.server.writer
         self.writer.before_update()
         self.rejoin = rejoin.Rejoin(self, self.sync)

@@ -228,7 +228,7 @@ def test_batch_of_a_shard_that_another_reads_counts_for_nothing():
     assert all((parameter.grad == 0).all() for parameter in model.parameters()), "nor is it divided by nothing"
     sync.end_step()
     assert [outcome.contributed for outcome in sync.outcomes] == [False]
-    assert sync.seen.readers.of(0) == [0]
+    assert sync.seen.owners.of(0) == [0]
 
 
 def test_digest_tells_parameters_apart_by_any_bit():
