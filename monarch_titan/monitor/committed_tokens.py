@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 
 from monarch_titan.control import events
+from monarch_titan.monitor.saved_checkpoints import thinned
+
+MAX_COUNTS = 2000
+"""Number of steps with a count of their own, above which the older half is merged."""
 
 
 @dataclass(slots=True)
@@ -24,6 +29,10 @@ class CommittedTokens:
 
     def __init__(self) -> None:
         self.total = 0
+        self._start = 0
+        """The step that the run continued from."""
+        self._counts: Counter[int] = Counter()
+        """Step -> tokens committed after the previous step in here, up to this one."""
         self._windows: dict[int, _Window] = {}
         self._failed: dict[int, _Window] = {}
         self._commits_every_step = False
@@ -34,21 +43,22 @@ class CommittedTokens:
         match event:
             case events.RunStarted():
                 self.total, self._windows, self._failed = 0, {}, {}
+                self._start, self._counts = 0, Counter()
                 self._furthest = self._repeated = 0
                 self._commits_every_step = event.method == "none"  # gradients are averaged in the step itself
+            case events.Resumed():
+                self._start = event.step
             case events.Restarted():
                 self._repeated = self._furthest if self._furthest > event.step else self._repeated
             case events.Step() if event.step > self._repeated:
                 window = self._windows.setdefault(event.replica, _Window())
                 if self._commits_every_step or (event.step <= window.ended and window.contributed):
-                    self.total += event.tokens
-                    self._furthest = max(self._furthest, event.step)
+                    self._commit(event.step, event.tokens)
                 elif event.step > window.ended:
                     window.tokens[event.step] = event.tokens
             case events.OuterStep(committed=True):
                 window = self._windows.get(event.replica, _Window())
-                self.total += sum(window.tokens.values()) if event.contributed else 0
-                self._furthest = max(self._furthest, event.step)
+                self._commit(event.step, sum(window.tokens.values()) if event.contributed else 0)
                 self._windows[event.replica] = _Window(ended=event.step, contributed=event.contributed)
             case events.ReplicaFailed():
                 if event.replica in self._windows:
@@ -57,3 +67,28 @@ class CommittedTokens:
                 window = self._windows[event.replica] = self._failed.pop(event.replica)
                 window.tokens = {step: tokens for step, tokens in window.tokens.items() if step <= event.step}
                 window.contributed = False  # steps before its last outer step have been counted
+
+    def up_to(self, step: int) -> int:
+        """Return the tokens that a checkpoint of ``step`` holds. Between two counts, each step has an equal share."""
+        total, begin = 0, self._start
+        for end, tokens in sorted(self._counts.items()):
+            if end > step:
+                return total + (tokens * (step - begin) // (end - begin) if step > begin else 0)
+            total, begin = total + tokens, end
+        return total
+
+    def _commit(self, step: int, tokens: int) -> None:
+        self.total += tokens
+        self._furthest = max(self._furthest, step)
+        self._counts[step] += tokens
+        if len(self._counts) > MAX_COUNTS:
+            self._merge_older_counts()
+
+    def _merge_older_counts(self) -> None:
+        older = sorted(self._counts)[: MAX_COUNTS // 2]
+        kept = set(thinned(older))
+        tokens = 0
+        for step in older:
+            tokens += self._counts.pop(step)
+            if step in kept:
+                self._counts[step], tokens = tokens, 0

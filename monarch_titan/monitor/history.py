@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.control import events
-from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.report import paragraph
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.summary import RunSummary, State
@@ -55,12 +54,12 @@ class History:
         self._run_loss, self._validation, self._throughput = Curve(), Curve(), Curve()
         self._custom: dict[str, Curve] = defaultdict(Curve)
         """Custom metrics, averaged over replicas."""
-        self._resumes_at: int | None = None
+        self._valid_until: int | None = None
         """Step after which all curves are truncated when the next point arrives."""
         self._reset()
 
     def _reset(self) -> None:
-        self._timeline, self._committed = Timeline(), CommittedTokens()
+        self._timeline = Timeline()
         self._custom_means: dict[str, StepMeans] = defaultdict(lambda: StepMeans(from_all=False))
         self._bytes = 0
         self._devices: dict[str, str] = {}
@@ -69,22 +68,21 @@ class History:
         return [*self._loss.values(), self._run_loss, self._validation, self._throughput, *self._custom.values()]
 
     def __call__(self, event: events.Event) -> None:
+        mean = self.summary.mean_loss
+        self.summary(event)
         match event:
             case events.RunStarted():
                 self._reset()
-                self._resumes_at = 0
+                self._valid_until = self.summary.step
             case events.Resumed() | events.Restarted(source="checkpoint"):
-                self._resumes_at = event.step
+                self._valid_until = self.summary.step
             case events.HostsLent():
                 self._devices.update(zip(event.hosts, event.devices, strict=False))
-            case events.Step() | events.Validation() | events.Metrics() if self._resumes_at is not None:
+            case events.Step() | events.Validation() | events.Metrics() if self._valid_until is not None:
                 for curve in self._curves():
-                    curve.forget_from(self._resumes_at + 1)
-                self._resumes_at = None
-        mean = self.summary.mean_loss
-        self.summary(event)
+                    curve.forget_from(self._valid_until + 1)
+                self._valid_until = None
         self._timeline(event, self.summary)
-        self._committed(event)
         match event:
             case events.Step():
                 if self.summary.replicas[event.replica].state is not State.HEALING:
@@ -131,7 +129,7 @@ class History:
             "loss_step": None if summary.mean_loss is None else summary.mean_loss[0],
             "validation": summary.validation,
             "tokens_per_second": summary.tokens_per_second if ended else self._tokens_per_second(),
-            "goodput": self._committed.total / elapsed if elapsed > 0 else 0.0,
+            "goodput": summary.committed_tokens / elapsed if elapsed > 0 else 0.0,
             "outer_steps": summary.outer_steps,
             "resumed": summary.resumed,
             "participants": summary.participants,

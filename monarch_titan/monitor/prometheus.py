@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
-from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import ReplicaSummary, RunSummary, State
 from monarch_titan.options.given import require
 from monarch_titan.runtime.timeouts import LAST_VALUES_SECONDS
@@ -118,7 +117,7 @@ class RunMetrics:
     """Folds events into metrics. ``run_started`` resets them, which Prometheus treats as a restart."""
 
     def __init__(self) -> None:
-        self._run, self._committed = RunSummary(), CommittedTokens()
+        self._run = RunSummary()
         self._clear()
 
     def _clear(self) -> None:
@@ -131,7 +130,6 @@ class RunMetrics:
 
     def __call__(self, event: events.Event) -> None:
         self._run(event)
-        self._committed(event)
         match event:
             case events.RunStarted():
                 self._clear()
@@ -194,7 +192,7 @@ class RunMetrics:
         yield _gauge("step", "Furthest inner step of any replica", run.step)
         yield _gauge("target_steps", "Target number of inner steps per replica", run.steps)
         yield _gauge("loss", "Mean loss of the replicas that train, at their newest common step", run.loss)
-        yield _counter("committed_tokens", "Tokens that have reached the global parameters", self._committed.total)
+        yield _counter("committed_tokens", "Tokens that have reached the global parameters", run.committed_tokens)
         yield _gauge("last_commit_timestamp_seconds", "Time of the last committed outer step", self._last_commit)
         saved = run.checkpoints.newest
         age = None if saved is None else max(0.0, time.time() - saved.time)

@@ -65,7 +65,8 @@ class SavedCheckpoints:
         self.complete.append(SavedCheckpoint(step=event.step, time=event.time, cost=_cost(parts)))
         if len(self.complete) > MAX_CHECKPOINTS:
             half = MAX_CHECKPOINTS // 2
-            self.complete[:half] = _thinned(self.complete[:half])
+            older = {each.step: each for each in self.complete[:half]}
+            self.complete[:half] = [older[step] for step in thinned(list(older))]
 
 
 def _cost(parts: list[events.CheckpointSaved]) -> str:
@@ -76,8 +77,11 @@ def _cost(parts: list[events.CheckpointSaved]) -> str:
     return f"{amount} in {seconds:.1f} s, training paused for {paused:.1f} s"
 
 
-def _thinned(checkpoints: list[SavedCheckpoint]) -> list[SavedCheckpoint]:
-    """Keep about half, evenly spread over the steps. Keeping every second one would empty the run's beginning."""
+def thinned(steps: list[int]) -> list[int]:
+    """Keep about half of some ascending steps, evenly spread, and the last one.
+
+    Keeping every second one would empty the run's beginning after a few calls.
+    """
     # A power of two, so that each interval consists of whole intervals of earlier calls.
-    width = 2 ** ((checkpoints[-1].step - checkpoints[0].step) * 2 // len(checkpoints)).bit_length()
-    return list({each.step // width: each for each in checkpoints}.values())
+    width = 2 ** ((steps[-1] - steps[0]) * 2 // len(steps)).bit_length()
+    return list({step // width: step for step in steps}.values())

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Literal
 
 from monarch_titan.control import events
+from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
 from monarch_titan.monitor.sources import return_text
@@ -155,6 +156,9 @@ class RunSummary:
     """The state of a run, updated by calling it with each event. ``run_started`` resets it.
 
     ``replicas`` maps a replica's number to its :class:`ReplicaSummary`; ``notes`` are in the order of arrival.
+
+    A run that was stopped and continued has several ``parts``, one for each start. The attributes describe the newest
+    part, except those whose names begin with ``all_``.
     """
 
     def __init__(self) -> None:
@@ -178,6 +182,9 @@ class RunSummary:
         """The step that the run continued from; 0 if it started from scratch."""
         self._continued: RunSummary | None = None
         """The run that this one continues, if its events are known."""
+        self._committed = CommittedTokens()
+        self._committed_before = 0
+        """Tokens that the earlier parts had committed up to the checkpoint that this run continued from."""
         self._outer_steps_before = 0
         """Outer steps committed before the checkpoint that this run continued from."""
         self._rows_left_out: set[int] = set()
@@ -205,6 +212,19 @@ class RunSummary:
             for event in file.rest():
                 summary(event)
         return summary
+
+    def read_earlier_parts(self, path: Path) -> None:
+        """Add the parts that this run continues from its ``events.jsonl``, if it has seen only its own events."""
+        if self.started is None or not self.resumed:
+            return
+        earlier, began = RunSummary(), round(self.started.time, 3)  # as in the file
+        with contextlib.closing(EventFile(path)) as file:
+            for event in file.new():
+                if isinstance(event, events.RunStarted) and event.time >= began:
+                    break
+                earlier(event)
+        self._previous = earlier if earlier.started else None
+        self._find_continued()
 
     def __str__(self) -> str:
         loss = f", {self.loss_phrase}" if self.loss_phrase else ""
@@ -248,6 +268,16 @@ class RunSummary:
     def all_failures(self) -> list[tuple[Failure, RunSummary]]:
         """Failures in all ``parts``, oldest first, each with its part."""
         return [(failure, part) for part in self.parts for failure in part.failures]
+
+    @property
+    def committed_tokens(self) -> int:
+        """Tokens that have reached the global parameters since the run started or continued."""
+        return self._committed.total
+
+    @property
+    def all_committed_tokens(self) -> int:
+        """Committed tokens of all ``parts``, without those that a return to a checkpoint between them has undone."""
+        return self._committed_before + self._committed.total
 
     @property
     def outer_steps(self) -> int:
@@ -316,6 +346,7 @@ class RunSummary:
             if self.started is not None:
                 self._previous = copy.copy(self)
             self._clear(event)
+            self._committed(event)
             for text in event.notes:
                 self._note(event, "info", text)
             return
@@ -323,6 +354,7 @@ class RunSummary:
             self._start = event.time
         self._last = max(self._last, event.time)
         self.checkpoints(event)
+        self._committed(event)
         match event:
             case events.Step():
                 self._add_step(event)
@@ -487,16 +519,30 @@ class RunSummary:
         if not event.step:
             self._note(event, "warning", "no checkpoint can be used, training starts from scratch")
             return
-        self._continued = self._previous
-        while self._continued is not None and self._continued.step < event.step:
-            self._continued = self._continued._previous  # that run started from scratch and kept the checkpoints
         self.step = self.resumed = event.step
         self._outer_steps_before = event.outer_step
+        self._find_continued()
         self._note(event, "info", f"resumed from the checkpoints of step {event.step}, outer step {event.outer_step}")
         for replica in sorted(set(self.replicas) - set(event.replicas)):
             self._note(event, "warning", f"replica {replica} has no checkpoint of that step and heals from its peers")
         for line in event.notes:
             self._note(event, "warning", line)
+
+    def _find_continued(self) -> None:
+        """Find the run that wrote the checkpoint: the newest that reached its step, or else the one that came closest.
+
+        A run in between may have started from scratch and kept the checkpoints. No run has the step among its events
+        if the hosts saved it without their controller.
+        """
+        runs, run = [], self._previous
+        while run is not None:
+            runs.append(run)
+            run = run._previous
+        self._continued = max(runs, key=lambda run: min(run.step, self.resumed), default=None)
+        self._committed_before, step = 0, self.resumed
+        for part in reversed(self.parts[:-1]):
+            self._committed_before += part._committed.up_to(step)
+            step = min(step, part.resumed)
 
     def _add_restarted(self, event: events.Restarted) -> None:
         source = "the copies in memory" if event.source == "copies" else "the checkpoint"

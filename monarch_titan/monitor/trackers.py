@@ -13,15 +13,12 @@ import math
 import os
 import subprocess
 import sys
-from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
 from monarch_titan.control import events
-from monarch_titan.monitor.committed_tokens import CommittedTokens
-from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.summary import SHARING, RunSummary, State
 
@@ -51,9 +48,7 @@ class Tracker:
 
     def __init__(self, config: MonarchTrainer.Config, folder: Path) -> None:
         self._config, self._folder = config, folder
-        self._summary, self._committed = RunSummary(), CommittedTokens()
-        self._past = _Past()
-        self._resumed = 0
+        self._summary = RunSummary()
         self._windows: dict[int, int] = {}
         self._metrics: dict[str, _Metric] = {}
         self._writers: list[_TensorBoard | _WandB] | None = None
@@ -64,17 +59,12 @@ class Tracker:
 
     def __call__(self, event: events.Event) -> None:
         """Handle one event. Pending values are written with the run's last event at the latest."""
-        before = self._committed.total
+        before = self._summary.committed_tokens
         self._summary(event)
-        self._committed(event)
         self._now = max(self._now, event.time)  # hosts' clocks differ
         match event:
-            case events.RunStarted():
-                self._past.began = event.time
-            case events.Resumed():
-                self._resumed = event.step
             case events.Step():
-                if self._committed.total == before and not self._heals(event.replica):
+                if self._summary.committed_tokens == before and not self._heals(event.replica):
                     self._windows[event.replica] = self._windows.get(event.replica, 0) + event.tokens
                 self._add(LOSS, event, event.loss)
             case events.OuterStep(committed=True):
@@ -115,15 +105,15 @@ class Tracker:
         """Return the job-wide metrics."""
         sharing = (each for each in self._summary.replicas.values() if each.state in SHARING)
         since, before = self._since
-        committed = self._past.tokens + self._committed.total
+        committed, failures = self._summary.all_committed_tokens, self._summary.all_failures
         # Tokens are committed one window at a time, so update their rate only when the count grows.
         if committed > before and self._now - since >= MIN_INTERVAL_SECONDS:
             self._goodput, self._since = (committed - before) / (self._now - since), (self._now, committed)
         self._job_values = {
             "tokens/committed": committed,
             "tokens/trained_per_second": sum(each.tokens_per_second or 0.0 for each in sharing),
-            "replicas/failures": self._past.failures + len(self._summary.failures),
-            "replicas/recoveries": self._past.recoveries + _recoveries(self._summary),
+            "replicas/failures": len(failures),
+            "replicas/recoveries": sum(failure.back is not None for failure, _ in failures),
         }
         if self._goodput is not None:
             self._job_values["tokens/committed_per_second"] = self._goodput
@@ -132,7 +122,7 @@ class Tracker:
         return self._job_values
 
     def _write(self, values: dict[str, float], step: int, time: float) -> None:
-        values = values | {TRAINED: self._past.tokens + self._committed.total + sum(self._windows.values())}
+        values = values | {TRAINED: self._summary.all_committed_tokens + sum(self._windows.values())}
         for writer in list(self._writers or ()):
             try:
                 writer.write(values, step, time)
@@ -143,13 +133,16 @@ class Tracker:
 
     def _open(self) -> list[_TensorBoard | _WandB]:
         """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
-        facts, writers = titan.facts(self._config), []
-        self._past = _past(self._folder / "events.jsonl", self._past.began, self._resumed)
-        self._since = self._summary.started.time if self._summary.started else self._now, self._past.tokens
+        summary, facts, writers = self._summary, titan.facts(self._config), []
+        summary.read_earlier_parts(self._folder / "events.jsonl")
+        committed_before = summary.all_committed_tokens - summary.committed_tokens
+        self._since = summary.started.time if summary.started else self._now, committed_before
         if facts.tensorboard:
-            writers.append(_TensorBoard(self._folder / facts.tensorboard_folder, self._resumed + 1))
+            writers.append(_TensorBoard(self._folder / facts.tensorboard_folder, summary.resumed + 1))
         if facts.wandb:
-            writers.append(_WandB(self._config, self._folder, self._past.began))
+            first = summary.parts[0].started
+            began = round(first.time, 3) if first else 0.0  # as in the file, where later parts read it
+            writers.append(_WandB(self._config, self._folder, began))
         return writers
 
     def _end(self, event: events.RunFinished) -> None:
@@ -172,75 +165,6 @@ class _Metric:
     time: float = 0.0
     """Time of the latest report from any replica."""
     written: float = -math.inf
-
-
-# Runs before this one ------------------------------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class _Past:
-    """Totals of the earlier runs that this run continues."""
-
-    began: float = 0.0
-    """Start time of the first run, in epoch seconds."""
-    tokens: int = 0
-    """Tokens committed up to the step that this run continues from."""
-    failures: int = 0
-    recoveries: int = 0
-
-
-@dataclass(slots=True)
-class _Run:
-    """An earlier run in the same folder."""
-
-    resumed: int = 0
-    """The step that it continued from."""
-    tokens: Counter[int] = field(default_factory=Counter)
-    """Step -> tokens that were committed there."""
-    summary: RunSummary = field(default_factory=RunSummary)
-
-
-def _past(path: Path, began: float, step: int) -> _Past:
-    """Sum up the runs before the one that started at time ``began`` from ``step``, following checkpoints backwards."""
-    past = _Past(began=round(began, 3))
-    for run in reversed(_runs(path, past.began) if step else []):
-        past.tokens += sum(tokens for at, tokens in run.tokens.items() if at <= step)
-        past.failures += len(run.summary.failures)
-        past.recoveries += _recoveries(run.summary)
-        past.began = run.summary.started.time if run.summary.started else past.began
-        step = min(step, run.resumed)
-        if not step:
-            break
-    return past
-
-
-def _runs(path: Path, until: float) -> list[_Run]:
-    """Return the runs in an event file that started before ``until``."""
-    runs: list[_Run] = []
-    committed = CommittedTokens()
-    with contextlib.closing(EventFile(path)) as file:
-        for event in file.new():
-            if isinstance(event, events.RunStarted):
-                if event.time >= until:
-                    break
-                runs.append(_Run())
-            if not runs:
-                continue
-            run, before = runs[-1], committed.total
-            run.summary(event)
-            committed(event)
-            if isinstance(event, events.Resumed):
-                run.resumed = event.step
-            elif isinstance(event, events.Step | events.OuterStep):
-                run.tokens[event.step] += committed.total - before
-    return runs
-
-
-def _recoveries(summary: RunSummary) -> int:
-    return sum(failure.back is not None for failure in summary.failures)
-
-
-# Trackers ------------------------------------------------------------------------------------------------------------
 
 
 class _TensorBoard:
