@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.control import events
-from monarch_titan.monitor.report import paragraph
+from monarch_titan.monitor.notes import paragraph
+from monarch_titan.monitor.replica_summary import State
 from monarch_titan.monitor.step_means import StepMeans
-from monarch_titan.monitor.summary import RunSummary, State
+from monarch_titan.monitor.summary import RunSummary
 
 MAX_SHOWN = 300
 """Number of recent failures and notes on the page."""

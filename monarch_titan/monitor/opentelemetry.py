@@ -16,7 +16,9 @@ from opentelemetry.util.types import AttributeValue
 
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
-from monarch_titan.monitor.summary import Failure, RunSummary, first_line
+from monarch_titan.monitor.formats import first_line
+from monarch_titan.monitor.replica_summary import Failure
+from monarch_titan.monitor.summary import RunSummary
 
 logger = logging.getLogger(__name__)
 

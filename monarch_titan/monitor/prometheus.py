@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 from monarch_titan.control import events
 from monarch_titan.errors import ConfigError
-from monarch_titan.monitor.summary import ReplicaSummary, RunSummary, State
+from monarch_titan.monitor.replica_summary import ReplicaSummary, State
+from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options.given import require
 from monarch_titan.runtime.timeouts import LAST_VALUES_SECONDS
 

@@ -15,7 +15,10 @@ from rich.table import Table
 from rich.text import Text
 
 from monarch_titan.control.folder.checkpoints import is_within_window, saved_step
-from monarch_titan.monitor.summary import Failure, ReplicaSummary, RunSummary, first_line, loss_text, plural
+from monarch_titan.monitor.formats import first_line, loss_text, plural
+from monarch_titan.monitor.notes import paragraph
+from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary
+from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 
 FILES = {
@@ -205,38 +208,6 @@ def print_failures(console: Console, summary: RunSummary) -> None:
     if failures and (event := failures[-1][0].event).last_lines:
         console.print(Text(f"Before the last failure, {event.log} ended with:"))
         console.print(Padding(Text("\n".join(event.last_lines), style="dim"), (0, 0, 1, 4)))
-
-
-def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -> str:
-    """Describe a failure in prose: its location and cause, the peers' next commit, and the recovery time.
-
-    Args:
-        summary: the part of the run in which the failure occurred.
-        earlier: whether the run was continued after that part.
-    """
-    event = failure.event
-    subject = f"Replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
-    when = f"{summary.seconds_at(event.time):.1f} s into {'an earlier part of the run' if earlier else 'the run'}"
-    sentences = [f"{subject} failed {when}, at step {event.step}: {failure.cause}."]
-    if failure.injected:
-        sentences.append(f"The fault was injected {event.time - failure.since:.1f} s earlier.")
-    if failure.peers is not None:
-        after = failure.peers.time - event.time
-        peers = f"{failure.peers.participants} replicas" if failure.peers.participants > 1 else "one replica"
-        sentences.append(f"Outer step {failure.peers.outer_step} was committed {after:.1f} s later, by {peers}.")
-    elif len(summary.replicas) > 1:
-        sentences.append("No other replica committed an outer step after it.")
-    if failure.started is not None:
-        sentences.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
-    if failure.back is not None:
-        sentences.append(f"It rejoined the training after {failure.back - event.time:.1f} s.")
-    elif event.action == "give up":
-        sentences.append("It was given up.")
-    elif summary.finished is None and not earlier:
-        sentences.append("It is not back yet.")
-    else:
-        sentences.append("It was not back when the run ended.")
-    return " ".join(sentences)
 
 
 def continue_command(run: Path, saved: int, summary: RunSummary) -> str | None:

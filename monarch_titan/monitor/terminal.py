@@ -22,8 +22,11 @@ from rich.table import Table
 from rich.text import Text
 
 from monarch_titan.control import events
+from monarch_titan.monitor.formats import loss_at, loss_text, plural
+from monarch_titan.monitor.notes import Note
+from monarch_titan.monitor.replica_summary import ReplicaSummary, State
 from monarch_titan.monitor.saved_checkpoints import SavedCheckpoint
-from monarch_titan.monitor.summary import Note, ReplicaSummary, RunSummary, State, loss_at, loss_text, plural
+from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.runtime.files import lossy
 
 # Only the terminal's own named colours, so that every line is readable on light and on dark.

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
 from monarch_titan.control import events
+from monarch_titan.monitor.replica_summary import SHARING, State
 from monarch_titan.monitor.step_means import StepMeans
-from monarch_titan.monitor.summary import SHARING, RunSummary, State
+from monarch_titan.monitor.summary import RunSummary
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer

@@ -1,0 +1,25 @@
+"""Formats the losses, counts and causes that all views show."""
+
+from __future__ import annotations
+
+import math
+
+
+def first_line(text: str) -> str:
+    """Return the most informative line of a cause: the last of a traceback, else the first; empty if there is none."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()] or [""]
+    return lines[-1] if lines[0].startswith("Traceback") else lines[0]
+
+
+def loss_text(loss: float) -> str:
+    """Format a loss with four decimals, or in scientific notation if it would not fit the column."""
+    return f"{loss:.4f}" if abs(loss) < 1000 or not math.isfinite(loss) else f"{loss:.2e}"
+
+
+def loss_at(loss_step: int, loss: float, step: int) -> str:
+    """Format a loss as ``loss 5.0000``, adding ``loss_step`` if that differs from ``step``."""
+    return f"loss {loss_text(loss)}" + ("" if loss_step == step else f" at step {loss_step}")
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"

@@ -1,0 +1,290 @@
+"""The wording of events: the lines that the terminal, the report and the dashboard show.
+
+To give an event a line in all three, add a case to :func:`notes_on`. If the event also changes the state of the run,
+add one to ``RunSummary._apply``. Routine events, such as steps, get no line: each view shows progress its own way.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+from monarch_titan.control import events
+from monarch_titan.monitor.formats import first_line, plural
+from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, Failure, ReplicaSummary, State
+
+if TYPE_CHECKING:
+    from monarch_titan.monitor.summary import RunSummary
+
+MAX_ROW_NOTES = 10
+"""Number of skipped rows that get their own note. Further rows are only counted."""
+
+QUIET_WINDOWS = 20
+"""A replica that ends a window early gets no note if it has done so within this many windows before."""
+
+SLOW_CPU_TOKENS = 1024
+"""Tokens per step and rank that take seconds on a CPU, even with the smallest models."""
+
+PASSED_OVER = {
+    "own copy": "its own copy",
+    "peer's copy": "a peer's copy",
+    "peer": "a peer's snapshot",
+    "outer step": "an outer step",
+    "checkpoint": "a checkpoint",
+}
+
+Kind = Literal["bad", "warning", "good", "info"]
+"""Sets the colour of a line. The report leaves out ``info``."""
+
+Lines = Iterator[tuple[Kind, str]]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Note:
+    """A message for the user, ``seconds`` after the start of the run."""
+
+    seconds: float
+    kind: Kind
+    text: str
+
+
+def notes_on(event: events.Event, run: RunSummary) -> Lines:
+    """Yield the lines for an event. ``run`` is the state before the event."""
+    match event:
+        # Training
+        case events.Step():
+            if not math.isfinite(event.loss) and math.isfinite(_replica(run, event.replica).loss or 0.0):
+                yield "bad", f"replica {event.replica} loss is {event.loss} at step {event.step}"
+        case events.OuterStep():
+            yield from _outer_step(event, run)
+        case events.RowsLeftOut():
+            new = [why for row, why in zip(event.rows, event.why, strict=False) if row not in run.skipped_rows]
+            for why in new[: max(0, MAX_ROW_NOTES - run.rows_left_out)]:
+                yield "warning", f"skipped in the data: {why}"
+        case events.ReplicasDiffer():
+            wrong = f"{'replica' if len(event.wrong) == 1 else 'replicas'} {', '.join(map(str, event.wrong))}"
+            action = f"restarting {wrong}" if event.right else "none is known to be right"
+            what = f"in their {event.what or 'state'} after outer step {event.outer_step}"
+            yield "bad", f"replicas differ {what}: {action}"
+        case events.ReplicaSlow():
+            times = f"{event.seconds:.1f} s for outer step {event.outer_step}, the others {event.others:.1f} s"
+            yield "warning", f"replica {event.replica} is slow: {times}"
+
+        # The start and the end of the run
+        case events.RunStarted():
+            for text in event.notes:
+                yield "info", text
+        case events.Resumed():
+            yield from _resumed(event, run)
+        case events.RunEnding():
+            action = "all replicas save and end after their current step"
+            action += "" if event.reason == events.TOO_FEW_REPLICAS else "; repeat it to stop without saving"
+            yield "warning", f"{event.reason}: {action}"
+        case events.RunFinished():
+            reason = f": {first_line(event.reason)}" if event.reason else ""
+            kinds: dict[str, Kind] = {"succeeded": "good", "interrupted": "warning"}
+            yield kinds.get(event.status, "bad"), f"run {event.status} after {event.seconds:.1f} s{reason}"
+
+        # Replicas that come and go
+        case events.ReplicaStarted():
+            yield from _replica_started(event, run)
+        case events.ReplicaFinished():
+            where = f"replica {event.replica} {'ended' if event.step < run.steps else 'finished'} at step {event.step}"
+            yield "info", f"{where}, waiting for its peers" if len(run.replicas) > 1 else where
+        case events.ReplicaReplaced():
+            speed = f"{event.speed:.0%} of the others' speed, and was slow in {event.windows} windows in a row"
+            yield "warning", f"{_replica(run, event.replica).name_with_hosts} has {speed}; replacing it"
+        case events.ReplicaLeft():
+            why = ": its hosts are near their time limit, so it moves to others" if event.moves else ""
+            yield "good", f"replica {event.replica} has left{why}"
+        case events.Scaled():
+            yield "good", f"scaled from {event.from_replicas} to {event.to_replicas} replicas ({event.reason})"
+
+        # Failures
+        case events.FaultInjected():
+            process = "actor" if event.rank is None else f"rank {event.rank}"
+            target = "the lighthouse" if event.replica is None else f"replica {event.replica} {process}"
+            yield "warning", f"fault injected: {event.signal} to {target} (pid {event.pid}) at step {event.step}"
+        case events.ReplicaFailed():
+            yield "bad", _replica_failed(event, run)
+        case events.ReplicaLost():
+            after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
+            yield "bad", f"replica {event.replica} lost after {after}"
+        case events.SpareFailed():
+            action = "giving it up" if event.action == "give up" else "starting another"
+            log = f", log: {event.log}" if event.log else ""
+            yield "bad", f"spare {event.spare} failed: {first_line(event.cause)}; {action}{log}"
+        case events.LighthouseFailed():
+            yield "bad", f"lighthouse failed: {first_line(event.cause)}; restarting it"
+        case events.WriteFailed():
+            yield "bad", _write_failed(event)
+        case events.ExportRefused():
+            text = f"replica {event.replica} saves its model in PyTorch's format and not for transformers"
+            yield "bad", f"{text}: {event.reason}"
+        case events.ObserverFailed():
+            yield "bad", f"{event.observer} receives no more events: {event.error}; training continues"
+
+        # Recovery
+        case events.ReplicaRejoined() if _replica(run, event.replica).state in ALIVE:
+            how = "continues from its copy in memory" if event.source is None else "healed from its peers"
+            yield "good", _return(event, _replica(run, event.replica), how)
+        case events.SourceUsed() if run.is_back_at_once(event):
+            yield "good", _source(event, event.step)
+        case events.CopyRestored() if _replica(run, event.replica).source is None:
+            yield "info", f"replica {event.replica} loaded its copy of step {event.step}"
+        case events.Restarted():
+            source = "the copies in memory" if event.source == "copies" else "the checkpoint"
+            where = f"{source} of step {event.step}" if event.step else "step 0, because it has no checkpoint yet"
+            yield "warning", f"no replica has a state: the run restarts from {where}"
+        case events.LighthouseStarted() if run.lighthouse_failures:
+            yield "good", f"lighthouse is back at {event.address}"
+        case events.CopiesOff() if not run.copies_off:  # the other replicas have the same needs
+            yield "warning", f"copies in host memory are off for replica {event.replica}: {event.reason}"
+        case events.TransportLimited() if event.reason not in run.transport_limits:
+            yield "warning", f"replica {event.replica} cannot use RDMA: {event.reason}"
+
+        # Hosts
+        case events.HostsAwaited():
+            job = f" (job {event.number})" if event.number else ""
+            yield "info", f"{_spaced(event.job)} waits for hosts{job}: {event.reason}"
+        case events.HostsLent():
+            gpus = ", ".join(dict.fromkeys(filter(None, event.devices))) or "no GPU reported"
+            hosts = event.hosts[0] if len(event.hosts) == 1 else plural(len(event.hosts), "host")
+            job = f" (job {event.number})" if event.number else ""
+            yield "info", f"{_spaced(event.job)} runs on {hosts}{job}: {gpus}"
+        case events.HostsLeftOut():
+            hosts = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
+            yield "bad", f"{hosts} excluded from now on: {event.reason}"
+        case events.ControllerCutOff():
+            action = f"replicas keep training without the controller for up to {event.timeout_seconds:g} s"
+            yield "warning", f"{event.silent} of {plural(event.hosts, 'host')} unreachable: {action}"
+        case events.ControllerReconnected():
+            yield "good", f"hosts are reachable again after {event.seconds:.0f} s"
+
+
+def _replica(run: RunSummary, number: int) -> ReplicaSummary:
+    return run.replicas.get(number) or ReplicaSummary(replica=number)
+
+
+def _outer_step(event: events.OuterStep, run: RunSummary) -> Lines:
+    replica = _replica(run, event.replica)
+    if not event.committed:
+        why = f": {first_line(event.error)}" if event.error else ""
+        subject = f"outer step {event.outer_step + 1} at step {event.step}"
+        yield "warning", f"replica {event.replica} did not commit {subject}{why}"
+        return
+    if event.steps_cut and (replica.last_cut is None or event.outer_step > replica.last_cut + QUIET_WINDOWS):
+        early = plural(event.steps_cut, "step") + " early"
+        yield "warning", f"{replica.name_with_hosts} is slow and ended its window {early}"
+    if replica.state in ALIVE and (replica.source is not None or replica.healed or replica.open_failures):
+        yield "good", _return(event, replica, "healed from its peers" if replica.healed else "commits again")
+
+
+def _resumed(event: events.Resumed, run: RunSummary) -> Lines:
+    for line in event.ignored:
+        yield "warning", f"checkpoint not used: {line}"
+    if not event.step:
+        yield "warning", "no checkpoint can be used, training starts from scratch"
+        return
+    yield "info", f"resumed from the checkpoints of step {event.step}, outer step {event.outer_step}"
+    for replica in sorted(set(run.replicas) - set(event.replicas)):
+        yield "warning", f"replica {replica} has no checkpoint of that step and heals from its peers"
+    for line in event.notes:
+        yield "warning", line
+
+
+def _replica_started(event: events.ReplicaStarted, run: RunSummary) -> Lines:
+    first = not any(replica.attempts for replica in run.replicas.values())
+    if first and run.started is not None and (tokens := run.started.rank_tokens):  # the first step may take minutes
+        slow = run.started.device == "cpu" and tokens >= SLOW_CPU_TOKENS
+        hint = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
+        yield "info", f"training begins, with {tokens:,} tokens for each rank{hint}"
+    if event.spare is not None:
+        yield "good", f"spare {event.spare} takes the place of replica {event.replica}"
+
+
+def _replica_failed(event: events.ReplicaFailed, run: RunSummary) -> str:
+    process = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
+    if event.rank is not None and len({host for each in run.replicas.values() for host in each.hosts}) > 1:
+        process += f" on {_replica(run, event.replica).hosts[event.rank]}"
+    state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+    action = "giving it up" if state is State.LOST else state.value
+    log = f", log: {event.log}" if event.log else ""
+    return f"{process} failed at step {event.step}: {first_line(event.cause)}; {action}{log}"
+
+
+def _write_failed(event: events.WriteFailed) -> str:
+    subject, action = "events.jsonl", "training continues, its events are kept in memory"
+    if event.replica is not None:
+        part, it = (f"checkpoint of step {event.step}", "it") if event.step else ("metrics", "them")
+        action = "retrying" if event.again else f"training continues without {it}"
+        subject = f"replica {event.replica}'s {part}"
+    return f"{subject} could not be written: {event.error}; {action}"
+
+
+def _return(event: events.OuterStep | events.ReplicaRejoined, replica: ReplicaSummary, how: str) -> str:
+    """Describe the return of a replica with this event. A known source replaces ``how``."""
+    after = ""
+    if failures := replica.open_failures:
+        subject = "the fault" if failures[0].injected else "its failure"
+        after = f", back {max(0.0, event.time - failures[0].since):.1f} s after {subject}"
+    if replica.source is not None:
+        return _source(replica.source, event.step, after)
+    return f"replica {event.replica} {how} at step {event.step}{after}"
+
+
+def _source(used: events.SourceUsed, step: int, after: str = "") -> str:
+    """Describe a return at ``step``: its source, the recovery time ``after``, and why no better source was used."""
+    older = "" if used.step == step else f" (of step {used.step})"
+    action = "continues" if used.step == step else "commits again"
+    how = {
+        "own copy": f"continues from its copy in memory{older}",
+        "peer's copy": f"healed from replica {used.peer}'s copy{older}",
+        "peer": f"healed from replica {used.peer}'s snapshot{older}",
+        "outer step": "healed from its peers in an outer step",
+        "checkpoint": f"loaded the checkpoint of step {used.step} and {action}",
+        "initial state": f"loaded the initial state and {action}",
+    }.get(used.source, f"continues from {used.source}")
+    over = f" over {used.transport}" if used.transport in ("rdma", "tcp") else ""
+    reasons = " or ".join(f"{PASSED_OVER.get(source, source)} ({why})" for source, why in used.passed_over.items())
+    return f"replica {used.replica} {how}{over} at step {step}{after}" + (f"; not from {reasons}" if reasons else "")
+
+
+def _spaced(job: str) -> str:
+    """Turn a job's name, such as ``replica2``, into ``replica 2``."""
+    return re.sub(r"(?<=[a-z])(?=\d+$)", " ", job)
+
+
+def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -> str:
+    """Describe a failure in prose: its location and cause, the peers' next commit, and the recovery time.
+
+    Args:
+        summary: the part of the run in which the failure occurred.
+        earlier: whether the run was continued after that part.
+    """
+    event = failure.event
+    subject = f"Replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
+    when = f"{summary.seconds_at(event.time):.1f} s into {'an earlier part of the run' if earlier else 'the run'}"
+    sentences = [f"{subject} failed {when}, at step {event.step}: {failure.cause}."]
+    if failure.injected:
+        sentences.append(f"The fault was injected {event.time - failure.since:.1f} s earlier.")
+    if failure.peers is not None:
+        after = failure.peers.time - event.time
+        peers = f"{failure.peers.participants} replicas" if failure.peers.participants > 1 else "one replica"
+        sentences.append(f"Outer step {failure.peers.outer_step} was committed {after:.1f} s later, by {peers}.")
+    elif len(summary.replicas) > 1:
+        sentences.append("No other replica committed an outer step after it.")
+    if failure.started is not None:
+        sentences.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
+    if failure.back is not None:
+        sentences.append(f"It rejoined the training after {failure.back - event.time:.1f} s.")
+    elif event.action == "give up":
+        sentences.append("It was given up.")
+    elif summary.finished is None and not earlier:
+        sentences.append("It is not back yet.")
+    else:
+        sentences.append("It was not back when the run ended.")
+    return " ".join(sentences)
