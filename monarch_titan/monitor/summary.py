@@ -334,10 +334,14 @@ class RunSummary:
             runs.append(run)
             run = run._previous
         self._continued = max(runs, key=lambda run: min(run.step, self.resumed), default=None)
-        self._committed_before, step = 0, self.resumed
-        for part in reversed(self.parts[:-1]):
-            self._committed_before += part._committed.up_to(step)
-            step = min(step, part.resumed)
+        self._committed_before = self._continued._committed_up_to(self.resumed) if self._continued else 0
+
+    def _committed_up_to(self, step: int) -> int:
+        """Return the tokens of all parts that a checkpoint of ``step`` holds."""
+        part = self
+        while step < part.resumed and part._continued is not None:
+            part = part._continued
+        return part._committed_before + part._committed.up_to(step)
 
     def _add_restarted(self, event: events.Restarted) -> None:
         self.step, self._first_step = event.step, None
