@@ -7,7 +7,6 @@ import shlex
 import sys
 import tomllib
 from pathlib import Path
-from typing import Any
 
 from rich.console import Console
 from rich.padding import Padding
@@ -20,6 +19,7 @@ from monarch_titan.monitor.notes import paragraph
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
+from monarch_titan.titan.stored_options import overrides_to_continue
 
 FILES = {
     "config.toml": "the configuration it ran with",
@@ -228,26 +228,8 @@ def continue_command(run: Path, saved: int, summary: RunSummary) -> str | None:
         text, config = "", {}
     if text.startswith("#"):  # a leading comment lists Python objects that the file cannot express
         return None
-    arguments = ["monarch-titan", "train", str(run / "config.toml"), *_continue_overrides(config, run, saved, summary)]
-    return " ".join(map(shlex.quote, arguments))
-
-
-def _continue_overrides(config: dict[str, Any], run: Path, saved: int, summary: RunSummary) -> list[str]:
-    options = []
-    if saved >= summary.steps:
-        more = 2 * saved
-        options.append(f"training.steps={more}")
-        planned = config.get("optim", config).get("lr_scheduler", {}).get("total_steps", "null")
-        if planned != "null" and planned < more:
-            options.append(f"lr_scheduler.total_steps={more}")
-    checkpoint = config.get("checkpoint") or config.get("checkpointer", {})
-    if not checkpoint.get("enable", True):
-        options.append("checkpoint.enable=true")
-    if checkpoint.get("load_step", -1) != -1:
-        options.append("checkpoint.load_step=-1")
-    if checkpoint.get("exclude_from_loading") and saved > summary.resumed:  # an older one may not load without it
-        options.append("checkpoint.exclude_from_loading=[]")
+    overrides = overrides_to_continue(config, saved=saved, steps=summary.steps, resumed=summary.resumed)
     folder = config.get("dump_folder")
     if folder is not None and Path(folder).resolve() != run.resolve():  # it was moved, or is relative to another folder
-        options.append('dump_folder="{}"'.format(str(run.resolve()).replace('"', '\\"')))
-    return options
+        overrides.append('dump_folder="{}"'.format(str(run.resolve()).replace('"', '\\"')))
+    return shlex.join(["monarch-titan", "train", str(run / "config.toml"), *overrides])

@@ -1,0 +1,33 @@
+"""Reads TorchTitan's options in a run's ``config.toml``, of either version. This module does not load TorchTitan."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
+    """Return ``key=value`` for each option that would skip the newest checkpoint or end the run before it.
+
+    The keys are those of 0.3, which work on both versions.
+
+    Args:
+        stored: the parsed ``config.toml``, with all options of the last start.
+        saved: the step of the newest checkpoint.
+        steps: the target step of the last start.
+        resumed: the step that the last start continued from.
+    """
+    overrides = []
+    if saved >= steps:
+        more = 2 * saved
+        overrides.append(f"training.steps={more}")
+        planned = stored.get("optim", stored).get("lr_scheduler", {}).get("total_steps", "null")
+        if planned != "null" and planned < more:
+            overrides.append(f"lr_scheduler.total_steps={more}")
+    checkpoint = stored.get("checkpoint") or stored.get("checkpointer", {})
+    if not checkpoint.get("enable", True):
+        overrides.append("checkpoint.enable=true")
+    if checkpoint.get("load_step", -1) != -1:
+        overrides.append("checkpoint.load_step=-1")
+    if checkpoint.get("exclude_from_loading") and saved > resumed:  # an older one may not load without it
+        overrides.append("checkpoint.exclude_from_loading=[]")
+    return overrides
