@@ -329,12 +329,14 @@ class RunSummary:
         A run in between may have started from scratch and kept the checkpoints. No run has the step among its events
         if the hosts saved it without their controller.
         """
-        runs, run = [], self._previous
+        runs: list[RunSummary] = []
+        run = self._previous
         while run is not None:
             runs.append(run)
             run = run._previous
-        self._continued = max(runs, key=lambda run: min(run.step, self.resumed), default=None)
-        self._committed_before = self._continued._committed_up_to(self.resumed) if self._continued else 0
+        if runs:
+            self._continued = max(runs, key=lambda each: min(each.step, self.resumed))
+            self._committed_before = self._continued._committed_up_to(self.resumed)
 
     def _committed_up_to(self, step: int) -> int:
         """Return the tokens of all parts that a checkpoint of ``step`` holds."""

@@ -8,7 +8,8 @@ import io
 from rich.console import Console
 
 from monarch_titan.control.events import FaultInjected, OuterStep, ReplicaStarted, RunFinished
-from monarch_titan.monitor.report import paragraph, print_failures
+from monarch_titan.monitor.notes import paragraph
+from monarch_titan.monitor.report import print_failures
 from tests.support.made_events import START, STARTED, failed, fold, outer
 
 KILLED = failed(40, replica=1)
