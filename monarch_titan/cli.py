@@ -58,6 +58,8 @@ OVERRIDES = (
     "for a recipe also group=option"
 )
 
+ERASE_LINE = "\x1b[2K"
+
 # A chaos run ends on a timer, long before this step.
 CHAOS_STEPS = 10_000_000
 
@@ -155,7 +157,8 @@ def validate(options: argparse.Namespace) -> int:
     from monarch_titan.validate import print_validation, validate_options
 
     given = find(options.config, options.overrides)
-    validation = validate_options(given)
+    with _loading_line():
+        validation = validate_options(given)
     print_validation(validation, given.source, Console(highlight=False), all_keys=options.all)
     for error in validation.errors:
         fail(error, 2)
@@ -326,7 +329,8 @@ def _loaded_config(
     if hardware and names_model(given):
         given = find(options.config, [*options.overrides, hardware])
     with _early_server(given) if trains else contextlib.nullcontext():
-        loaded = load_given(given)
+        with _loading_line():
+            loaded = load_given(given)
         for row in loaded.rows:
             if row.status == "not applied" and row.reason != NO_EFFECT:
                 print(f"{PROGRAM}: {row.where}: {row.old} is not applied: {row.reason}", file=sys.stderr)
@@ -336,6 +340,19 @@ def _loaded_config(
             print(f"{PROGRAM}: {note}", file=sys.stderr)
         with located(loaded.rows, given.source):
             yield loaded.config
+
+
+@contextlib.contextmanager
+def _loading_line() -> Generator[None]:
+    """On a terminal, say during the block that the libraries load, which takes seconds."""
+    if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
+        yield
+        return
+    print(f"{PROGRAM}: loading torch and TorchTitan", end="\r", file=sys.stderr, flush=True)
+    try:
+        yield
+    finally:
+        print(ERASE_LINE, end="", file=sys.stderr, flush=True)
 
 
 def _early_server(given: SourcedValue) -> contextlib.AbstractContextManager[None]:

@@ -261,7 +261,7 @@ async def _run(
         launcher(monarch, folder, _host_requirements(config, data), events) as hosts,
         MonarchCluster(config, folder, hosts, events, preload=monarch.fork_server is not False) as cluster,
     ):
-        injector = Injector(monarch.faults, events, hosts.signal)
+        injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
         controller = build_controller(cluster, config, RunCheckpoints(config, folder, checkpoint), events)
         stop_command = asyncio.Event()

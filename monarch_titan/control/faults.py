@@ -85,12 +85,19 @@ class Injector:
     Args:
         log: receives an event for each injected fault.
         send: sends a signal to a process, given the host name, process id and signal number.
+        resumed: the step that the run continues from. The faults scheduled up to it belong to an earlier start.
     """
 
     def __init__(
-        self, faults: Faults, log: Callable[[Event], None], send: Callable[[str, int, int], None] = send_here
+        self,
+        faults: Faults,
+        log: Callable[[Event], None],
+        send: Callable[[str, int, int], None] = send_here,
+        *,
+        resumed: int = 0,
     ) -> None:
-        self._pending = [Fault.parse(text) for text in faults.schedule]
+        scheduled = map(Fault.parse, faults.schedule)
+        self._pending = [fault for fault in scheduled if not resumed or fault.step > resumed]
         self._mtbf, self._kinds, self._log = faults.mtbf_seconds, faults.kinds, log
         self._random = random.Random(faults.seed)
         self._send = send

@@ -88,6 +88,14 @@ def test_fault_is_injected_once(processes):
     assert processes.sent == [(100, SIGKILL)]
 
 
+def test_continued_run_skips_the_faults_that_are_behind_it(processes):
+    schedule = ["SIGKILL replica 1 rank 0 at step 30", "SIGKILL replica 1 rank 1 at step 31"]
+    injector = Injector(Faults(schedule=schedule), lambda event: None, resumed=30)
+    for event in (started(1, FIRST), step(1, 31)):
+        injector(event)
+    assert processes.sent == [(101, SIGKILL)]
+
+
 def test_respawned_process_is_hit_and_not_the_old_one(processes):
     faults = ["SIGKILL replica 1 rank 0 at step 2", "SIGKILL replica 1 rank 0 at step 4"]
     inject(*faults, events=[started(1, FIRST), step(1, 2), started(1, SECOND, attempt=1), step(1, 4)])
