@@ -264,7 +264,7 @@ def chaos(options: argparse.Namespace) -> int:
         facts = titan.facts(config)
         if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
-            raise ConfigError(f"dump_folder must have no checkpoints, from which chaos would continue, got {value}.")
+            raise ConfigError.must("dump_folder", "have no checkpoints, from which chaos would continue", value)
         if not config.monarch.faults.seed:
             config.monarch.faults.seed = random.randrange(1, 10**6)
             print(

@@ -1,15 +1,61 @@
 """The exceptions that users see, and the parts that their one-line messages share."""
 
+from __future__ import annotations
+
 import difflib
+import re
 from collections.abc import Iterable
 
 
 class ConfigError(ValueError):
-    """The configuration cannot be run. The message names the option, the rule and the value."""
+    """The configuration cannot be run. The message names the option, the rule and the value.
+
+    Attributes:
+        message: the sentence, without ``where``.
+        option: the dotted path of the option that is wrong, if there is one.
+        related: the other options that the rule depends on.
+        where: the file and line, or ``command line``. If it is unknown here, ``options.given.located`` adds that of
+            ``option`` or, if the user has not set this, of a related option.
+    """
+
+    def __init__(self, message: object = "", *, option: str = "", related: Iterable[str] = (), where: str = "") -> None:
+        super().__init__(f"{where}: {message}" if where else message)
+        self.message, self.option, self.related, self.where = str(message), option, tuple(related), where
+
+    @classmethod
+    def must(cls, option: str, rule: str, got: object, *, cause: object = "", where: str = "") -> ConfigError:
+        """Return the error ``option must rule, got value.`` A ``cause``, such as another error, ends the sentence."""
+        end = f": {cause}" if cause else "."
+        return cls(f"{option} must {rule}, got {got}{end}", option=option, related=options_in(rule), where=where)
+
+    @classmethod
+    def about(cls, option: str, problem: str) -> ConfigError:
+        """Return the error ``option: problem``."""
+        return cls(f"{option}: {problem}", option=option)
+
+
+class UnknownOption(ConfigError):
+    """A key is no option."""
+
+    suggestion = ""
+    """The path of the option that was probably meant."""
+
+    @classmethod
+    def named(cls, option: str, suggestion: str = "", *, among: Iterable[str] = (), where: str = "") -> UnknownOption:
+        """Return the error that makes a suggestion or, without one, lists the names in the key's table."""
+        hint = f"did you mean {suggestion}?" if suggestion else f"there are: {', '.join(among) or 'none'}."
+        error = cls(f"unknown option {option}; {hint}", option=option, where=where)
+        error.suggestion = suggestion
+        return error
 
 
 class RunFailed(RuntimeError):
     """The run cannot continue or did not succeed. The message gives the reason."""
+
+
+def options_in(text: str) -> list[str]:
+    """Return the dotted names in a rule or in a message of TorchTitan, which may be options."""
+    return re.findall(r"\w+(?:\.\w+)+", text)
 
 
 def one_line(error: BaseException) -> str:

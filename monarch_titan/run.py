@@ -144,7 +144,7 @@ def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
             stack.enter_context(requests.lock_folder(folder, wait))
         except requests.InUse as other:
             value = f"{str(folder)!r}, where {other} writes"
-            raise ConfigError(f"dump_folder must be no other run's, got {value}.") from other
+            raise ConfigError.must("dump_folder", "be no other run's", value) from other
         yield
 
 
@@ -174,8 +174,8 @@ def _write_config(text: str, path: Path) -> None:
     try:
         write_atomically(path, text)
     except OSError as error:
-        raise ConfigError(
-            f"dump_folder must have room for {path.name}, got {str(path.parent)!r}: {error.strerror}."
+        raise ConfigError.must(
+            "dump_folder", f"have room for {path.name}", f"{str(path.parent)!r}: {error.strerror}"
         ) from error
 
 

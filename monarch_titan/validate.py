@@ -14,7 +14,7 @@ from monarch_titan import titan
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, load_given
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, leaves, located, nested, with_location
+from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows, leaves, located, nested, with_location
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.names import dialect_of
 
@@ -66,7 +66,7 @@ def validate_options(given: SourcedValue) -> Validation:
             translation = legacy.translate(given)
             native, rows = translation.native, translation.rows
         else:
-            rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
+            rows = applied_rows(given)
         loaded = load_given(given)
     except ConfigError as error:
         rows = _with_refused(rows, native)
@@ -77,16 +77,17 @@ def validate_options(given: SourcedValue) -> Validation:
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
     config, notes, rows = loaded.config, loaded.notes, loaded.rows + loaded.settings
     data: list[str] = []
-    estimate, errors = _check_and_measure(config, rows, given.source, data)
-    rows = [_refused_by(row, errors) for row in rows]
+    estimate, failure = _check_and_measure(config, rows, given.source, data)
+    if failure is not None:
+        rows, errors = [_refused_by(row, failure) for row in rows], str(failure).splitlines()
     host_error = "" if errors else _host_error(config)
     found = {"notes": notes, "data": data, "estimate": estimate, "host_error": host_error}
     return Validation(dialect=dialect, config=config, rows=rows, errors=errors, **found)
 
 
-def _refused_by(row: OptionStatus, errors: list[str]) -> OptionStatus:
+def _refused_by(row: OptionStatus, error: ConfigError) -> OptionStatus:
     """Mark an option as refused if one of the checks has rejected its value."""
-    rejected = any(error.startswith(f"{row.where}: {row.old} must ") for error in errors)
+    rejected = (row.where, row.old) == (error.where, error.option)
     return dataclasses.replace(row, status="refused") if rejected else row
 
 
@@ -99,11 +100,14 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
         return rows  # the base configuration itself is invalid
     result = []
     for row in rows:
-        option, reason = values.get(row.new), ""
+        option = values.get(row.new)
         if row.status == "applied" and option is not None and not row.new.startswith("torchtitan."):
             single = dataclasses.replace(native, value=base | nested(row.new, option).value)
-            reason = _error_of(apply, single).removeprefix(f"{row.where}: ")
-        result.append(dataclasses.replace(row, status="refused", reason=reason) if reason else row)
+            if error := _error_of(apply, single):
+                reason = error.message if error.where == row.where else str(error)
+                result.append(dataclasses.replace(row, status="refused", reason=reason))
+                continue
+        result.append(row)
     return result
 
 
@@ -115,19 +119,19 @@ def _fastest_check(given: SourcedValue, refused: bool) -> Callable[[SourcedValue
         return check_keys
 
 
-def _error_of(apply: Callable[[SourcedValue], object], given: SourcedValue) -> str:
-    """Return the error from applying the options, or an empty string."""
+def _error_of(apply: Callable[[SourcedValue], object], given: SourcedValue) -> ConfigError | None:
+    """Return the error from applying the options, if any."""
     try:
         apply(given)
     except ConfigError as error:
-        return str(error)
-    return ""
+        return error
+    return None
 
 
 def _check_and_measure(
     config: MonarchTrainer.Config, rows: list[OptionStatus], source: str, data: list[str]
-) -> tuple[Estimate | None, list[str]]:
-    """Check the configuration, add the lines about its files to ``data``, and return its estimate and its errors."""
+) -> tuple[Estimate | None, ConfigError | None]:
+    """Check the configuration, add the lines about its files to ``data``, and return its estimate and its error."""
     from monarch_titan.config.checks import check
     from monarch_titan.config.data import list_data
     from monarch_titan.estimate.job import measure
@@ -138,14 +142,14 @@ def _check_and_measure(
             check(config, files=False)
             data += list_data(config).lines
             if not titan.facts(config).is_language_model:
-                return None, []
+                return None, None
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
             estimate = measure(config)
             if shortage := estimate.shortage():
-                return estimate, [with_location(shortage, rows, source)]
+                return estimate, with_location(ConfigError(shortage, option="monarch.target_gpu"), rows, source)
     except ConfigError as error:
-        return None, str(error).splitlines()
-    return estimate, []
+        return None, error
+    return estimate, None
 
 
 def _host_error(config: MonarchTrainer.Config) -> str:

@@ -71,7 +71,8 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
     if create and scheduler == "slurm" and shutil.which("sbatch") is None:
         raise ConfigError(
             'monarch.scheduler "slurm" needs the command sbatch, which this host lacks. Use a login node, or try a '
-            "small model here: monarch-titan train llama3_debug"
+            "small model here: monarch-titan train llama3_debug",
+            option="monarch.scheduler",
         )
     if scheduler == "kubernetes":
         check_kubernetes(config.monarch.kubernetes)
@@ -100,7 +101,9 @@ def _check_client(scheduler: str) -> None:
         return
     module, package = CLIENTS[scheduler]
     if importlib.util.find_spec(module) is None:
-        raise ConfigError(f'monarch.scheduler "{scheduler}" needs its client: pip install {package}')
+        raise ConfigError(
+            f'monarch.scheduler "{scheduler}" needs its client: pip install {package}', option="monarch.scheduler"
+        )
 
 
 def _check_factory(path: str) -> None:
@@ -214,7 +217,7 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
         action = recovery.load_policy().next(1, "its process died")
     except Exception as error:
         rule = "name a class derived from monarch_titan.RecoveryPolicy"
-        raise ConfigError(f"{path}.policy must {rule}, got {recovery.policy!r}: {one_line(error)}") from error
+        raise ConfigError.must(f"{path}.policy", rule, repr(recovery.policy), cause=one_line(error)) from error
     rule = "name a class whose next() returns a monarch_titan.Action"
     require(isinstance(action, Action), f"{path}.policy", rule, recovery.policy)
 
@@ -231,7 +234,7 @@ def _check_outer_optimizer(section: FaultTolerance) -> None:
         optimizer = custom_outer_optimizer(section)([torch.zeros(1)])
     except Exception as error:
         rule = f"name an optimizer that takes lr={outer.lr} and {path}.options ({outer.options})"
-        raise ConfigError(f"{path}.optimizer must {rule}, got {outer.optimizer!r}: {one_line(error)}") from error
+        raise ConfigError.must(f"{path}.optimizer", rule, repr(outer.optimizer), cause=one_line(error)) from error
     rule = "name a class derived from torch.optim.Optimizer"
     require(isinstance(optimizer, torch.optim.Optimizer), f"{path}.optimizer", rule, outer.optimizer)
 
@@ -242,13 +245,13 @@ def _check_callbacks(monarch: Monarch) -> None:
         try:
             callback = callbacks.load_callback(path)
         except Exception as error:
-            raise ConfigError(f"{option_path} must {rule}, got {path!r}: {one_line(error)}") from error
+            raise ConfigError.must(option_path, rule, repr(path), cause=one_line(error)) from error
         options, arguments = callbacks.options(monarch, path), inspect.signature(callback)
         try:
             arguments.bind(**options)
         except TypeError as error:
             rule = f"match the signature {arguments}"
-            raise ConfigError(f"monarch.callback_options.{callback.__name__} must {rule}, got {options}.") from error
+            raise ConfigError.must(f"monarch.callback_options.{callback.__name__}", rule, options) from error
     names = {path.rpartition(".")[2] for path in monarch.callbacks}
     for name in monarch.callback_options:
         require(name in names, "monarch.callback_options", "name classes of monarch.callbacks", name)
@@ -265,7 +268,7 @@ def _check_faults(config: MonarchTrainer.Config) -> None:
             fault = Fault.parse(text)
         except ValueError as error:
             rule = f'read as "SIGKILL replica 1 rank 0 at step 30", the kind being one of {", ".join(KINDS)}'
-            raise ConfigError(f"{option_path} must {rule}, got {text!r}.") from error
+            raise ConfigError.must(option_path, rule, repr(text)) from error
         limits = [("replica", fault.replica, monarch.num_replicas), ("rank", fault.rank, monarch.ranks_per_replica)]
         for noun, number, count in limits:
             require(number is None or number < count, option_path, f"name a {noun} below {count}", text)
@@ -318,7 +321,7 @@ def _check_dump_folder(folder: str) -> None:
             pass
     except OSError as error:
         value = f"{folder!r}: {error.strerror}"
-        raise ConfigError(f"dump_folder must be a writable folder, got {value}.") from error
+        raise ConfigError.must("dump_folder", "be a writable folder", value) from error
 
 
 def check_float8_comm(config: MonarchTrainer.Config) -> None:
@@ -360,4 +363,6 @@ def check_kernels(config: MonarchTrainer.Config) -> None:
     try:
         compiled.check(architecture)
     except compiled.NoCodeObjects as missing:
-        raise ConfigError(f"float8_comm.{paths[0]} cannot be used here: {missing}") from missing
+        raise ConfigError(
+            f"float8_comm.{paths[0]} cannot be used here: {missing}", option=f"float8_comm.{paths[0]}"
+        ) from missing

@@ -43,7 +43,7 @@ class RunData:
                 dataset.loader.manifest = str(write_manifest(folder, inventory.manifest))
             except OSError as error:
                 value = f"{str(folder)!r}: {error.strerror}"
-                raise ConfigError(f"dump_folder must have room for the list of the data, got {value}.") from error
+                raise ConfigError.must("dump_folder", "have room for the list of the data", value) from error
 
 
 def local_sources(config: MonarchTrainer.Config) -> list[tuple[Dataset, list[Configured]]]:
@@ -96,4 +96,4 @@ def _compare(training: Inventory, validation: Inventory, *, continues: bool) -> 
     if continues or training.owners.keys() == validation.owners.keys():
         return ["validation data: it is also trained, so the validation loss is too low"]
     file = shared[0]
-    raise ConfigError(f"{validation.owners[file]} must share no file with {training.owners[file]}, got {file!r}.")
+    raise ConfigError.must(validation.owners[file], f"share no file with {training.owners[file]}", repr(file))

@@ -79,7 +79,7 @@ def keep_checkpoints(config: MonarchTrainer.Config, folders: list[Path]) -> list
     try:
         steps = exempt_all(folders)
     except OSError as error:
-        raise ConfigError(f"dump_folder must be writable, got {error.filename!r}: {error.strerror}.") from error
+        raise ConfigError.must("dump_folder", "be writable", f"{error.filename!r}: {error.strerror}") from error
     option = titan.CheckpointFormat.name("checkpoint.keep_latest_k")
     note = f"the {len(steps)} checkpoints that were written with {option} = {before} stay until you delete them"
     return [f"{note}, or their files {KEEP}"] if steps else []
@@ -109,7 +109,8 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
         name, got = (f"{each['model']!r}{each['revision'] and ' at '}{each['revision'][:8]}" for each in (first, now))
         raise ConfigError(
             f"torchtitan.model must be the model that the run in {run} began with, {name}, got {got} with other "
-            f"{other}: use another dump_folder to start a new run."
+            f"{other}: use another dump_folder to start a new run.",
+            option="torchtitan.model",
         )
     with contextlib.suppress(OSError):  # writing config.toml reports a full disk
         write_atomically(run / FIRST_MODEL, json.dumps(first if first["weights"] else now))

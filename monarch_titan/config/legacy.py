@@ -47,7 +47,7 @@ class Translation:
         """Raise ConfigError for the first key that was refused."""
         for row in self.rows:
             if row.status == "refused":
-                raise ConfigError(f"{row.where}: {row.reason}")
+                raise ConfigError(row.reason, where=row.where)
 
 
 def is_legacy(given: SourcedValue) -> bool:
@@ -57,7 +57,7 @@ def is_legacy(given: SourcedValue) -> bool:
         model = given.value.get("model")  # TorchTitan 0.4 has a table of this name, too
         if model and (not isinstance(model.value, dict) or any(f"model.{key}" in TABLE for key in model.value)):
             rule = "[model] is how TorchTitan 0.2 names a model and [torchtitan] how 0.3 does; keep one of them"
-            raise ConfigError(f"{model.where}: {rule}.")
+            raise ConfigError(f"{rule}.", where=model.where)
         return False
     return any(key in OLD_NAMES and key not in SHARED for key, _ in leaves(given))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,7 +22,7 @@ from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, require
+from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows, give, leaves, located, merge, require
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
 from monarch_titan.released import MOVED_CONFIGS
@@ -114,7 +114,7 @@ def load_given(given: SourcedValue) -> Loaded:
         translation.raise_refused()
         given, rows = translation.native, translation.rows
     else:
-        rows = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
+        rows = applied_rows(given)
         _check_sections(given)
     given = _with_local_validation(_expand_home(given))
     check_keys(given)
@@ -198,8 +198,9 @@ def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
     base = apply(Base(), base_table, "torchtitan") if base_table else Base()
     if not (base.model or (base.module and (base.config or base.flavor))):
         raise ConfigError(
-            f'{given.source}: add a base configuration: a table [torchtitan] with module = "llama3" and '
-            'config = "llama3_debugmodel", TorchTitan\'s --module and --config, or flavor = "8B" for a bare model.'
+            'add a base configuration: a table [torchtitan] with module = "llama3" and '
+            'config = "llama3_debugmodel", TorchTitan\'s --module and --config, or flavor = "8B" for a bare model.',
+            where=given.source,
         )
     assert base_table is not None
     with _located_in(base_table):
@@ -241,21 +242,14 @@ def _check_sections(given: SourcedValue) -> None:
     for name, section in SECTIONS.items():
         item = given.value.get(name)
         if item is not None and not isinstance(item.value, dict):
-            raise ConfigError(f"{item.where}: {name} must be a table, got {item.plain()!r}.")
+            raise ConfigError(f"{name} must be a table, got {item.plain()!r}.", where=item.where)
         if item is not None:
             apply(section(), item, name)
 
 
-@contextlib.contextmanager
-def _located_in(table: SourcedValue) -> Generator[None]:
-    """Prefix a ConfigError with the location of the option that its message begins with."""
-    try:
-        yield
-    except ConfigError as error:
-        option = str(error).split(":")[0].split()[0]
-        names = option.split(".")[1:] if isinstance(table.value, dict) else []
-        where = table.value[names[0]].where if names and names[0] in table.value else table.where
-        raise ConfigError(f"{where}: {error}") from error
+def _located_in(table: SourcedValue) -> contextlib.AbstractContextManager[None]:
+    """Give a ConfigError the line of its option in ``[torchtitan]``, or else that of the table."""
+    return located(applied_rows(table, "torchtitan."), table.where)
 
 
 def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None:

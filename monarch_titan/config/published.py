@@ -17,7 +17,7 @@ import psutil
 from monarch_titan import titan, upstream
 from monarch_titan.control.folder.checkpoints import last_config, saved_step
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, give, leaves, merge, nested, stack
+from monarch_titan.options.given import OptionStatus, SourcedValue, give, is_within, leaves, merge, nested, stack
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
 from monarch_titan.runtime import timeouts
@@ -95,7 +95,7 @@ def _is_set(given: SourcedValue, option: str) -> bool:
     """Return whether the user sets an option, a part of it or a list around it, under either version's name."""
     paths = {names.name_in_0_4(option), names.COMPUTED.get(option, option)}
     keys = [names.name_in_0_4(key) for key, item in leaves(given) if item.value != {}]
-    return any(names.is_within(path, key) or names.is_within(key, path) for path in paths for key in keys)
+    return any(is_within(path, key) or is_within(key, path) for path in paths for key in keys)
 
 
 def _dump_folder(base: Base) -> str:

@@ -309,7 +309,7 @@ def _plain(value: Any, option: str) -> Any:
     if isinstance(value, dict):
         table = {str(key): _plain(item, f"{option}.{key}") for key, item in value.items()}
         if len(table) < len(value):
-            raise ConfigError(f"{option} must have each key once, got {', '.join(map(repr, value))}.")
+            raise ConfigError.must(option, "have each key once", ", ".join(map(repr, value)))
         return table
     if isinstance(value, list):
         return [_plain(item, option) for item in value]

@@ -39,13 +39,15 @@ def resume_point(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:
     if point.step > steps:
         raise ConfigError(
             f"training.steps must be at least {point.step}, which the run in {folder} has trained, got {steps}: "
-            "raise it to continue, or use another dump_folder to start a new run."
+            "raise it to continue, or use another dump_folder to start a new run.",
+            option="training.steps",
         )
     if not point.step and facts.checkpoints and (kept := newest_worth_keeping(folders)):
         reason = f": {point.ignored[0]}" if point.ignored else ""
         raise ConfigError(
             f"dump_folder must hold no checkpoints or one to continue from, got {str(folder)!r}, where a new run "
-            f"would overwrite {kept.relative_to(folder)}{reason}. Use another dump_folder, or remove them."
+            f"would overwrite {kept.relative_to(folder)}{reason}. Use another dump_folder, or remove them.",
+            option="dump_folder",
         )
     if point.step:
         point = _with_changes(point, config, folder, max_replicas)
@@ -90,7 +92,7 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumeP
     folders = checkpoint_folders(config, folder)[: monarch.num_replicas]
     point = newest(folders, step)
     if step is not None and not point.step:
-        raise ConfigError(f"checkpoint.load_step must be a step with a complete checkpoint, got {step}.")
+        raise ConfigError.must("checkpoint.load_step", "be a step with a complete checkpoint", step)
     if point.saved_ranks == monarch.ranks_per_replica and point.saved_replicas > monarch.shards:
         monarch.max_replicas = point.saved_replicas  # keep the number of data shards
     same = (point.saved_replicas, point.saved_ranks) == (monarch.shards, monarch.ranks_per_replica)
@@ -99,7 +101,8 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumeP
             f"the checkpoint of step {point.step} in {folder} was written by {point.saved_replicas} replicas of "
             f"{point.saved_ranks} ranks, whose data positions fit no other layout: set monarch.num_replicas and "
             "monarch.procs_per_host as they were, or read the data from its beginning with "
-            "checkpoint.exclude_from_loading = ['dataloader']."
+            "checkpoint.exclude_from_loading = ['dataloader'].",
+            related=["monarch.num_replicas", "monarch.procs_per_host", "checkpoint.exclude_from_loading"],
         )
     return point
 

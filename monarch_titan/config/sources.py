@@ -58,7 +58,9 @@ def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
     for key, item in given.value.items():
         new = keys.get(key, key)
         if new != key and new in given.value:
-            raise ConfigError(f"{item.where}: {prefix}{key} is the old name of {prefix}{new}; set only one of them.")
+            raise ConfigError(
+                f"{prefix}{key} is the old name of {prefix}{new}; set only one of them.", where=item.where
+            )
         table[new] = with_new_names(item, prefix + new)
         if new != key and (meant := meant_value(prefix + key, item.value)) is not item.value:
             note = f"{prefix}{key} = {item.value} selects the default; for exactly this limit, set {prefix}{new}"
@@ -74,19 +76,19 @@ def _extended(path: Path, above: tuple[Path, ...], merged: list[Path]) -> Source
         return given
     items = bases.value if isinstance(bases.value, list) else [bases]
     if not all(isinstance(item.value, str) for item in items):
-        raise ConfigError(f"{bases.where}: extends must be a file or a list of files, got {bases.plain()!r}.")
+        raise ConfigError(f"extends must be a file or a list of files, got {bases.plain()!r}.", where=bases.where)
     above = (*above, path.resolve())
     under: SourcedValue | None = None
     for item in items:
         base = path.parent / item.value
         if base.resolve() in above:
             chain = " -> ".join(f"{file.name}" for file in (*above[above.index(base.resolve()) :], base))
-            raise ConfigError(f"{item.where}: extends must not form a cycle, got {chain}.")
+            raise ConfigError(f"extends must not form a cycle, got {chain}.", where=item.where)
         if not base.is_file():
-            raise ConfigError(f"{item.where}: extends must name a file next to this one, got {item.value!r}.")
+            raise ConfigError(f"extends must name a file next to this one, got {item.value!r}.", where=item.where)
         merged.append(base)
         if len(merged) > MAX_BASES:
-            raise ConfigError(f"{item.where}: extends must lead to at most {MAX_BASES} files in all, got more.")
+            raise ConfigError(f"extends must lead to at most {MAX_BASES} files in all, got more.", where=item.where)
         layer = _extended(base, above, merged)
         under = layer if under is None else stack(under, layer)
     if under is None:
@@ -212,7 +214,7 @@ def _with_environment(given: SourcedValue, path: str = "") -> SourcedValue:
         case str() if "${" in given.value and path not in SHELL_OPTIONS:
             if other := re.search(r"\$\{[^}]*\}", REFERENCE.sub("", given.value)):
                 rule = "a reference must be ${oc.env:NAME}, an environment variable"
-                raise ConfigError(f"{given.where}: {rule}; got {other[0]}.")
+                raise ConfigError(f"{rule}; got {other[0]}.", where=given.where)
             value = text = expand_variables(given.value, given.where)
             if text and REFERENCE.fullmatch(given.value):
                 with contextlib.suppress(ConfigError):  # such as gpu,preempt: only an option for text takes it

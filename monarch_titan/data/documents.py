@@ -72,7 +72,7 @@ class ReadOptions:
 
     def error(self, rule: str, value: object) -> ConfigError:
         """Return the error for a file or a source that is unusable as a whole."""
-        return ConfigError(f"{self.option} must {rule}, got {value}.")
+        return ConfigError.must(self.option, rule, value)
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,7 @@ def readable(option: str) -> Generator[None]:
         yield
     except OSError as error:
         name = error.filename and os.fsdecode(error.filename)
-        raise ConfigError(f"{option} must be readable, got {name!r}: {error.strerror}.") from error
+        raise ConfigError.must(option, "be readable", f"{name!r}: {error.strerror}") from error
 
 
 def require_sources(saved: int, present: int) -> None:
@@ -74,5 +74,6 @@ def require_sources(saved: int, present: int) -> None:
     if present < saved:
         raise ConfigError(
             f"{SOURCES} must begin with the {saved} sources of the checkpoint, got {present} "
-            f"(to stop reading one, set its weight to 0; {TO_CHANGE_DATA})."
+            f"(to stop reading one, set its weight to 0; {TO_CHANGE_DATA}).",
+            option=SOURCES,
         )

@@ -201,6 +201,6 @@ class TokenArray:
         if not self._start and _are_halves(ids, options.vocab_size):
             wider = "uint32" if options.dtype == "uint16" and ids[2::4].any() else "int64"
             value = f"{options.dtype!r}, with which every second id of {path!r} is almost 0"
-            raise ConfigError(f"{options.beside('dtype')} must be the type of the ids, probably {wider}, got {value}.")
+            raise ConfigError.must(options.beside("dtype"), f"be the type of the ids, probably {wider}", value)
         if len(ids) >= MIN_CHECKED_IDS and ids.max() <= 1 and ids.min() >= 0:
             raise options.error("hold token ids", f"{path!r} with only zeros and ones, like a mask")

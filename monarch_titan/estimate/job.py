@@ -134,7 +134,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     """
     titan.check_parallelism(config)
     if not (facts := titan.facts(config)).is_language_model:
-        raise ConfigError(f"torchtitan.config must give a language model to be measured, got {facts.model_name}.")
+        raise ConfigError.must("torchtitan.config", "give a language model to be measured", facts.model_name)
     if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
 
@@ -182,7 +182,8 @@ def check_memory(config: MonarchTrainer.Config) -> None:
         raise ConfigError(
             f"{facts.model_name} must fit into the memory of this host, which has no GPU: "
             f"{monarch.num_replicas} replicas (monarch.num_replicas) need at least {needed / 2**30:,.0f} GiB, got "
-            f"{memory / 2**30:,.0f} GiB."
+            f"{memory / 2**30:,.0f} GiB.",
+            related=["monarch.num_replicas"],
         )
 
 

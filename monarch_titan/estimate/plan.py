@@ -136,7 +136,7 @@ def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, a
     monarch = config.monarch
     monarch.target_gpu = gpu or monarch.target_gpu
     if monarch.target_gpu is None:
-        raise ConfigError("monarch.target_gpu must name the GPU to plan for, or --gpu, got none.")
+        raise ConfigError.must("monarch.target_gpu", "name the GPU to plan for, or --gpu", "none")
     if (measured := assumed.rates.gpu) is not None and find_gpu(measured) is not find_gpu(monarch.target_gpu):
         rule = f"be a report of the planned GPU, {monarch.target_gpu}"
         raise ConfigError(f"--rates must {rule}, got one of the {measured}; to plan for that, add --gpu {measured}.")

@@ -128,7 +128,9 @@ def find_gpu(name: str) -> Gpu:
     near = [each for each in by_name if name and each.startswith(name.lower())]
     near = near or difflib.get_close_matches(name.lower(), by_name, n=1, cutoff=0.4)
     hint = f"did you mean {by_name[near[0]]}?" if near else "for another GPU, compare the memory yourself."
-    raise ConfigError(f'monarch.target_gpu must be one of {", ".join(GPUS)}, got "{name}"; {hint}')
+    raise ConfigError(
+        f'monarch.target_gpu must be one of {", ".join(GPUS)}, got "{name}"; {hint}', option="monarch.target_gpu"
+    )
 
 
 def capacity(name: str) -> int:

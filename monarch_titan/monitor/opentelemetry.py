@@ -70,7 +70,9 @@ class Spans:
             self._provider.add_span_processor(BatchSpanProcessor(exporter or OTLPSpanExporter()))
         except ValueError as error:
             rule = "have OTEL_* variables that its SDK accepts"
-            raise ConfigError(f"monarch.telemetry.opentelemetry must {rule}, got: {error}") from error
+            raise ConfigError(
+                f"monarch.telemetry.opentelemetry must {rule}, got: {error}", option="monarch.telemetry.opentelemetry"
+            ) from error
         self._tracer = self._provider.get_tracer("monarch_titan")
         self._summary = RunSummary()
         self._run: Span | None = None

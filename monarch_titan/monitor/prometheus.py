@@ -50,7 +50,7 @@ class Prometheus:
         try:
             from prometheus_client import CollectorRegistry, start_http_server
         except ImportError as error:
-            raise ConfigError(f"{OPTION} needs its client: pip install prometheus-client") from error
+            raise ConfigError(f"{OPTION} needs its client: pip install prometheus-client", option=OPTION) from error
         if port in _idle:
             _idle.pop(port)()
         self._lock = threading.Lock()
@@ -62,7 +62,7 @@ class Prometheus:
             self._server, _ = start_http_server(port, host, registry)
         except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             value = f"{json.dumps(address)}: {error.strerror if isinstance(error, OSError) else error}"
-            raise ConfigError(f"{OPTION} must be a free address on this host, got {value}.") from error
+            raise ConfigError.must(OPTION, "be a free address on this host", value) from error
         _idle[port] = self._stop
 
     def __call__(self, event: events.Event) -> None:

@@ -41,10 +41,12 @@ def with_dataloader_sources(given: SourcedValue) -> SourcedValue:
     sources, loader = data.value["sources"], given.value.get("dataloader")
     if loader is not None and isinstance(loader.value, dict):
         if "sources" in loader.value and loader.value["sources"].value:
-            raise ConfigError(f"{sources.where}: data.sources is short for dataloader.sources; set only one of them.")
+            raise ConfigError(
+                "data.sources is short for dataloader.sources; set only one of them.", where=sources.where
+            )
         if (dataset := loader.value.get("dataset")) is not None and dataset.value != "local_text":
             rule = 'dataloader.dataset must be "local_text" with data.sources'
-            raise ConfigError(f"{dataset.where}: {rule}, got {dataset.plain()!r}.")
+            raise ConfigError(f"{rule}, got {dataset.plain()!r}.", where=dataset.where)
     tables = {name: item for name, item in given.value.items() if name != "data"}
     if others := {name: item for name, item in data.value.items() if name != "sources"}:
         tables["data"] = dataclasses.replace(data, value=others)  # a user's trainer may have such a section

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
-import re
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -92,7 +92,7 @@ def merge(under: SourcedValue, over: SourcedValue) -> SourcedValue:
     indexed = {str(index): item for index, item in enumerate(under.value)}
     merged = merge(dataclasses.replace(under, value=indexed), over)
     if added := [key for key in merged.value if key not in indexed]:
-        raise ConfigError(f"{over.where}: there is no item {added[0]!r} in a list of {len(indexed)}.")
+        raise ConfigError(f"there is no item {added[0]!r} in a list of {len(indexed)}.", where=over.where)
     return dataclasses.replace(under, value=list(merged.value.values()))
 
 
@@ -125,7 +125,7 @@ def nested(path: str, item: SourcedValue) -> SourcedValue:
 def require(holds: bool, option: str, rule: str, value: Any) -> None:
     """Raise ConfigError unless a rule holds: ``option must rule, got value.``"""
     if not holds:
-        raise ConfigError(f"{option} must {rule}, got {json.dumps(value, ensure_ascii=False, default=str)}.")
+        raise ConfigError.must(option, rule, json.dumps(value, ensure_ascii=False, default=str))
 
 
 def at_least(lowest: float, section: Any, path: str, *names: str) -> None:
@@ -170,25 +170,37 @@ def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, Sourced
             yield path, item
 
 
+def applied_rows(given: SourcedValue, prefix: str = "") -> list[OptionStatus]:
+    """Return a row for each key, as applied under its own name."""
+    return [OptionStatus.applied(key, key, item) for key, item in leaves(given, prefix)]
+
+
 @contextlib.contextmanager
 def located(rows: Sequence[OptionStatus], source: str) -> Generator[None]:
-    """Prefix a ConfigError with the file and line of the option that it names.
+    """Give a ConfigError the file and line of its option.
 
     Checks across options run on the finished configuration, which no longer knows its sources.
     """
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(with_location(str(error), rows, source)) from error
+        raise with_location(error, rows, source) from error
 
 
-def with_location(message: str, rows: Sequence[OptionStatus], source: str) -> str:
-    """Prefix a message with the file and line of the option that it names."""
-    for option in re.findall(r"[\w-]+(?:\.[\w-]+)+|\w+(?= must)", message):
-        for row in reversed(rows):
-            if row.where and row.new and (option == row.new or option.startswith(f"{row.new}.")):
-                written = f"{row.where}: {message}"
-                return written if row.old == row.new else written.replace(option, f"{row.old} ({option} now)", 1)
-            if row.where and row.new and option == row.old:
-                return f"{row.where}: {message}"
-    return f"{source}: {message}"
+def with_location(error: ConfigError, rows: Sequence[OptionStatus], source: str) -> ConfigError:
+    """Return the error with the place, and the user's name, of the first of its options that the user has set."""
+    at = functools.partial(ConfigError, option=error.option, related=error.related)
+    placed = [row for row in reversed(rows) if row.where and row.new]
+    for option in filter(None, (error.option, *error.related)):
+        for row in placed:
+            if is_within(option, row.new):
+                name = option if row.old == row.new else f"{row.old} ({option} now)"
+                return at(str(error).replace(option, name, 1), where=row.where)
+            if option == row.old:
+                return at(error, where=row.where)
+    return at(error, where=source)
+
+
+def is_within(path: str, table: str) -> bool:
+    """Return whether a dotted path is ``table`` or lies below it."""
+    return f"{path}.".startswith(f"{table}.")

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, UnknownOption
 from monarch_titan.options.given import SourcedValue
 
 T = TypeVar("T")
@@ -53,7 +53,7 @@ def changed_fields(config: Any, given: SourcedValue, option: str = "") -> dict[s
     for name, item in given.value.items():
         path = f"{option}.{name}" if option else name
         if name not in _names(config):
-            raise ConfigError(f"{item.where}: {_unknown(config, name, option)}")
+            raise _unknown(config, name, option, item.where)
         old = getattr(config, name)
         changes[name] = _with_tuples(_convert(item, hints[name], old, path), old)
     return changes
@@ -79,7 +79,7 @@ def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: Sourc
         return make(**values)
     except (ValueError, AssertionError) as error:
         section = f"{option}: " if option else ""
-        raise ConfigError(f"{' and '.join(given.sources())}: {section}{error}") from error
+        raise ConfigError(f"{section}{error}", option=option, where=" and ".join(given.sources())) from error
 
 
 def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
@@ -87,7 +87,9 @@ def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
     if _kinds(hint)[1] and given.value in (None, "null"):
         return None
     if not expressible(hint):
-        raise ConfigError(f"{given.where}: {option} is code and cannot be set here; it comes from torchtitan.config.")
+        raise ConfigError(
+            f"{option} is code and cannot be set here; it comes from torchtitan.config.", where=given.where
+        )
     if given.verbatim and [*_kinds(hint)[0]] == [str]:
         return given.text
     match given.value:
@@ -125,7 +127,7 @@ def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -
     result = list(current)
     for key, item in given.value.items():
         if not key.isdecimal() or int(key) >= len(current):
-            raise ConfigError(f"{item.where}: {option} has {len(current)} item(s), counted from 0; got {key!r}.")
+            raise ConfigError(f"{option} has {len(current)} item(s), counted from 0; got {key!r}.", where=item.where)
         result[int(key)] = _convert(item, kind, current[int(key)], f"{option}.{key}")
     return result
 
@@ -133,10 +135,10 @@ def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -
 def _create(cls: type[T], given: SourcedValue, option: str) -> T:
     """Create a dataclass from a table, which must set every required field."""
     if missing := [name for name in _required(cls) if name not in given.value]:
-        raise ConfigError(f"{given.where}: {option} needs {' and '.join(missing)}.")
+        raise ConfigError(f"{option} needs {' and '.join(missing)}.", where=given.where)
     for name, item in given.value.items():
         if name not in _names(cls):
-            raise ConfigError(f"{item.where}: {_unknown(cls, name, option)}")
+            raise _unknown(cls, name, option, item.where)
     hints = _hints(cls)
     values = {name: _convert(item, hints[name], None, f"{option}.{name}") for name, item in given.value.items()}
     return _rebuild(cls, values, given, option)
@@ -193,7 +195,7 @@ def _with_tuples(new: Any, old: Any) -> Any:
 def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     shown = textwrap.shorten(json.dumps(given.plain(), ensure_ascii=False, default=str), 80, placeholder=" ...")
     option = f"{given.legacy_name} ({option} now)" if given.legacy_name else option
-    return ConfigError(f"{given.where}: {option} must be {_rule(hint)}, got {shown}.")
+    return ConfigError.must(option, f"be {_rule(hint)}", shown, where=given.where)
 
 
 def _rule(hint: Any) -> str:
@@ -241,16 +243,16 @@ def _required(cls: type) -> list[str]:
     return [f.name for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING]
 
 
-def _unknown(config: Any, name: str, option: str) -> str:
-    """Return the message for an unknown key, with a suggestion."""
+def _unknown(config: Any, name: str, option: str, where: str) -> ConfigError:
+    """Return the error for an unknown key, with a suggestion."""
     prefix = f"{option}." if option else ""
     if reason := DERIVED.get(prefix + name):
-        return f"{prefix}{name} is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
+        problem = f"is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
+        return ConfigError(f"{prefix}{name} {problem}", where=where)
     near = difflib.get_close_matches(name, _names(config), n=1)
     # The name may be right, but in the wrong table.
     near = near or [path for path in paths(config) if path.rpartition(".")[2] == name]
-    hint = f"did you mean {prefix}{near[0]}?" if near else f"there are: {', '.join(_names(config)) or 'none'}."
-    return f"unknown option {prefix}{name}; {hint}"
+    return UnknownOption.named(prefix + name, prefix + near[0] if near else "", among=_names(config), where=where)
 
 
 def paths(config: Any) -> Iterator[str]:

@@ -14,12 +14,15 @@ SHELL_OPTIONS = {"monarch.slurm.setup"}
 
 
 def expand_variables(text: str, where: str) -> str:
-    """Replace the references in a text, and leave any other ``${...}``. Raises ConfigError for an unset variable."""
+    """Replace the references in a text, and leave any other ``${...}``.
+
+    Raises ConfigError for an unset variable; ``where`` is the text's file and line, or else its option.
+    """
 
     def value(match: re.Match[str]) -> str:
         name, default = match[1].strip(), match[2] and match[2].strip()
         if (found := os.environ.get(name, default)) is None:
-            raise ConfigError(f"{where}: ${{oc.env:{name}}}: this environment variable is not set.")
+            raise ConfigError(f"{where}: ${{oc.env:{name}}}: this environment variable is not set.", option=where)
         return found
 
     return REFERENCE.sub(value, text)

@@ -30,7 +30,7 @@ def check_tables(given: SourcedValue, names: Collection[str], defaults: Callable
     """
     for name, table in given.value.items():
         if name not in names:
-            raise ConfigError(f"{table.where}: {OPTION}.{name} must be one of {', '.join(names)}.")
+            raise ConfigError(f"{OPTION}.{name} must be one of {', '.join(names)}.", where=table.where)
         _converter_config(name, table, defaults)
 
 
@@ -46,10 +46,10 @@ def enabled_tables(tables: Mapping[str, Any], names: Collection[str], defaults: 
 def _converter_config(name: str, table: SourcedValue, defaults: Callable[[str], Any]) -> Any:
     path = f"{OPTION}.{name}"
     if not isinstance(table.value, dict):
-        raise ConfigError(f"{table.where}: {path} must be a table, got {table.plain()!r}.")
+        raise ConfigError(f"{path} must be a table, got {table.plain()!r}.", where=table.where)
     given = dict(table.value)
     if (enable := given.pop(ENABLE, None)) is not None and not isinstance(enable.value, bool):
-        raise ConfigError(f"{enable.where}: {path}.{ENABLE} must be true or false, got {enable.plain()!r}.")
+        raise ConfigError.must(f"{path}.{ENABLE}", "be true or false", repr(enable.plain()), where=enable.where)
     if derived := given.get("model_compile_enabled"):
-        raise ConfigError(f"{derived.where}: {path}.model_compile_enabled is derived from compile.enable.")
+        raise ConfigError(f"{path}.model_compile_enabled is derived from compile.enable.", where=derived.where)
     return apply(defaults(name), SourcedValue(value=given, source=table.source, line=table.line), path)

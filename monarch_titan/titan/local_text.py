@@ -51,7 +51,7 @@ def open_texts(
 ) -> LocalTextDataset:
     """Return one rank's share of the files in a dataloader's configuration. Raises ConfigError."""
     if config.dataset != "local_text":
-        raise ConfigError(f"dataloader.dataset must be 'local_text' for local files, got {config.dataset!r}.")
+        raise ConfigError.must("dataloader.dataset", "be 'local_text' for local files", repr(config.dataset))
     opened, readers = _open(config, tokenizer), dp_world_size * max(1, config.num_workers)
     for corpus in filter(None, (corpus for corpus, _ in opened)):
         if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:

@@ -24,7 +24,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, options_in
 from monarch_titan.titan.port import TrainerConfig
 
 
@@ -82,9 +82,11 @@ def as_config_errors() -> Generator[None]:
     try:
         yield
     except ImportError as error:
-        raise ConfigError(f"override.imports cannot be imported here: {error}.") from error
+        raise ConfigError(f"override.imports cannot be imported here: {error}.", option="override.imports") from error
     except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"TorchTitan rejects this model on these ranks: {error}") from error
+        raise ConfigError(
+            f"TorchTitan rejects this model on these ranks: {error}", related=options_in(str(error))
+        ) from error
 
 
 # Parameters of a part -------------------------------------------------------------------------------------------------

@@ -80,12 +80,15 @@ def divide(parts: Sequence[torch.nn.Module], groups: Sequence[Any]) -> Division:
     """
     if not all(any(is_matrix(*each) for each in _trained([part])) for part in parts):
         what = "each pipeline stage and model must have a block with a matrix to train, other than LoRA's"
-        raise ConfigError(f'torchtitan.optimizer must be "adamw" here, got "muon": {what}.')
+        raise ConfigError.must("torchtitan.optimizer", 'be "adamw" here', f'"muon": {what}')
     matrices = [each for each in _trained(parts) if is_matrix(*each)]
     source, *others = {_first_match(groups, name) for name, _ in matrices}
     if others or source is None:
         patterns = [group.pattern for group in groups]
-        raise ConfigError(f"one optimizer's pattern must match all matrices {WITH_MUON}, got {patterns}.")
+        raise ConfigError(
+            f"one optimizer's pattern must match all matrices {WITH_MUON}, got {patterns}.",
+            related=["torchtitan.optimizer"],
+        )
     used = {_first_match(groups, name) for name, each in _trained(parts) if not is_matrix(name, each)}
     layouts = {canonical_fqn(name): _layout(canonical_fqn(name), each) for name, each in matrices}
     blocks: dict[str, list[str]] = {}
@@ -113,7 +116,7 @@ def _layout(name: str, parameter: Any) -> ComputeLayout:
     if len(axes) > 1 or (parameter.ndim > 2 and versions.torchtitan() == 3):
         ranks = parameter.device_mesh.size()
         rule = f"shard {name} over at most its {len(parameter)} experts {WITH_MUON}"
-        raise ConfigError(f"parallelism.data_parallel_shard_degree must {rule}, got {ranks} ranks.")
+        raise ConfigError.must("parallelism.data_parallel_shard_degree", rule, f"{ranks} ranks")
     return ComputeLayout(shardings_by_mesh_axis={axes[0]: Owned()}, **in_bfloat16)
 
 

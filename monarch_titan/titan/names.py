@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, leaves
+from monarch_titan.options.given import SourcedValue, is_within, leaves
 
 CONTEXT = "training.max_context_length"
 MICROBATCH = "training.num_tokens_per_microbatch_per_dp_rank"
@@ -74,11 +74,6 @@ IGNORED: dict[str, tuple[Any, str]] = {
 OLD_NAMES = (*RENAMED, *COMPUTED, *REMOVED, *IGNORED, ASYNC_TP, BALANCED)
 
 
-def is_within(path: str, table: str) -> bool:
-    """Return whether a dotted path is ``table`` or lies below it."""
-    return f"{path}.".startswith(f"{table}.")
-
-
 def name_in_0_4(path: str) -> str:
     """Return the new path of an option that moved, and any other path unchanged."""
     if is_within(path, "optimizer.param_groups"):
@@ -109,6 +104,7 @@ def refuse_names_of_0_4(config: Any, given: SourcedValue) -> None:
             owner = getattr(owner, name, ...)
         if owner is ...:
             raise ConfigError(
-                f"{item.where}: {path} is an option of TorchTitan 0.4, but 0.3 is installed; install 0.4, or use "
-                f"{names[0]}, which works on both."
+                f"{path} is an option of TorchTitan 0.4, but 0.3 is installed; install 0.4, or use "
+                f"{names[0]}, which works on both.",
+                where=item.where,
             )

@@ -27,39 +27,43 @@ TORCHFT_TRAINER = "torchtitan.experiments.torchft.trainer"
 def find_module(module: str, prefixes: Iterable[str]) -> ModuleType:
     """Import the ``config_registry`` of a module under the first prefix that has one, or else the module itself."""
     if not all(part.isidentifier() for part in module.split(".")):
-        raise ConfigError(f"torchtitan.module must be the name of a module, got {module!r}.")
+        raise ConfigError.must("torchtitan.module", "be the name of a module", repr(module))
     for candidate in [f"{prefix}{module}.config_registry" for prefix in prefixes] + [module]:
         try:
             return importlib.import_module(candidate)
         except ModuleNotFoundError as error:
             if error.name is None or not f"{candidate}.".startswith(f"{error.name}."):
                 reason = _other_version(error) or ", which is not installed"
-                raise ConfigError(f"torchtitan.module: {module} needs {error.name}{reason}.") from error
+                raise ConfigError.about("torchtitan.module", f"{module} needs {error.name}{reason}.") from error
         except ImportError as error:
             reason = f"{error}{_other_version(error)}"
-            raise ConfigError(f"torchtitan.module: {module} cannot be imported: {reason}") from error
+            raise ConfigError.about("torchtitan.module", f"{module} cannot be imported: {reason}") from error
     import torchtitan.models
 
     models = [member.name for member in pkgutil.iter_modules(torchtitan.models.__path__)]
     hint = nearest(module, [*models, "monarch_titan"])
-    raise ConfigError(f"torchtitan.module: there is no module {module!r} on the Python path{hint}")
+    raise ConfigError.about("torchtitan.module", f"there is no module {module!r} on the Python path{hint}")
 
 
 def call_function(registry: ModuleType, name: str, **offered: Any) -> Any:
     """Call a configuration function with those of the offered arguments that it accepts."""
     functions = {name: member for name, member in vars(registry).items() if makes_config(member)}
     if name not in functions:
-        raise ConfigError(f"torchtitan.config: {registry.__name__} has no function {name!r}{nearest(name, functions)}")
+        raise ConfigError.about(
+            "torchtitan.config", f"{registry.__name__} has no function {name!r}{nearest(name, functions)}"
+        )
     accepted = inspect.signature(functions[name]).parameters
     try:
         return functions[name](**{key: value for key, value in offered.items() if key in accepted})
     except (ImportError, NotImplementedError, ValueError) as error:
         reason = f"{' '.join(str(error).split())}{_other_version(error)}"
-        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {reason}") from error
+        raise ConfigError.about("torchtitan.config", f"{name} cannot be used here: {reason}") from error
     except AttributeError as error:
         if not _other_version(error):
             raise
-        raise ConfigError(f"torchtitan.config: {name} cannot be used here: {error}{_other_version(error)}") from error
+        raise ConfigError.about(
+            "torchtitan.config", f"{name} cannot be used here: {error}{_other_version(error)}"
+        ) from error
 
 
 def _other_version(error: Exception) -> str:
@@ -86,7 +90,7 @@ def require_trainer_config(config: object) -> None:
 
     if not isinstance(config, Trainer.Config):
         kind = f"{type(config).__module__}.{type(config).__qualname__}"
-        raise ConfigError(f"torchtitan.config must give the Config of TorchTitan's Trainer or one derived, got {kind}.")
+        raise ConfigError.must("torchtitan.config", "give the Config of TorchTitan's Trainer or one derived", kind)
 
 
 def extended(

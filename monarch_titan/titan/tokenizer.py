@@ -94,19 +94,20 @@ def require_known_ids(tokenizer: Any) -> None:
     code = f"from transformers import AutoTokenizer as A; A.from_pretrained({path!r}).save_pretrained('tokenizer')"
     remedy = f"write one with python -c {shlex.quote(code)} and name the folder tokenizer"
     if not os.path.isfile(os.path.join(path, "tokenizer.json")):
-        raise ConfigError(f"hf_assets_path must hold a tokenizer.json, got {path!r}: {remedy}, or set {TORCHTITAN}.")
+        raise ConfigError.must("hf_assets_path", "hold a tokenizer.json", f"{path!r}: {remedy}, or set {TORCHTITAN}")
     declared = [*read_json(Path(path, "added_tokens.json"))]
     for name in ("additional_special_tokens", "extra_special_tokens"):
         tokens = tokenizer.settings.get(name) or []
         declared += map(token_text, tokens.values() if isinstance(tokens, dict) else tokens)
     if missing := [token for token in declared if tokenizer.token_to_id(token) is None]:
         value = f"{path!r} without {missing[0]}: {remedy}"
-        raise ConfigError(f"hf_assets_path must have all its tokens in tokenizer.json, got {value}.")
+        raise ConfigError.must("hf_assets_path", "have all its tokens in tokenizer.json", value)
     if (kind := _class_with_other_ids(tokenizer)) is not None:
         raise ConfigError(
             f"hf_assets_path must hold a tokenizer.json with the rules of its class, got {path!r}, for which "
             f"transformers uses other rules of {kind}: if the file is right, set tokenizer_class in "
-            f'{TOKENIZER_CONFIG} to "{PLAIN_CLASSES[0]}"; if the class is right, {remedy}.'
+            f'{TOKENIZER_CONFIG} to "{PLAIN_CLASSES[0]}"; if the class is right, {remedy}.',
+            option="hf_assets_path",
         )
 
 

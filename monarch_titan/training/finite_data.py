@@ -66,7 +66,7 @@ class FiniteData:
         try:
             return next(self._in_lockstep(batches))
         except self._trainer.DataExhausted:
-            raise ConfigError(TOO_LITTLE_DATA) from None
+            raise ConfigError(TOO_LITTLE_DATA, option="dataloader.infinite") from None
 
     def _in_lockstep(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Yield batches until any rank has none. This is outside the dataloader, because ranks seek independently."""

@@ -219,7 +219,7 @@ class Membership:
     def end_step(self) -> None:
         self.sync.end_step(cut=self.trainer.must_save_now(), trained=not self.context.idle)
         if all(self.seen.ended) and not any(self.seen.counts):
-            raise ConfigError(TOO_LITTLE_DATA)
+            raise ConfigError(TOO_LITTLE_DATA, option="dataloader.infinite")
 
     def report(self, result: SyncResult) -> None:
         """Report an outer step to the controller. If it committed, apply its request and start the next window."""

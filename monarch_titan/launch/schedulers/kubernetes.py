@@ -251,7 +251,7 @@ def _user_template(path: str) -> dict[str, Any]:
     containers = spec.get("containers", []) if isinstance(spec, dict) else None
     has_containers = isinstance(containers, list) and all(isinstance(each, dict) for each in containers)
     if kind not in ("Pod", "PodTemplate") or not has_containers or template.keys() - {*POD_KEYS, "apiVersion", "kind"}:
-        raise ConfigError(f'{option} must be {content}, with only metadata and spec, or a Pod, got "{path}".')
+        raise ConfigError.must(option, f"be {content}, with only metadata and spec, or a Pod", f'"{path}"')
     template.get("metadata", {}).pop("name", None)
     return {key: template[key] for key in POD_KEYS if key in template}
 

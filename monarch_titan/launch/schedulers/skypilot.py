@@ -109,7 +109,7 @@ def check_task(options: Options) -> None:
         sky.Task.from_yaml_config(task)
     except ValueError as error:  # including its InvalidSkyPilotConfigError
         reason = COLOURS.sub("", " ".join(str(error).split()))
-        raise ConfigError(f"monarch.skypilot must describe a valid task, got {options.task!r}: {reason}") from error
+        raise ConfigError.must("monarch.skypilot", "describe a valid task", repr(options.task), cause=reason) from error
 
 
 def specifies(options: Options, *fields: str) -> bool:

@@ -16,9 +16,9 @@ def read_mapping(path: str, option: str, content: str) -> dict[str, Any]:
     try:
         mapping = yaml.safe_load(Path(path).read_bytes()) if path else {}
     except OSError as error:
-        raise ConfigError(f"{message}: {error.strerror}.") from error
+        raise ConfigError(f"{message}: {error.strerror}.", option=option) from error
     except yaml.YAMLError as error:
-        raise ConfigError(f"{message}: {getattr(error, 'problem', 'invalid text')}.") from error
+        raise ConfigError(f"{message}: {getattr(error, 'problem', 'invalid text')}.", option=option) from error
     if not isinstance(mapping, dict):
-        raise ConfigError(f"{message}.")
+        raise ConfigError(f"{message}.", option=option)
     return mapping

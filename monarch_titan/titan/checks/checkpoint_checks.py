@@ -164,7 +164,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
 def _require_same(option: str, previous: Any, current: Any, remedy: str) -> None:
     if None not in (previous, current) and previous != current:
         option, before, value = _name(option), json.dumps(previous), json.dumps(current)
-        raise ConfigError(f"{option} must be {before}, as when the checkpoint was written, got {value}: {remedy}.")
+        raise ConfigError.must(option, f"be {before}, as when the checkpoint was written", f"{value}: {remedy}")
 
 
 def _optimizer_states(options: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:

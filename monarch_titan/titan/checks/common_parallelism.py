@@ -29,7 +29,12 @@ def check_degrees(facts: Facts) -> None:
         product = " * ".join(f"{path}.{name}_degree ({degree})" for name, degree in factors.items())
         raise ConfigError(
             f"{product} must {'divide' if shard == -1 else 'be'} the ranks of one replica, which are "
-            f"monarch.hosts_per_replica ({hosts}) * monarch.procs_per_host ({procs}) = {world}."
+            f"monarch.hosts_per_replica ({hosts}) * monarch.procs_per_host ({procs}) = {world}.",
+            related=[
+                *(f"{path}.{name}_degree" for name in factors),
+                "monarch.hosts_per_replica",
+                "monarch.procs_per_host",
+            ],
         )
     inner = shards * facts.cp * facts.tp
     rule = f"divide the ranks that share a pipeline stage's weights, dp_shard * cp * tp = {inner}"

@@ -63,7 +63,7 @@ def check_pattern(option: str, pattern: str) -> None:
     try:
         re.compile(pattern)
     except re.error as error:
-        raise ConfigError(f"{option} must be a regular expression ({error}), got {pattern!r}.") from error
+        raise ConfigError.must(option, f"be a regular expression ({error})", repr(pattern)) from error
 
 
 def check_optimizer_arguments(path: str, name: str, arguments: Mapping[str, Any]) -> None:
@@ -72,7 +72,7 @@ def check_optimizer_arguments(path: str, name: str, arguments: Mapping[str, Any]
         try:
             getattr(torch.optim, name)([torch.zeros(1, requires_grad=True)], **{option: value})
         except (TypeError, ValueError, RuntimeError) as error:
-            raise ConfigError(f"{path}.{option} must be valid for {name} ({error}), got {value!r}.") from error
+            raise ConfigError.must(f"{path}.{option}", f"be valid for {name} ({error})", repr(value)) from error
 
 
 def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
@@ -81,7 +81,7 @@ def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
         for converter in converters():
             converter.build()
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.converters: this host cannot convert the model: {error}") from error
+        raise ConfigError.about("torchtitan.converters", f"this host cannot convert the model: {error}") from error
 
 
 def check_dispatch(facts: Facts, kinds: ModuleType) -> None:
@@ -108,7 +108,7 @@ def check_vocabulary(facts: Facts) -> None:
     ids, vocab_size = max(tokenizer.get_vocab().values()) + 1, getattr(facts.model, "vocab_size", None)
     rule = f"hold a tokenizer with at most the {vocab_size} tokens of the model's vocabulary"
     if vocab_size is not None and ids > vocab_size:
-        raise ConfigError(f"hf_assets_path must {rule}, got {config.hf_assets_path!r} with {ids}.")
+        raise ConfigError.must("hf_assets_path", rule, f"{config.hf_assets_path!r} with {ids}")
 
 
 def check_ids(config: TrainerConfig) -> None:
@@ -140,12 +140,12 @@ def _tokenizer(config: TrainerConfig) -> Any:
     path = config.hf_assets_path
     rule = f'be a folder that exists, for the tokenizer, or "{BYTE_TOKENIZER}", which needs none'
     if not os.path.exists(path):
-        raise ConfigError(f'hf_assets_path must {rule}, got "{path}". Download it: {_download_command(path)}')
+        raise ConfigError.must("hf_assets_path", rule, f'"{path}". Download it', cause=_download_command(path))
     try:
         return tokenizer_config(config).build(tokenizer_path=path)
     except Exception as error:
         reason = str(error).strip().splitlines()[0]
-        raise ConfigError(f"hf_assets_path must hold a tokenizer, got {path!r}: {reason}") from error
+        raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason) from error
 
 
 def schedule_notes(facts: Facts) -> list[str]:

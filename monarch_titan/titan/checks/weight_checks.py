@@ -60,12 +60,12 @@ def check_weights(config: TrainerConfig) -> None:
     except ConfigError:
         raise
     except Exception as error:  # a truncated file can raise any type of error
-        raise ConfigError(f"{option} must be readable, got {folder!r}: {one_line(error)}") from error
+        raise ConfigError.must(option, "be readable", repr(folder), cause=one_line(error)) from error
     model = titan.facts(config).model_name
     if difference := _difference(config, folder, in_hf=in_hf):
         if ".lora_a." in difference:
             difference += f": export the checkpoint, and load the export with {_name('checkpoint.initial_load_in_hf')}"
-        raise ConfigError(f"{option} must hold the weights of {model}, got {folder!r}, where {difference}.")
+        raise ConfigError.must(option, f"hold the weights of {model}", f"{folder!r}, where {difference}")
 
 
 def check_continued(config: TrainerConfig, step: Path) -> None:
@@ -150,22 +150,22 @@ def _prediction_layers(folder: Path) -> range:
 
 def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
     """Raise ConfigError if the folder lacks the expected files, with a hint based on its content."""
-    files, got = {file.name for file in folder.glob("*.safetensors")}, f"got {str(folder)!r}"
+    files, got = {file.name for file in folder.glob("*.safetensors")}, repr(str(folder))
     if in_hf:
         if not files:
-            raise ConfigError(f"{option} must be a folder with safetensors, {got}.")
+            raise ConfigError.must(option, "be a folder with safetensors", got)
         listed = indexed_names(folder)
         if (folder / "adapter_config.json").is_file():
-            raise ConfigError(f"{option} must hold no PEFT adapter, {got}: merge it with merge_and_unload, or move it.")
+            raise ConfigError.must(option, "hold no PEFT adapter", f"{got}: merge it with merge_and_unload, or move it")
         if not (listed or SINGLE in files) and (other := next(folder.glob("pytorch_model*.bin"), None)):
-            raise ConfigError(f"{option} must have its weights in safetensors, {got} with {other.name}: convert it.")
+            raise ConfigError.must(option, "have its weights in safetensors", f"{got} with {other.name}: convert it")
         named = read_json(folder / "config.json").get("transformers_weights")
         if listed and not named and SINGLE in files - {*listed}:
-            raise ConfigError(f"{option} must hold one model, {got} with both {SINGLE} and {INDEX}: remove one.")
+            raise ConfigError.must(option, "hold one model", f"{got} with both {SINGLE} and {INDEX}: remove one")
         if missing := sorted({*listed} - files):
-            raise ConfigError(f"{option} must have all files of its index, {got} without {missing[0]}.")
+            raise ConfigError.must(option, "have all files of its index", f"{got} without {missing[0]}")
     elif not (folder / ".metadata").is_file():
         hint = f", which has safetensors: set {_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
         if steps := sorted(folder.glob("step-*")):
             hint = f", which has {steps[-1].name}"
-        raise ConfigError(f"{option} must be the folder of a checkpoint's step, {got}{hint}.")
+        raise ConfigError.must(option, "be the folder of a checkpoint's step", f"{got}{hint}")

@@ -371,5 +371,5 @@ def is_exportable(config: Any) -> bool:
     export = Export.of(titan.MetaModel(config).config, run, run, tokenizer=object(), record={})
     if (obstacle := export.obstacle(saved=False)) and facts.exports and not saved_step(run):
         option = facts.option_name("checkpoint.last_save_in_hf")
-        raise ConfigError(f"{option} must be false for this model, got true: {obstacle}. {INSTEAD}")
+        raise ConfigError(f"{option} must be false for this model, got true: {obstacle}. {INSTEAD}", option=option)
     return not obstacle and try_describe(export.model) is not None

@@ -61,7 +61,7 @@ def fetch(base: Base, *, weights: bool, shared: Path | None = None) -> Path:
     try:
         copy_files(cache, folder, [*SMALL_FILES, *needed])
     except OSError as error:
-        raise ConfigError(f"dump_folder must have room for {base.model}, got '{shared}': {error.strerror}.") from error
+        raise ConfigError.must("dump_folder", f"have room for {base.model}", f"'{shared}': {error.strerror}") from error
     if missing := [name for name in needed if not (folder / name).is_file()]:
         _download(base.model, cache.name, missing, None if shared is None else folder)
     for name in missing:
@@ -78,7 +78,7 @@ def _missing(model: str, commit: str, name: str) -> ConfigError:
     with contextlib.suppress(OSError, httpx.HTTPError):
         if not HfApi().file_exists(model, name, revision=commit):
             remedy = "convert it with from_pretrained and save_pretrained of transformers, and name that folder"
-            return ConfigError(f"{OPTION} must have weights in safetensors, got {model!r} without {name}: {remedy}.")
+            return ConfigError.must(OPTION, "have weights in safetensors", f"{model!r} without {name}: {remedy}")
     return _unavailable(model, f"{name} is neither in the cache nor available from the Hub")
 
 
@@ -95,7 +95,7 @@ def read_table(path: Path) -> dict[str, Any]:
     try:
         table = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{OPTION}: {path} must be readable JSON: {one_line(error)}") from error
+        raise ConfigError.about(OPTION, f"{path} must be readable JSON: {one_line(error)}") from error
     require(isinstance(table, dict), f"{OPTION}: {path}", "hold an object", type(table).__name__)
     return table
 
@@ -118,17 +118,17 @@ def _download(model: str, revision: str, files: Sequence[str], folder: Path | No
         return Path(snapshot_download(model, revision=revision or None, allow_patterns=list(files), local_dir=folder))
     except errors.GatedRepoError as error:
         remedy = f"request access at https://huggingface.co/{model}, then run `hf auth login` or set HF_TOKEN"
-        raise ConfigError(f"{OPTION} must be a model that you have access to, got {model!r}: {remedy}.") from error
+        raise ConfigError.must(OPTION, "be a model that you have access to", f"{model!r}: {remedy}") from error
     except errors.RevisionNotFoundError as error:
         rule = f"be a branch, tag or commit of {model}"
-        raise ConfigError(f"torchtitan.revision must {rule}, got {revision!r}.") from error
+        raise ConfigError.must("torchtitan.revision", rule, repr(revision)) from error
     except (errors.RepositoryNotFoundError, errors.HFValidationError) as error:
         rule = "be a folder or a model on the Hugging Face Hub"
-        raise ConfigError(f"{OPTION} must {rule}, got {model!r}; a private model needs HF_TOKEN.") from error
+        raise ConfigError.must(OPTION, rule, f"{model!r}; a private model needs HF_TOKEN") from error
     except (OSError, RuntimeError, httpx.HTTPError) as error:  # the Xet client raises RuntimeError
         if _is_denied(error):
             remedy = "check HF_TOKEN and its permission to read this model, or run `hf auth login`"
-            raise ConfigError(f"{OPTION} must be a model that your token may read, got {model!r}: {remedy}.") from error
+            raise ConfigError.must(OPTION, "be a model that your token may read", f"{model!r}: {remedy}") from error
         # Without the Hub, the library does not find a commit that from_pretrained has put into the cache.
         if folder is None and (cached := _cached(model, revision)) is not None:
             return cached
@@ -149,7 +149,8 @@ def _cached(model: str, revision: str) -> Path | None:
 
 
 def _unavailable(model: str, reason: str) -> ConfigError:
-    return ConfigError(
-        f"{OPTION}: cannot download {model!r}: {reason}. Run `hf download {model} --local-dir FOLDER` on a host with "
-        f"internet access, and set {OPTION} to that folder, which all hosts must be able to read."
+    return ConfigError.about(
+        OPTION,
+        f"cannot download {model!r}: {reason}. Run `hf download {model} --local-dir FOLDER` on a host with "
+        f"internet access, and set {OPTION} to that folder, which all hosts must be able to read.",
     )

@@ -93,20 +93,22 @@ def _model(base: Base, **arguments: Any) -> Any:
     package = _registry(base.module).__name__.removesuffix(".config_registry")
     registry = getattr(importlib.import_module(package), "model_registry", None)
     if registry is None:
-        raise ConfigError(f"torchtitan.flavor: {base.module} has no model_registry, so it has no flavors.")
+        raise ConfigError.about("torchtitan.flavor", f"{base.module} has no model_registry, so it has no flavors.")
     accepted = inspect.signature(registry).parameters
     for name in ("attn_backend", "moe_comm_backend"):
         if value := getattr(base, name):
             if name not in accepted:
-                raise ConfigError(f"torchtitan.{name}: the models of {base.module} have no such choice, got {value!r}.")
+                raise ConfigError.about(
+                    f"torchtitan.{name}", f"the models of {base.module} have no such choice, got {value!r}."
+                )
             arguments[name] = value
     try:
         return registry(base.flavor, **arguments)
     except KeyError as error:
         hint = nearest(base.flavor, _flavors(package))
-        raise ConfigError(f"torchtitan.flavor: {base.module} has no {base.flavor!r}{hint}") from error
+        raise ConfigError.about("torchtitan.flavor", f"{base.module} has no {base.flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.flavor: {base.module} {base.flavor} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.flavor", f"{base.module} {base.flavor} cannot be made: {error}") from error
 
 
 def _published_config(base: Base) -> Any:
@@ -120,7 +122,7 @@ def _published_config(base: Base) -> Any:
     except ConfigError:
         raise
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.model: {base.model} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {error}") from error
     config = _default_config(spec, _registry(file.module))
     config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
     config.training.disable_cuda_graphs = True  # as on TorchTitan 0.4; they would rule out expert parallelism

@@ -99,7 +99,7 @@ def _apply(config: Any, given: SourcedValue, classes: Classes, converters: Mappi
     if (mode := _lookup(content, "activation_checkpoint.mode")) not in (None, *classes.checkpointing):
         where = given.value["activation_checkpoint"].value["mode"].where
         choices = ", ".join(f'"{name}"' for name in classes.checkpointing)
-        raise ConfigError(f"{where}: activation_checkpoint.mode must be one of {choices}, got {mode!r}.")
+        raise ConfigError.must("activation_checkpoint.mode", f"be one of {choices}", repr(mode), where=where)
     select_components(config, content, classes)
     if (tables := given.value["torchtitan"].value.get("converters")) is not None:
         check_converters(tables, converters)
@@ -235,7 +235,7 @@ def _without_mode(given: SourcedValue) -> SourcedValue:
     if section.value["mode"].plain() == "none":
         if rest:
             option, item = next(iter(rest.items()))
-            raise ConfigError(f'{item.where}: activation_checkpoint.{option} has no meaning with mode "none".')
+            raise ConfigError(f'activation_checkpoint.{option} has no meaning with mode "none".', where=item.where)
         del value["activation_checkpoint"]
     return dataclasses.replace(given, value=value)
 

@@ -9,7 +9,7 @@ import copy
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, options_in
 from monarch_titan.options.given import require
 from monarch_titan.titan.checks.common_parallelism import (
     check_chunked_loss,
@@ -71,7 +71,10 @@ def _check_model(config: TrainerConfig) -> None:
     try:
         copy.deepcopy(spec.model).update_from_config(config=config)
     except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"{spec.name} {spec.flavor} cannot be trained this way: {flat_message(error)}") from error
+        raise ConfigError(
+            f"{spec.name} {spec.flavor} cannot be trained this way: {flat_message(error)}",
+            related=options_in(str(error)),
+        ) from error
 
 
 def _check_experts(config: TrainerConfig) -> None:
@@ -123,7 +126,9 @@ def _check_pipeline_parallel(config: TrainerConfig, dims: ParallelDims) -> None:
         raise ConfigError(
             f'{path}.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({dims.pp}), '
             f"{spec.name} {spec.flavor} and training.local_batch_size ({config.training.local_batch_size}): "
-            f"{flat_message(error)}"
+            f"{flat_message(error)}",
+            option=f"{path}.pipeline_parallel_schedule",
+            related=["training.local_batch_size"],
         ) from error
     if isinstance(config.activation_checkpoint, SelectiveAC.Config):
         require_whole_backward(schedule, "selective activation checkpointing, which forbids a second pass")
@@ -144,7 +149,7 @@ def _check_stages(config: TrainerConfig, pp: int) -> None:
         kind = get_schedule_class(schedule)
     except ValueError as error:
         option = f"{path}.pipeline_parallel_schedule"
-        raise ConfigError(f'{option} must be a schedule that torch knows, got "{schedule}".') from error
+        raise ConfigError.must(option, "be a schedule that torch knows", f'"{schedule}"') from error
     size = f"micro-batches of {path}.pipeline_parallel_microbatch_size ({micro})"
     rule = f'make at least {pp} {size} for {pp} stages with "{schedule}"'
     require(kind is not Schedule1F1B or batch // micro >= pp, "training.local_batch_size", rule, batch)

@@ -55,7 +55,8 @@ def _check_optimizer(config: TrainerConfig) -> None:
         for option in arguments:
             if option not in known or option == "params":
                 hint = did_you_mean(option, sorted(known), cutoff=0.5)
-                raise ConfigError(f"unknown option {path}.optimizer_kwargs.{option}; {hint}")
+                key = f"{path}.optimizer_kwargs.{option}"
+                raise ConfigError(f"unknown option {key}; {hint}", option=key)
         check_optimizer_arguments(f"{path}.optimizer_kwargs", name, arguments)
 
 

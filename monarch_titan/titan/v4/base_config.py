@@ -62,7 +62,7 @@ def base_config(base: Base, **choices: Any) -> Any:
     package = registry.__name__.removesuffix(".config_registry")
     if not base.config:
         if package.startswith("torchtitan_recipes."):
-            raise ConfigError(f"torchtitan.config must name a function of {base.module}, got none.")
+            raise ConfigError.must("torchtitan.config", f"name a function of {base.module}", "none")
         model = _model(package, base.flavor, {"seq_len": Function().seq_len} | choices)
         return _from_numbers(Function(), model)
     with compat.flavors_built_with(choices):
@@ -118,7 +118,9 @@ def _refuse_short_name(module: str) -> None:
         if searched and name != "multimodal" and importlib.util.find_spec(f"{package}.{name}"):
             raise ConfigError(
                 f'torchtitan.module must be "{package}.{name}", with one of its functions as torchtitan.config, got '
-                f'"{module}": on TorchTitan 0.4 only files for {", ".join(FUNCTIONS)} keep their meaning.'
+                f'"{module}": on TorchTitan 0.4 only files for {", ".join(FUNCTIONS)} keep their meaning.',
+                option="torchtitan.module",
+                related=["torchtitan.config"],
             )
 
 
@@ -126,15 +128,15 @@ def _model(package: str, flavor: str, choices: dict[str, Any]) -> Any:
     """Return the model that the package's ``build_model_config`` builds for the flavor."""
     module, name = package and importlib.import_module(package), short_name(package)
     if (build := getattr(module, "build_model_config", None)) is None:
-        raise ConfigError(f"torchtitan.flavor: {name} has no build_model_config, so it has no flavors.")
+        raise ConfigError.about("torchtitan.flavor", f"{name} has no build_model_config, so it has no flavors.")
     offered, accepted = {"parallelism": ParallelismConfig()} | choices, inspect.signature(build).parameters
     try:
         return build(flavor, **{key: value for key, value in offered.items() if key in accepted})
     except KeyError as error:
         hint = nearest(flavor, getattr(module, "MODEL_FLAVORS", ()))
-        raise ConfigError(f"torchtitan.flavor: {name} has no {flavor!r}{hint}") from error
+        raise ConfigError.about("torchtitan.flavor", f"{name} has no {flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.flavor: {name} {flavor} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.flavor", f"{name} {flavor} cannot be made: {error}") from error
 
 
 def _as_in_0_3(module: str, function: Function, choices: dict[str, Any]) -> Any:
@@ -161,7 +163,7 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     except ConfigError:
         raise
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError(f"torchtitan.model: {base.model} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {error}") from error
     config = _from_numbers(Function(), model)
     config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
     return config

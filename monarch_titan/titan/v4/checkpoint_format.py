@@ -63,7 +63,9 @@ class CheckpointFormat:
         except ValueError as error:
             if not quantized:
                 raise
-            raise ConfigError(f"checkpointer.initial_load_in_hf_quantized must be false, got true: {error}") from error
+            raise ConfigError.must(
+                "checkpointer.initial_load_in_hf_quantized", "be false", "true", cause=error
+            ) from error
 
     def to_record(self) -> object:
         config, data = self._config, facts(self._config).data
@@ -81,11 +83,12 @@ class CheckpointFormat:
     def check_changes(self, previous: Mapping[str, Any]) -> None:
         excluded, grain = self.options.exclude_from_loading, isinstance(self._config.dataloader, GrainDataLoader.Config)
         if written_by(previous) == 3 and grain and DATALOADER not in excluded:
-            raise ConfigError(LOST_POSITION)
+            raise ConfigError(LOST_POSITION, option="checkpointer.exclude_from_loading")
         if self._config.optim.ema is not None and not previous.get(EMA) and EMA not in excluded:
             raise ConfigError(
                 "optim.ema must be unset, as when the checkpoint was written: to start the average from the "
-                "checkpoint's weights, add 'ema' to checkpointer.exclude_from_loading."
+                "checkpoint's weights, add 'ema' to checkpointer.exclude_from_loading.",
+                option="optim.ema",
             )
 
     def change_notes(self, previous: Mapping[str, Any]) -> list[str]:

@@ -50,7 +50,7 @@ class Checkpointer(CheckpointManager):
             super()._load_checkpoint(states, checkpoint_id, from_hf=from_hf, from_quantized=from_quantized)
             return
         if isinstance(states.get(DATALOADER), GrainDataLoader):
-            raise ConfigError(LOST_POSITION)
+            raise ConfigError(LOST_POSITION, option="checkpointer.exclude_from_loading")
         logger.info("Migrating %s from TorchTitan 0.3. Its files are not changed.", checkpoint_id)
         state = {name: part for name, part in states.items() if name != MODEL} | states[MODEL].state_dict()
         dcp.load(state, storage_reader=reader)

@@ -104,7 +104,8 @@ def use_context_parallelism(model: Any, degree: int) -> None:
     except ValueError as error:
         raise ConfigError(
             f"parallelism.context_parallel_degree must be 1 for {model_name(model)}, unless the configuration "
-            f"function prepares its attention, got {degree}: {error}"
+            f"function prepares its attention, got {degree}: {error}",
+            option="parallelism.context_parallel_degree",
         ) from error
 
 

@@ -11,14 +11,22 @@ import copy
 import dataclasses
 import difflib
 import functools
-import re
 from collections.abc import Generator
 from typing import Any
 
 from torchtitan.distributed.activation_remat import ActivationRematConfig
 
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, give, leaves, located
+from monarch_titan.errors import UnknownOption
+from monarch_titan.options.given import (
+    NO_EFFECT,
+    OptionStatus,
+    SourcedValue,
+    applied_rows,
+    give,
+    is_within,
+    leaves,
+    located,
+)
 from monarch_titan.options.overlay import changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
@@ -48,7 +56,7 @@ def apply_options(base: Any, given: SourcedValue) -> Any:
     if (tables := given.value["torchtitan"].value.get("converters")) is not None:
         check_converters(tables)
     settings = translate(base, given)
-    places = [OptionStatus.applied(key, key, item) for key, item in leaves(given)]
+    places = applied_rows(given)
     parallelism = components.take_parallelism(base.parallelism, settings)
     with located(places, given.source):
         config = _built_for(base, settings.value(CONTEXT, base.training.max_context_length), parallelism)
@@ -68,12 +76,11 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
     """Report an unknown key as the user wrote it, and also suggest keys that are not fields, such as ``enable``."""
     try:
         yield
-    except ConfigError as error:
-        found = re.fullmatch(r"(.*unknown option) (\S+); (?:did you mean (\S+)\?|there are: .*)", str(error))
-        if found is None or found[2].partition(".")[0] in SECTIONS:
+    except UnknownOption as error:
+        unknown = error.option
+        if unknown.partition(".")[0] in SECTIONS:
             raise
-        start, unknown, suggested = found.groups("")
-        key = next((key for key, _ in leaves(given) if names.is_within(names.name_in_0_4(key), unknown)), unknown)
+        key = next((key for key, _ in leaves(given) if is_within(names.name_in_0_4(key), unknown)), unknown)
         table = ""
         for name in key.split("."):
             known = {path.removeprefix(table).partition(".")[0] for path in native_paths() if path.startswith(table)}
@@ -83,12 +90,12 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
         else:
             raise  # an option of another class, such as the other kind of loader
         path = names.name_in_0_4(table + name)
-        if path == unknown and suggested:  # it may be a field of a user's class
-            known.add(suggested.removeprefix(unknown.removesuffix(name)))
-        if names.is_within(path, unknown) and (near := difflib.get_close_matches(name, known, n=1)):
-            raise ConfigError(f"{start} {table}{name}; did you mean {table}{near[0]}?") from error
+        if path == unknown and error.suggestion:  # it may be a field of a user's class
+            known.add(error.suggestion.removeprefix(unknown.removesuffix(name)))
+        if is_within(path, unknown) and (near := difflib.get_close_matches(name, known, n=1)):
+            raise UnknownOption.named(table + name, table + near[0], where=error.where) from error
         if table == f"{unknown}.":  # a table that only 0.3 has
-            raise ConfigError(f"{start} {table}{name}; there are: {', '.join(sorted(known))}.") from error
+            raise UnknownOption.named(table + name, among=sorted(known), where=error.where) from error
         raise
 
 
@@ -174,7 +181,7 @@ def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> li
 
 def _outcome(settings: Settings, path: str) -> tuple[str, Any]:
     """Return a path with its value, or the whole list of optimizers if the user replaces that."""
-    if names.is_within(path, OPTIMIZERS) and OPTIMIZERS in settings.items:
+    if is_within(path, OPTIMIZERS) and OPTIMIZERS in settings.items:
         tables = settings.table(OPTIMIZERS).plain()
         return OPTIMIZERS, [tables[index] for index in sorted(tables, key=int)]
     return path, settings.value(path)
@@ -189,9 +196,7 @@ def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozense
     loaders = {"dataloader": components.LocalTextDataLoader.Config()}
     sections = {name: section() for name, section in SECTIONS.items()}
     new = {*paths(config), *paths(keys), *paths(sections | loaders | {"validator": loaders})}
-    old = {
-        old + path.removeprefix(to) for old, to in names.RENAMED.items() for path in new if names.is_within(path, to)
-    }
+    old = {old + path.removeprefix(to) for old, to in names.RENAMED.items() for path in new if is_within(path, to)}
     group = [f"optimizer.param_groups.0.{name}" for name in ("optimizer_name", "optimizer_kwargs")]
     return frozenset([*new, *old, *group, *names.OLD_NAMES])
 

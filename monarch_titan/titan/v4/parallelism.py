@@ -11,7 +11,7 @@ from torchtitan.models.common.moe.moe import RoutedExperts
 from torchtitan.models.common.moe.sharding import routed_expert_weight_placement
 
 from monarch_titan import upstream
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, options_in
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan.checks import common_parallelism as common
 from monarch_titan.titan.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
@@ -42,7 +42,10 @@ def check_parallelism(config: TrainerConfig) -> None:
     try:
         checked.__post_init__()
     except (AssertionError, NotImplementedError, ValueError) as error:
-        raise ConfigError(f"{view.model_name} cannot be trained this way: {common.flat_message(error)}") from error
+        raise ConfigError(
+            f"{view.model_name} cannot be trained this way: {common.flat_message(error)}",
+            related=options_in(str(error)),
+        ) from error
     if view.pp > 1:
         _check_pipeline_parallel(view)
 
@@ -116,7 +119,9 @@ def _check_pipeline_parallel(view: Facts) -> None:
     except (AssertionError, OSError, ValueError) as error:
         raise ConfigError(
             f'parallelism.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({view.pp}), '
-            f"{view.model_name} and {MICROBATCHES} ({count}): {common.flat_message(error)}"
+            f"{view.model_name} and {MICROBATCHES} ({count}): {common.flat_message(error)}",
+            option="parallelism.pipeline_parallel_schedule",
+            related=[MICROBATCHES],
         ) from error
     common.check_chunked_loss(view.config)
 

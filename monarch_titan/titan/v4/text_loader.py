@@ -120,6 +120,8 @@ def samples_per_microbatch(tokens: int, context_length: int) -> int:
     if tokens % context_length:
         raise ConfigError(
             "training.num_tokens_per_microbatch_per_dp_rank must be a multiple of training.max_context_length "
-            f"({context_length}) for the dataset local_text, got {tokens}."
+            f"({context_length}) for the dataset local_text, got {tokens}.",
+            option="training.num_tokens_per_microbatch_per_dp_rank",
+            related=["training.max_context_length"],
         )
     return tokens // context_length

@@ -233,7 +233,10 @@ def _require_plain(fqn: str, layer: Any, option: str) -> None:
     if not compat.is_quantizable(layer):
         kind = compat.owner(type(layer)).__name__
         cause = " (asynchronous tensor parallelism)" if kind.startswith("Async") else ""
-        raise ConfigError(f"{OPTION}.{option} must exclude {fqn}: TorchTitan 0.4 cannot quantize {kind}{cause}.")
+        raise ConfigError(
+            f"{OPTION}.{option} must exclude {fqn}: TorchTitan 0.4 cannot quantize {kind}{cause}.",
+            option=f"{OPTION}.{option}",
+        )
 
 
 def _check_experts(model: Any, option: str) -> None:

@@ -166,9 +166,10 @@ def function_of_0_3(base: Base) -> Function | None:
     if module not in FUNCTIONS:
         return None
     if base.config and base.config not in FUNCTIONS[module]:
-        raise ConfigError(
-            f"torchtitan.config: {module} has no function {base.config!r} on TorchTitan 0.4, whose own are in the "
-            f'module "torchtitan_recipes.tests.models.{module}"{nearest(base.config, FUNCTIONS[module])}'
+        raise ConfigError.about(
+            "torchtitan.config",
+            f"{module} has no function {base.config!r} on TorchTitan 0.4, whose own are in the "
+            f'module "torchtitan_recipes.tests.models.{module}"{nearest(base.config, FUNCTIONS[module])}',
         )
     function = FUNCTIONS[module].get(base.config, Function())
     if base.flavor:

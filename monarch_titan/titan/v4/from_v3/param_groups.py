@@ -114,8 +114,8 @@ def take_optimizers(present: list[Any], settings: Settings) -> list[Any]:
         optimizers.append(apply(old, settings.take_table(table), table))
     for path in settings.below(OPTIMIZERS):
         raise ConfigError(
-            f"{settings.items[path].where}: {settings.keys[path]} must be an option of one of the "
-            f"{len(optimizers)} optimizer(s), counted from 0."
+            f"{settings.keys[path]} must be an option of one of the {len(optimizers)} optimizer(s), counted from 0.",
+            where=settings.items[path].where,
         )
     return optimizers
 

@@ -8,9 +8,8 @@ from collections import defaultdict
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, give, merge, nested
+from monarch_titan.options.given import SourcedValue, give, is_within, merge, nested
 from monarch_titan.options.overlay import SCALARS
-from monarch_titan.titan.names import is_within
 
 DEFAULT_LAYER = -2
 """The layer of values that no source sets. Legacy defaults have -1."""
@@ -33,7 +32,9 @@ class Settings:
         """Set a path from the user's ``key``. Raises ConfigError if the same source sets it under another name."""
         if (other := self.items.get(path)) is not None:
             if other.layer == item.layer and other.plain() != item.plain():
-                raise ConfigError(f"{item.where}: {key} and {self.keys[path]} set the same option; keep one of them.")
+                raise ConfigError(
+                    f"{key} and {self.keys[path]} set the same option; keep one of them.", where=item.where
+                )
             if other.layer > item.layer:
                 self.reasons[key] = f"{self.keys[path]} overrides it"
                 return
@@ -80,7 +81,7 @@ class Settings:
         """Raise ConfigError, with the user's name for the option, if a path is set and a rule does not hold."""
         if not holds and (item := self.items.get(path)) is not None:
             shown = json.dumps(item.plain(), ensure_ascii=False, default=str)
-            raise ConfigError(f"{item.where}: {item.legacy_name or path} must {rule}, got {shown}.")
+            raise ConfigError.must(item.legacy_name or path, rule, shown, where=item.where)
 
     def table(self, name: str = "") -> SourcedValue:
         """Return the values below a path, or all values, as nested tables."""

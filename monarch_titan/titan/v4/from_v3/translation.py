@@ -8,8 +8,8 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import NO_EFFECT, SourcedValue, leaves
+from monarch_titan.errors import ConfigError, UnknownOption
+from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.titan import names
 from monarch_titan.titan.checks.common_rules import NO_GRAPHS
@@ -92,7 +92,7 @@ def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None
     if (values := names.VALUES.get(key)) is not None:
         if value not in list(values):
             choices = " or ".join(map(json.dumps, values))
-            raise ConfigError(f"{item.where}: {key} must be {choices} on TorchTitan 0.4, got {value!r}.")
+            raise ConfigError.must(key, f"be {choices} on TorchTitan 0.4", repr(value), where=item.where)
         item = with_value(item, values[value])
     _refuse_unknown(base, key, item)
     settings.put(key, path, item)
@@ -106,9 +106,9 @@ def _refuse_unknown(base: Any, key: str, item: SourcedValue) -> None:
     """Refuse a misspelled name of 0.3, for which the fields of 0.4 would give a misleading suggestion."""
     section, _, name = key.partition(".")
     if section == "model" and key != REGIONS:
-        raise ConfigError(f"{item.where}: {key} is code and cannot be set here; of [model], only {REGIONS} can.")
+        raise ConfigError(f"{key} is code and cannot be set here; of [model], only {REGIONS} can.", where=item.where)
     known = hasattr(getattr(base, section, None), name.partition(".")[0])
-    if known or any(names.is_within(key, old) for old in names.OLD_NAMES):
+    if known or any(is_within(key, old) for old in names.OLD_NAMES):
         return
     old = [path.partition(".")[2] for path in names.OLD_NAMES if path.startswith(f"{section}.")]
     fields = (
@@ -118,9 +118,9 @@ def _refuse_unknown(base: Any, key: str, item: SourcedValue) -> None:
     )
     near = difflib.get_close_matches(name, old + fields, n=1)
     if section == "optimizer" and name in param_groups.ARGUMENTS:
-        raise ConfigError(f"{item.where}: unknown option {key}; did you mean {OPTIMIZERS}.0.{name}?")
+        raise UnknownOption.named(key, f"{OPTIMIZERS}.0.{name}", where=item.where)
     if near and near[0] in old and section in ("training", "parallelism", "compile", "optimizer"):
-        raise ConfigError(f"{item.where}: unknown option {key}; did you mean {section}.{near[0]}?")
+        raise UnknownOption.named(key, f"{section}.{near[0]}", where=item.where)
 
 
 def _compute(settings: Settings, old: str, path: str, value: Any) -> None:
