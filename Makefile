@@ -60,7 +60,7 @@ test-installed: $(if $(SOURCE),$(READY),wheel)
 
 # The tests of `make test` that also run on TorchTitan 0.4.
 BOTH_VERSIONS := $(addprefix tests/integration/test_,muon.py published_run.py single_rank.py) \
-	$(addprefix tests/unit/titan/test_,muon.py published_models.py titan.py tokenizer.py weight_checks.py) \
+	$(addprefix tests/unit/titan/test_,known_names.py muon.py published_models.py titan.py tokenizer.py weight_checks.py) \
 	tests/unit/config/test_published_settings.py
 
 # Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.

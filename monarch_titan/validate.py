@@ -12,9 +12,10 @@ from rich.text import Text
 
 from monarch_titan import titan
 from monarch_titan.config import legacy
-from monarch_titan.config.loader import Loaded, build, check_keys, load_given
+from monarch_titan.config.loader import Loaded, build, check_keys, chosen_base, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows, leaves, located, nested, with_location
+from monarch_titan.titan import known_names
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.names import dialect_of
 
@@ -55,7 +56,7 @@ class Validation:
 def validate_options(given: SourcedValue) -> Validation:
     """Validate the options key by key. Unlike ``load``, this continues after the first error.
 
-    If a key or a type is wrong, the remaining checks are skipped, because TorchTitan is slow to import.
+    If ``check_keys`` finds an error, the checks that need TorchTitan are skipped, because it is slow to import.
     """
     dialect, rows, errors = dialect_of(given), [], []
     loaded: Loaded | None = None
@@ -95,9 +96,11 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
     """Apply each option separately to the base configuration, and mark the failing ones as refused."""
     values = dict(leaves(native))
     base = {name: item for name, item in native.value.items() if name == "torchtitan"}
+    if _error_of(check_keys, dataclasses.replace(native, value=base)):
+        return rows  # [torchtitan] is invalid
     apply = _fastest_check(native, any(row.status == "refused" for row in rows))
     if _error_of(apply, dataclasses.replace(native, value=base)):
-        return rows  # the base configuration itself is invalid
+        return rows  # the configuration that it names is invalid
     result = []
     for row in rows:
         option = values.get(row.new)
@@ -113,10 +116,9 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
 
 def _fastest_check(given: SourcedValue, refused: bool) -> Callable[[SourcedValue], object]:
     """Return ``check_keys``, which does not import TorchTitan, if it is enough to report an error; else ``build``."""
-    try:
-        return check_keys if check_keys(given) and refused else build
-    except ConfigError:
-        return check_keys
+    if not known_names.describes(chosen_base(given)):
+        return build
+    return check_keys if refused or _error_of(check_keys, given) else build
 
 
 def _error_of(apply: Callable[[SourcedValue], object], given: SourcedValue) -> ConfigError | None:

@@ -26,6 +26,7 @@ from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
 from monarch_titan.released import MOVED_CONFIGS
+from monarch_titan.titan import known_names
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -115,7 +116,6 @@ def load_given(given: SourcedValue) -> Loaded:
         given, rows = translation.native, translation.rows
     else:
         rows = applied_rows(given)
-        _check_sections(given)
     given = _with_local_validation(_expand_home(given))
     check_keys(given)
     settings = []
@@ -141,13 +141,19 @@ def names_model(given: SourcedValue) -> bool:
     return bool(base.model)
 
 
-def check_keys(given: SourcedValue) -> bool:
-    """Raise ConfigError for a wrong key or type without loading TorchTitan. Legacy names are not accepted.
+def check_keys(given: SourcedValue) -> None:
+    """Raise ConfigError for the wrong keys and types that are found without TorchTitan. Legacy names are not accepted.
 
-    Returns whether the check was possible. The options of a user's configuration function are known only to ``build``.
+    These are all in this package's sections, and the keys that ``known_names`` refuses.
     """
-    base_table = given.value.get("torchtitan")
-    return base_table is not None and titan.check_keys(apply(Base(), base_table, "torchtitan"), given)
+    _check_sections(given)
+    known_names.check_keys(chosen_base(given), given)
+
+
+def chosen_base(given: SourcedValue) -> Base:
+    """Return the options of ``[torchtitan]``. Raises ConfigError."""
+    table = given.value.get("torchtitan")
+    return Base() if table is None else apply(Base(), table, "torchtitan")
 
 
 def base_config(base: Base) -> MonarchTrainer.Config:
@@ -194,16 +200,14 @@ def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bo
 
 
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
-    base_table = given.value.get("torchtitan")
-    base = apply(Base(), base_table, "torchtitan") if base_table else Base()
+    base = chosen_base(given)
     if not (base.model or (base.module and (base.config or base.flavor))):
         raise ConfigError(
             'add a base configuration: a table [torchtitan] with module = "llama3" and '
             'config = "llama3_debugmodel", TorchTitan\'s --module and --config, or flavor = "8B" for a bare model.',
             where=given.source,
         )
-    assert base_table is not None
-    with _located_in(base_table):
+    with _located_in(given.value["torchtitan"]):
         config = base_config(base)
     if not REPLICA_SECTIONS & given.value.keys() and (config.monarch, config.fault_tolerance) == (
         Monarch(),

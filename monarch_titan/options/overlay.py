@@ -7,7 +7,6 @@ are replaced. A table with indices as keys changes single items of a list.
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import functools
 import json
 import textwrap
@@ -16,7 +15,7 @@ from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
-from monarch_titan.errors import ConfigError, UnknownOption
+from monarch_titan.errors import ConfigError, UnknownOption, nearest
 from monarch_titan.options.given import SourcedValue
 
 T = TypeVar("T")
@@ -53,7 +52,7 @@ def changed_fields(config: Any, given: SourcedValue, option: str = "") -> dict[s
     for name, item in given.value.items():
         path = f"{option}.{name}" if option else name
         if name not in _names(config):
-            raise _unknown(config, name, option, item.where)
+            raise unknown_option(name, option, list(paths(config)), item.where)
         old = getattr(config, name)
         changes[name] = _with_tuples(_convert(item, hints[name], old, path), old)
     return changes
@@ -138,7 +137,7 @@ def _create(cls: type[T], given: SourcedValue, option: str) -> T:
         raise ConfigError(f"{option} needs {' and '.join(missing)}.", where=given.where)
     for name, item in given.value.items():
         if name not in _names(cls):
-            raise _unknown(cls, name, option, item.where)
+            raise unknown_option(name, option, list(paths(cls)), item.where)
     hints = _hints(cls)
     values = {name: _convert(item, hints[name], None, f"{option}.{name}") for name, item in given.value.items()}
     return _rebuild(cls, values, given, option)
@@ -243,16 +242,15 @@ def _required(cls: type) -> list[str]:
     return [f.name for f in dataclasses.fields(cls) if f.default is f.default_factory is dataclasses.MISSING]
 
 
-def _unknown(config: Any, name: str, option: str, where: str) -> ConfigError:
-    """Return the error for an unknown key, with a suggestion."""
-    prefix = f"{option}." if option else ""
+def unknown_option(name: str, table: str, below: list[str], where: str) -> ConfigError:
+    """Return the error for an unknown key of a table, with a suggestion from the paths ``below`` that table."""
+    prefix, names = f"{table}." if table else "", [path for path in below if "." not in path]
     if reason := DERIVED.get(prefix + name):
         problem = f"is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
         return ConfigError(f"{prefix}{name} {problem}", where=where)
-    near = difflib.get_close_matches(name, _names(config), n=1)
     # The name may be right, but in the wrong table.
-    near = near or [path for path in paths(config) if path.rpartition(".")[2] == name]
-    return UnknownOption.named(prefix + name, prefix + near[0] if near else "", among=_names(config), where=where)
+    near = nearest(name, names) or next((path for path in below if path.rpartition(".")[2] == name), "")
+    return UnknownOption.named(prefix + name, near and prefix + near, among=names, where=where)
 
 
 def paths(config: Any) -> Iterator[str]:

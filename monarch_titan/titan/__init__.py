@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from monarch_titan.titan.v3.muon_config import optimizer_groups
     from monarch_titan.titan.v3.options import (
         apply_options,
-        check_keys,
         extra_keys,
         match_components,
         native_paths,
@@ -62,7 +61,7 @@ if TYPE_CHECKING:
 MODULES = {
     # Configurations
     "base_config": "base_config debug_config extend_config",
-    "options": "apply_options check_keys extra_keys match_components native_paths release renamed_rows",
+    "options": "apply_options extra_keys match_components native_paths release renamed_rows",
     "facts": "facts",
     # Checks before any process starts
     "rules": "check_converters_here check_float8_comm check_tokenizer check_training notes",

@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import is_within
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.hub import model_folder
@@ -38,6 +39,10 @@ def base_config(base: Base) -> Any:
     """
     if base.model:
         return _published_config(base)
+    if is_within(base.module, "torchtitan_recipes"):
+        remedy = 'install 0.4, or name a model of 0.3, such as "llama3"'
+        problem = f"{base.module} is part of TorchTitan 0.4, but 0.3 is installed; {remedy}."
+        raise ConfigError.about("torchtitan.module", problem)
     registry = _registry(base.module)
     if not base.config:
         return _default_config(_model(base), registry)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 from monarch_titan.options.given import SourcedValue
@@ -20,13 +19,9 @@ CONVERTERS = {
 """The tables' names and TorchTitan's classes, in the order in which they are applied."""
 
 
-def check_converters(given: SourcedValue, classes: Mapping[str, Any] | None = None) -> None:
-    """Raise ConfigError for an unknown converter or an invalid option of one.
-
-    Args:
-        classes: the configuration classes by the class names in ``CONVERTERS``, by default TorchTitan's.
-    """
-    check_tables(given, CONVERTERS, lambda name: _defaults(name, False, classes))
+def check_converters(given: SourcedValue) -> None:
+    """Raise ConfigError for an unknown converter or an invalid option of one."""
+    check_tables(given, CONVERTERS, lambda name: _defaults(name, False))
 
 
 def compiles_model(config: TrainerConfig) -> bool:
@@ -39,14 +34,10 @@ def enabled_converters(config: TrainerConfig) -> list[Any]:
     return list(enabled_tables(tables, CONVERTERS, lambda name: _defaults(name, compiled)).values())
 
 
-def _defaults(name: str, model_compile_enabled: bool, classes: Mapping[str, Any] | None = None) -> Any:
-    if classes is None:
-        from torchtitan.components import quantization
+def _defaults(name: str, model_compile_enabled: bool) -> Any:
+    from torchtitan.components import quantization
 
-        kind = getattr(quantization, CONVERTERS[name]).Config
-    else:
-        kind = classes[CONVERTERS[name]]
-    return kind(model_compile_enabled=model_compile_enabled)
+    return getattr(quantization, CONVERTERS[name]).Config(model_compile_enabled=model_compile_enabled)
 
 
 def unmatched_filter_notes(config: TrainerConfig) -> list[str]:

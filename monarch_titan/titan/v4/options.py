@@ -46,11 +46,6 @@ def release() -> str:
     return "TorchTitan 0.4.0"
 
 
-def check_keys(base: Base, given: SourcedValue) -> bool:
-    """Return False: the options of TorchTitan 0.4 are known only once the base configuration is built."""
-    return False
-
-
 def apply_options(base: Any, given: SourcedValue) -> Any:
     """Return a copy of a configuration with the user's options. Raises ConfigError for a wrong key, type or value."""
     if (tables := given.value["torchtitan"].value.get("converters")) is not None:

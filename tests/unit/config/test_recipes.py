@@ -152,7 +152,9 @@ def test_everything_comes_inside_the_wheel():
     patterns = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     shipped = {path for pattern in patterns["monarch_titan"] for path in package.glob(pattern)}
     files = {
-        path for folder in ("configs", "kernels", "recipes", "monitor") for path in (package / folder).rglob("*.*")
+        path
+        for folder in ("configs", "kernels", "recipes", "monitor", "titan")
+        for path in (package / folder).rglob("*.*")
     }
     files = {path for path in files if path.suffix not in (".py", ".pyc")}
     assert files - {package / "kernels" / "README.md"} == shipped
