@@ -146,9 +146,9 @@ class MovedModules(MetaPathFinder, Loader):
         return compile(source, fullname, "exec")
 
 
-def new_path(path: str) -> str:
-    """Return the current dotted path of an option or a section."""
-    for old, new in RENAMED.items():
+def new_path(path: str, renamed: dict[str, str] = RENAMED) -> str:
+    """Return the current dotted path of an option or a section. The first match in ``renamed`` counts."""
+    for old, new in renamed.items():
         if f"{path}.".startswith(f"{old}."):
             return new + path.removeprefix(old)
     return path

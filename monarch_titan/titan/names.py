@@ -6,6 +6,7 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, is_within, leaves
+from monarch_titan.released import new_path
 
 CONTEXT = "training.max_context_length"
 MICROBATCH = "training.num_tokens_per_microbatch_per_dp_rank"
@@ -78,7 +79,7 @@ def name_in_0_4(path: str) -> str:
     """Return the new path of an option that moved, and any other path unchanged."""
     if is_within(path, "optimizer.param_groups"):
         path = path.replace(".optimizer_kwargs", "").replace(".optimizer_name", ".name")
-    return next((new + path.removeprefix(old) for old, new in RENAMED.items() if is_within(path, old)), path)
+    return new_path(path, RENAMED)
 
 
 def _predecessor(path: str) -> tuple[str, str] | None:

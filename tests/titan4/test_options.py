@@ -345,3 +345,7 @@ def test_data_sources_select_local_text_and_are_written_back(file, base):
     data = titan.facts(config).data
     assert (data.name, data.path, [source.weight for source in data.sources]) == ("local_text", None, [3, 2])
     assert load(file(to_toml(config))).dataloader == config.dataloader
+
+
+def test_messages_about_checkpoints_name_the_key_that_a_file_has():
+    assert titan.CheckpointFormat.name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"

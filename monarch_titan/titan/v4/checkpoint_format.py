@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,15 +14,10 @@ from torchtitan.components.optim import LRSchedulersContainer
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
 from monarch_titan.titan.hf.safetensors_folder import for_loading
+from monarch_titan.titan.names import name_in_0_4
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, MigratingReader, new_in_0_4
-
-NAMES = {
-    r"^checkpoint\.": "checkpointer.",
-    r"^lr_scheduler\.": "optim.lr_scheduler.",
-    r"^optimizer\.param_groups\.(\d+)\.optimizer_(name|kwargs)": r"optim.optimizer.optimizers.\1",
-}
 
 
 class CheckpointFormat:
@@ -38,9 +32,7 @@ class CheckpointFormat:
 
     @staticmethod
     def name(option: str) -> str:
-        for old, new in NAMES.items():
-            option = re.sub(old, new, option)
-        return option
+        return name_in_0_4(option)
 
     @property
     def options(self) -> Any:
