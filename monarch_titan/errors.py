@@ -64,7 +64,7 @@ def one_line(error: BaseException) -> str:
     return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
 
 
-def nearest(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:
+def closest(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:
     """Return the most similar of ``names``, or "" if none has a similarity of ``cutoff``, between 0 and 1."""
     return next(iter(difflib.get_close_matches(name, list(names), n=1, cutoff=cutoff)), "")
 
@@ -72,6 +72,6 @@ def nearest(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:
 def did_you_mean(name: str, names: Iterable[str], otherwise: str = "", *, cutoff: float = 0.6) -> str:
     """Return the end of a message about a wrong name: the nearest of ``names``, else ``otherwise``, else all names."""
     names = list(names)
-    if near := nearest(name, names, cutoff=cutoff):
+    if near := closest(name, names, cutoff=cutoff):
         return f"did you mean {near}?"
     return otherwise or f"there are: {', '.join(names) or 'none'}."

@@ -6,6 +6,7 @@ import argparse
 from typing import Any
 
 from monarch_titan.arguments import add, choices, completed, model_options, recipe_names, write_new
+from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
 
 
@@ -71,4 +72,4 @@ def _for_published_model(options: argparse.Namespace) -> str | None:
     # Without this setting, the file keeps working when monarch.num_replicas is raised.
     settings = [row for row in load_given(given).settings if row.new != "fault_tolerance.enable"]
     heading = ["Options with a comment were chosen for this model and this hardware."]
-    return recipes.as_toml(published.with_settings(given, settings).plain(), heading, settings)
+    return as_toml(published.with_settings(given, settings).plain(), heading, settings)

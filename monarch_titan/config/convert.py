@@ -19,8 +19,9 @@ from monarch_titan import titan
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import load_given
 from monarch_titan.config.sources import gather, parse, with_overrides
+from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue
+from monarch_titan.options.given import OptionStatus, lookup
 from monarch_titan.released import new_path
 
 BASE = "torchtitan"
@@ -125,12 +126,12 @@ class _Converter:
         path, value = row.new, row.value
         if listed := re.fullmatch(r"(.+)\.\d+", path):  # one item of a list, such as betas: write the whole list
             path = listed[1]
-            value, item = _at(self._native, path), None
+            value, item = lookup(self._native, path).plain(), None
         section, key = _split(path)
         if item is not None and _unchanged(item, value):
             self._sections[section].add(key, item.as_string(), remark)
         else:
-            self._sections[section].add(key, _inline(value), remark or row.reason)
+            self._sections[section].add(key, inline(value), remark or row.reason)
 
 
 def _body(table: Any) -> list[tuple[Key | None, Item]]:
@@ -148,19 +149,3 @@ def _unchanged(item: Item, value: Any) -> bool:
     if isinstance(item, AoT):
         return False  # an array of tables has no inline text
     return item.unwrap() == value or "${" in item.as_string()
-
-
-def _inline(value: Any) -> str:
-    """Format a value as one line of TOML."""
-    match value:
-        case list():
-            return f"[{', '.join(map(_inline, value))}]"
-        case dict():
-            return f"{{{', '.join(f'{json.dumps(key)} = {_inline(item)}' for key, item in value.items())}}}"
-    return tomlkit.item("null" if value is None else value).as_string()
-
-
-def _at(given: SourcedValue, path: str) -> Any:
-    for name in path.split("."):
-        given = given.value[name] if isinstance(given.value, dict) else given.value[int(name)]
-    return given.plain()

@@ -8,7 +8,6 @@ options and the command line accepts both.
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import json
 import re
 from collections.abc import Iterable
@@ -19,7 +18,7 @@ from monarch_titan import titan
 from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
-from monarch_titan.errors import ConfigError, did_you_mean
+from monarch_titan.errors import ConfigError, closest, did_you_mean
 from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, give, leaves, merge, nested
 from monarch_titan.titan import known_names
 
@@ -199,11 +198,11 @@ class _Translator:
         known = [*self._rules, *(path for path in native if "." in path)]
         prefix = key.rpartition(".")[0]
         siblings = [name for name in known if name.rpartition(".")[0] == prefix]
-        near = difflib.get_close_matches(key, siblings, n=1, cutoff=0.85)
+        near = closest(key, siblings, cutoff=0.85)
         if (custom := self._custom_module()) and (section not in sections or not near):
             self._not_applied(key, item, f"it belongs to {custom}, which TorchTitan 0.3.0 does not read")
             return False
-        hint = did_you_mean(key, near or known, f"there are the sections {', '.join(sorted(sections))}.")
+        hint = did_you_mean(key, [near] if near else known, f"there are the sections {', '.join(sorted(sections))}.")
         message = f"unknown option {key}; {hint}"
         self._rows.append(
             OptionStatus(old=key, new="", value=item.plain(), status="refused", reason=message, where=item.where)
@@ -249,8 +248,8 @@ class _Translator:
         if reason := legacy_options.UNSUPPORTED_MODELS.get(name):
             return self._refuse("model.name", item, f"be one of {', '.join(legacy_options.MODELS)}: {reason}")
         if name not in legacy_options.MODELS:
-            near = difflib.get_close_matches(str(name), legacy_options.MODELS, n=1)
-            hint = f" (did you mean {near[0]}?)" if near else ""
+            near = closest(str(name), legacy_options.MODELS)
+            hint = f" (did you mean {near}?)" if near else ""
             return self._refuse("model.name", item, f"be one of {', '.join(legacy_options.MODELS)}{hint}")
         module = dataclasses.replace(item, value=legacy_options.MODELS[name])
         return self._apply("model.name", "torchtitan.module", module)

@@ -22,7 +22,17 @@ from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows, give, leaves, located, merge, require
+from monarch_titan.options.given import (
+    OptionStatus,
+    SourcedValue,
+    applied_rows,
+    give,
+    leaves,
+    located,
+    lookup,
+    merge,
+    require,
+)
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
 from monarch_titan.released import MOVED_CONFIGS
@@ -97,7 +107,7 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
 
 def _continues_uncompiled(given: SourcedValue) -> bool:
     """Return whether the options continue a run whose model was not compiled, on any version of TorchTitan."""
-    if (folder := _lookup(_expand_home(given), "dump_folder")) is None:
+    if (folder := lookup(_expand_home(given), "dump_folder")) is None:
         return False
     run = Path(folder.text or str(folder.value))
     if not (last := last_config(run)) or saved_options(run) is None:
@@ -172,13 +182,13 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
     if _needs_checkpoints(config, given):
         return build(merge(give({"checkpoint": {"enable": True}}, given.source), given), base)
     _adjust_defaults(config, given)
-    extend_collective_timeouts(config, lambda option: _lookup(given, option) is not None)
+    extend_collective_timeouts(config, lambda option: lookup(given, option) is not None)
     return _with_ranks(config, given)
 
 
 def _with_local_validation(given: SourcedValue) -> SourcedValue:
     """Select ``local_text`` for validation files whose dataset is not named. A copy of C4 stays TorchTitan's."""
-    table = _lookup(given, "validator.dataloader")
+    table = lookup(given, "validator.dataloader")
     if table is None or not isinstance(table.value, dict) or "dataset" in table.value:
         return given
     path = table.value["dataset_path"].value if "dataset_path" in table.value else None
@@ -263,17 +273,14 @@ def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None
     default values. These are adjusted too if the conflicting option comes from another source.
     """
 
-    def adjustable(path: str, *leaders: str) -> bool:
+    def adjustable(path: str, *dependencies: str) -> bool:
         """Return whether an option is at its default while one of the options that it depends on is set."""
-        followed, leading = _lookup(given, path), {name: _lookup(given, name) for name in leaders}
-        sources = {item.source for name, item in leading.items() if item is not None and item.plain() != _default(name)}
-        if followed is not None and followed.source == LEGACY_SOURCE:
+        option, items = lookup(given, path), {name: lookup(given, name) for name in dependencies}
+        sources = {item.source for name, item in items.items() if item is not None and item.plain() != _default(name)}
+        if option is not None and option.source == LEGACY_SOURCE:
             return bool(sources)
-        return (
-            _value(config, path) == _default(path)
-            and bool(sources)
-            and (followed is None or followed.source not in sources)
-        )
+        at_default = lookup(config, path) == _default(path)
+        return at_default and bool(sources) and (option is None or option.source not in sources)
 
     recovery, fault_tolerance = config.monarch.recovery, config.fault_tolerance
     if adjustable("monarch.recovery.respawns", "monarch.recovery.max_failures") and recovery.max_failures > 0:
@@ -285,12 +292,12 @@ def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None
     outer = "fault_tolerance.outer_optimizer"
     if adjustable(f"{outer}.nesterov", f"{outer}.momentum") and fault_tolerance.outer_optimizer.momentum == 0:
         fault_tolerance.outer_optimizer.nesterov = False
-    if (ramp := _lookup(given, f"{outer}.ramp_momentum")) is not None and isinstance(ramp.value, bool):
+    if (ramp := lookup(given, f"{outer}.ramp_momentum")) is not None and isinstance(ramp.value, bool):
         fault_tolerance.outer_optimizer.ramp_momentum = ramp.value  # it is set, even if it equals the default
     fragments, delay = fault_tolerance.num_fragments, fault_tolerance.fragment_sync_delay
-    leaders = ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay")
+    dependencies = ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay")
     if (
-        adjustable("fault_tolerance.sync_steps", *leaders)
+        adjustable("fault_tolerance.sync_steps", *dependencies)
         and fault_tolerance.semi_sync_method == "diloco"
         and fragments > 0
     ):
@@ -298,28 +305,11 @@ def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None
         fault_tolerance.sync_steps = interval * fragments
     facts = titan.facts(config)
     shared = config.monarch.shard_validation and facts.validates and fault_tolerance.sync_steps > 0
-    if shared and _lookup(given, "validator.freq") is None:
+    if shared and lookup(given, "validator.freq") is None:
         facts.validation_interval = (
             -(-facts.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
         )
 
 
-def _lookup(given: SourcedValue, path: str) -> SourcedValue | None:
-    """Return the option at a dotted path, or None if it is not set."""
-    for name in path.split("."):
-        child = given.value.get(name) if isinstance(given.value, dict) else None
-        if child is None:
-            return None
-        given = child
-    return given
-
-
 def _default(path: str) -> Any:
-    section, _, rest = path.partition(".")
-    return _value(SECTIONS[section](), rest)
-
-
-def _value(config: Any, path: str) -> Any:
-    for name in path.split("."):
-        config = getattr(config, name)
-    return config
+    return lookup({name: section() for name, section in SECTIONS.items()}, path)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -12,7 +11,8 @@ from monarch_titan import titan
 from monarch_titan.config import recipes
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
-from monarch_titan.options.given import OptionStatus, give, leaves, merge
+from monarch_titan.config.toml_text import as_toml
+from monarch_titan.options.given import OptionStatus, give, leaves, lookup, merge, nested
 from monarch_titan.titan import names
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
@@ -42,22 +42,22 @@ def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     (choices, rest), changes = recipes.split(overrides), give({}, COMMAND_LINE)
     for override in rest:  # references to environment variables stay as they are
         change, path = parse_override(override), override.partition("=")[0]
-        if isinstance(text := _option_value(config, path), str) and text == override.partition("=")[2]:
-            change = give(_nested(path, text), COMMAND_LINE)  # such as a folder named 1.10
+        if isinstance(text := lookup(config, path), str) and text == override.partition("=")[2]:
+            change = nested(path, give(text, COMMAND_LINE))  # such as a folder named 1.10
         changes = merge(changes, with_new_names(change))
     tree = merge(give(recipes.compose(name, choices), f"recipe {name}"), changes)
     if "compile" not in given.value:  # the run in dump_folder began without it
         tree.value.pop("compile", None)
     for path, value in _present_values(config):
         if not any(other.startswith((path, OTHER_NAMES.get(path, path))) for other, _ in leaves(tree)):
-            tree = merge(tree, give(_nested(path, value), "defaults"))
+            tree = merge(tree, nested(path, give(value, "defaults")))
     rows = [
         OptionStatus.applied(path, path, item, f"edit first: {EDIT_FIRST[path]}")
         for path, item in leaves(tree)
         if path in EDIT_FIRST
     ]
     heading = [f"A copy of the recipe {name}.", "", f"    monarch-titan train {shlex.quote(str(file))}"]
-    text = recipes.as_toml(tree.plain(), heading, rows, first=("training", "optimizer", "dataloader"))
+    text = as_toml(tree.plain(), heading, rows, first=("training", "optimizer", "dataloader"))
     changed = dict(leaves(changes))
     reasons = {path: origin for path, origin in recipes.origins(name, choices).items() if path not in changed}
     return recipes.with_reasons(text, reasons)
@@ -75,12 +75,3 @@ def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
         yield "training.seq_len", facts.seq_len
     if len(groups) == 1 and "lr" in groups[0].get("optimizer_kwargs", {}):
         yield RATE, groups[0]["optimizer_kwargs"]["lr"]
-
-
-def _option_value(config: Any, path: str) -> Any:
-    return functools.reduce(lambda owner, name: getattr(owner, name, None), path.split("."), config)
-
-
-def _nested(path: str, value: Any) -> dict[str, Any]:
-    name, _, rest = path.partition(".")
-    return {name: _nested(rest, value) if rest else value}

@@ -11,7 +11,7 @@ import contextlib
 import difflib
 import json
 import os
-from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,9 @@ from monarch_titan import upstream
 from monarch_titan.config import recipe_files
 from monarch_titan.config.recipe_files import Origin
 from monarch_titan.config.sources import line_numbers, with_new_names
-from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, give
+from monarch_titan.config.toml_text import as_toml
+from monarch_titan.errors import ConfigError, closest
+from monarch_titan.options.given import give, lookup
 from monarch_titan.released import RENAMED
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
@@ -117,8 +118,8 @@ def split(overrides: Iterable[str]) -> tuple[dict[str, str], list[str]]:
         key, equals, value = override.partition("=")
         if equals and key in known:
             choices[key] = value
-        elif equals and "." not in key and (near := difflib.get_close_matches(key, known, n=1, cutoff=0.75)):
-            raise ConfigError(f"command line: there is no group {json.dumps(key)}; did you mean {near[0]}?")
+        elif equals and "." not in key and (near := closest(key, known, cutoff=0.75)):
+            raise ConfigError(f"command line: there is no group {json.dumps(key)}; did you mean {near}?")
         else:
             rest.append(override)
     return choices, rest
@@ -186,30 +187,6 @@ def with_reasons(text: str, known: Mapping[str, Origin]) -> str:
     return "\n".join(each for number, line in enumerate(lines, 1) for each in (*comments.get(number, ()), line))
 
 
-def as_toml(
-    tree: dict[str, Any], heading: Iterable[str], settings: Iterable[OptionStatus] = (), first: Sequence[str] = ()
-) -> str:
-    """Format options as TOML below lines of comment.
-
-    Args:
-        settings: options with a reason, which becomes a comment.
-        first: the tables that follow ``[torchtitan]``.
-    """
-    import tomlkit
-
-    content, document, order = _toml(tree), tomlkit.document(), ["torchtitan", *first]
-    for line in heading:
-        document.add(tomlkit.comment(line))
-    document.add(tomlkit.nl())
-    # TOML requires top-level values before all tables.
-    for key in sorted(content, key=lambda key: (isinstance(content[key], dict), [*order, key].index(key))):
-        document.add(key, tomlkit.item(content[key]))
-    for row in settings:
-        table, key = _parent(document, row.new)
-        table[key] = tomlkit.item(_toml(row.value)).comment(row.reason)
-    return tomlkit.dumps(document)
-
-
 def _translated(tree: dict[str, Any], name: str) -> dict[str, Any]:
     """Translate the old option names and values of one YAML file."""
     sections = {old.partition(".")[0] for old in RENAMED} & tree.keys()
@@ -223,23 +200,14 @@ def _resolved(config: Any) -> Any:
     tree = OmegaConf.to_container(config)
     aliases = []
     for old, new in RENAMED.items():
-        table, key = _parent(tree, old)
-        if new.rpartition(".")[2] in table:
+        section, _, key = old.rpartition(".")
+        if isinstance(table := lookup(tree, section), dict) and new.rpartition(".")[2] in table:
             table[key] = f"${{{new}}}"
-            aliases.append(old)
+            aliases.append((section, key))
     tree = OmegaConf.to_container(OmegaConf.create(tree), resolve=True, throw_on_missing=True)
-    for old in aliases:
-        table, key = _parent(tree, old)
-        del table[key]
+    for section, key in aliases:
+        del lookup(tree, section)[key]
     return tree
-
-
-def _parent(tree: Any, path: str) -> tuple[dict[str, Any], str]:
-    """Return the table of an option, empty if there is none, and the option's key in it."""
-    *sections, key = path.split(".")
-    for section in sections:
-        tree = tree[section] if isinstance(tree.get(section), dict) else {}
-    return tree, key
 
 
 def _check(name: str, choices: Mapping[str, str]) -> None:
@@ -314,16 +282,6 @@ def _plain(value: Any, option: str) -> Any:
     if isinstance(value, list):
         return [_plain(item, option) for item in value]
     return value
-
-
-def _toml(value: Any) -> Any:
-    """Convert a tree to TOML's types, with tables after plain values as TOML requires."""
-    if isinstance(value, dict):
-        items = sorted(value.items(), key=lambda item: isinstance(item[1], dict))
-        return {key: _toml(item) for key, item in items}
-    if isinstance(value, list):
-        return [_toml(item) for item in value]
-    return "null" if value is None else value
 
 
 def _nearest(name: str, names: Collection[str], otherwise: str) -> str:

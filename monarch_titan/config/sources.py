@@ -19,7 +19,7 @@ import tomli
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import with_dataloader_sources
-from monarch_titan.options.given import SourcedValue, give, stack
+from monarch_titan.options.given import SourcedValue, give, nested, stack
 from monarch_titan.options.variables import REFERENCE, SHELL_OPTIONS, expand_variables
 from monarch_titan.released import meant_value, new_value, renamed_keys
 
@@ -150,10 +150,7 @@ def parse_override(override: str) -> SourcedValue:
     context = f"{COMMAND_LINE}: {override!r}"
     if not equals or not re.fullmatch(r"[\w-]+(\.[\w-]+)*", key):
         raise ConfigError(f"{context} is not of the form key=value, as in training.steps=100.")
-    given = dataclasses.replace(give(_parse_value(key, text, context), COMMAND_LINE), text=text)
-    for name in reversed(key.split(".")):
-        given = SourcedValue(value={name: given}, source=COMMAND_LINE)
-    return given
+    return nested(key, dataclasses.replace(give(_parse_value(key, text, context), COMMAND_LINE), text=text))
 
 
 def _parse_value(key: str, text: str, context: str) -> Any:

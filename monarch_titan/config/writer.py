@@ -8,10 +8,9 @@ import typing
 from pathlib import Path
 from typing import Any
 
-import tomlkit
-
 from monarch_titan import titan
 from monarch_titan.config.loader import base_config, find, load_given
+from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import expressible
 
@@ -48,30 +47,22 @@ def to_toml(config: Any) -> str:
     content = _with_keys(_table(config, base, "", replaced), titan.extra_keys(config))
     if chosen.model and titan.facts(config).tokenizer_folder == titan.facts(base).tokenizer_folder:
         del content["hf_assets_path"]  # it follows the model, whose folder differs between hosts
-    document = tomlkit.document()
-    if base is None:
-        document.add(tomlkit.comment(NO_BASE))
-    for option in replaced:
-        document.add(tomlkit.comment(f"{option} {REPLACED}"))
-    # [torchtitan] is the first table. TOML requires top-level values before all tables.
-    for name in sorted(content, key=lambda name: (_toml_order(content[name]), name != "torchtitan")):
-        document.add(name, tomlkit.item(content[name]))
-    return tomlkit.dumps(document)
+    return as_toml(content, [NO_BASE] if base is None else [f"{option} {REPLACED}" for option in replaced])
 
 
 def _with_keys(table: dict[str, Any], keys: dict[str, Any]) -> dict[str, Any]:
-    """Add or replace keys in nested tables. New values come first, new tables last, and a null table stays null."""
+    """Add or replace keys in nested tables. New values come first, and a table that is None stays None."""
     result = {name: value for name, value in keys.items() if not isinstance(value, dict)} | table
     for name, value in keys.items():
         if not isinstance(value, dict):
-            result[name] = _value(value)
+            result[name] = value
         elif isinstance(inner := table.get(name, {}), dict):
             result[name] = _with_keys(inner, value)
     return result
 
 
 def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str, Any]:
-    """Convert a dataclass to a table, with subtables last. ``base`` holds the values of omitted options."""
+    """Convert a dataclass to a table. ``base`` holds the values of omitted options."""
     hints = typing.get_type_hints(type(config))
     table = {}
     for f in dataclasses.fields(config):
@@ -87,23 +78,5 @@ def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str
             value = _table(value, old, path, replaced)
         if value == {} or (value is None and old is None):
             continue
-        table[f.name] = _value(value)
-    return dict(sorted(table.items(), key=lambda item: _toml_order(item[1])))
-
-
-def _value(value: Any) -> Any:
-    """Convert a value to TOML types: None becomes the string "null", and tuples become lists."""
-    if dataclasses.is_dataclass(value):
-        return {f.name: _value(getattr(value, f.name)) for f in dataclasses.fields(value) if not f.name.startswith("_")}
-    if isinstance(value, dict):
-        return {str(key): _value(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_value(item) for item in value]
-    return "null" if value is None else value
-
-
-def _toml_order(value: Any) -> int:
-    """Return the sort key that TOML requires: 0 for a value, 1 for an array of tables and 2 for a table."""
-    if isinstance(value, list):
-        return int(bool(value) and all(isinstance(item, dict) for item in value))
-    return 2 * isinstance(value, dict)
+        table[f.name] = value
+    return table

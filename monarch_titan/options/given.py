@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import json
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -120,6 +120,16 @@ def nested(path: str, item: SourcedValue) -> SourcedValue:
     for name in reversed(path.split(".")):
         item = SourcedValue(value={name: item}, source=item.source, line=item.line)
     return item
+
+
+def lookup(tree: Any, path: str, default: Any = None) -> Any:
+    """Return the item at a dotted path through tables, lists and attributes. A SourcedValue gives a SourcedValue."""
+    for name in path.split("."):
+        owner = tree.value if isinstance(tree, SourcedValue) else tree
+        if isinstance(owner, list):
+            owner = {str(index): item for index, item in enumerate(owner)}
+        tree = owner.get(name, default) if isinstance(owner, Mapping) else getattr(owner, name, default)
+    return tree
 
 
 def require(holds: bool, option: str, rule: str, value: Any) -> None:

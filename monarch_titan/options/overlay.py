@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
-from monarch_titan.errors import ConfigError, UnknownOption, nearest
+from monarch_titan.errors import ConfigError, UnknownOption, closest
 from monarch_titan.options.given import SourcedValue
 
 T = TypeVar("T")
@@ -249,7 +249,7 @@ def unknown_option(name: str, table: str, below: list[str], where: str) -> Confi
         problem = f"is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
         return ConfigError(f"{prefix}{name} {problem}", where=where)
     # The name may be right, but in the wrong table.
-    near = nearest(name, names) or next((path for path in below if path.rpartition(".")[2] == name), "")
+    near = closest(name, names) or next((path for path in below if path.rpartition(".")[2] == name), "")
     return UnknownOption.named(prefix + name, near and prefix + near, among=names, where=where)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, is_within, leaves
+from monarch_titan.options.given import SourcedValue, is_within, leaves, lookup
 from monarch_titan.released import new_path
 
 CONTEXT = "training.max_context_length"
@@ -98,12 +98,7 @@ def dialect_of(given: SourcedValue) -> str:
 def refuse_names_of_0_4(config: Any, given: SourcedValue) -> None:
     """Raise ConfigError for an option of TorchTitan 0.4, unless a user's class in ``config`` has such a field."""
     for path, item in leaves(given):
-        if (names := _predecessor(path)) is None:
-            continue
-        owner = config
-        for name in names[1].split("."):
-            owner = getattr(owner, name, ...)
-        if owner is ...:
+        if (names := _predecessor(path)) is not None and lookup(config, names[1], ...) is ...:
             raise ConfigError(
                 f"{path} is an option of TorchTitan 0.4, but 0.3 is installed; install 0.4, or use "
                 f"{names[0]}, which works on both.",

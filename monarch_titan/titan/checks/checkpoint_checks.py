@@ -21,6 +21,7 @@ import torch
 from monarch_titan import titan, versions
 from monarch_titan.control.folder.checkpoint_files import read_options, write_options
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import lookup
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
 from monarch_titan.titan.local_text import continue_data
@@ -65,8 +66,8 @@ def recorded(config: object) -> dict[str, Any]:
     if not isinstance(config, Mapping):
         view = titan.CheckpointFormat(config)
         config, extra = view.to_record(), view.extra_records()
-    sections = {name: _to_json(_value(config, name)) or {} for name in SECTIONS}
-    return sections | {name: _to_json(_value(config, name)) for name in RECORDED} | extra
+    sections = {name: _to_json(lookup(config, name)) or {} for name in SECTIONS}
+    return sections | {name: _to_json(lookup(config, name)) for name in RECORDED} | extra
 
 
 def _name(option: str) -> str:
@@ -75,12 +76,6 @@ def _name(option: str) -> str:
 
 def _from_beginning() -> str:
     return f"to read the data from its beginning, set {_name(EXCLUDED)} = ['dataloader']"
-
-
-def _value(tree: object, path: str) -> Any:
-    for name in path.split("."):
-        tree = tree.get(name) if isinstance(tree, Mapping) else getattr(tree, name, None)
-    return tree
 
 
 def _to_json(value: Any) -> Any:
@@ -201,7 +196,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
     if current[DATA_PATH] != previous[DATA_PATH] and "dataloader" not in excluded:
         notes.append(f"{DATA_PATH} was changed: reading continues at the saved position; {_from_beginning()}")
-    if type(_value(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
+    if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
         notes += _lr_jump_notes(previous, current, resume_point.step)
     return notes
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue
+from monarch_titan.options.given import OptionStatus, SourcedValue, lookup
 from monarch_titan.options.overlay import apply, paths
 from monarch_titan.options.sections import SECTIONS, Base
 from monarch_titan.released import STALE_OVERRIDES
@@ -35,7 +35,7 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
         config.training = dataclasses.replace(config.training, disable_cuda_graphs=True)
     refuse_names_of_0_4(config, given)
     content, modes = given.plain(), checkpointing_modes()
-    if (mode := _lookup(content, "activation_checkpoint.mode")) not in (None, *modes):
+    if (mode := lookup(content, "activation_checkpoint.mode")) not in (None, *modes):
         where = given.value["activation_checkpoint"].value["mode"].where
         choices = ", ".join(f'"{name}"' for name in modes)
         raise ConfigError.must("activation_checkpoint.mode", f"be one of {choices}", repr(mode), where=where)
@@ -111,8 +111,8 @@ def select_components(config: Any, content: Mapping[str, Any]) -> None:
         # TorchTitan's interleaved loaders have a field "sources" of another type.
         return dataclasses.replace(derive(loader, LocalTextDataLoader.Config), sources=[])
 
-    config.dataloader = loader_for(config.dataloader, _lookup(content, "dataloader.dataset"))
-    if (dataset := _lookup(content, "validator.dataloader.dataset")) is not None:
+    config.dataloader = loader_for(config.dataloader, lookup(content, "dataloader.dataset"))
+    if (dataset := lookup(content, "validator.dataloader.dataset")) is not None:
         loader = loader_for(getattr(config.validator, "dataloader", None), dataset)
         config.validator = dataclasses.replace(config.validator, dataloader=loader)
     assets = content.get("hf_assets_path")
@@ -120,17 +120,10 @@ def select_components(config: Any, content: Mapping[str, Any]) -> None:
         config.tokenizer = ByteTokenizer.Config()
     elif assets is not None and type(config.tokenizer) is ByteTokenizer.Config:
         config.tokenizer = HuggingFaceTokenizer.Config()
-    if (mode := _lookup(content, "activation_checkpoint.mode")) is not None:
+    if (mode := lookup(content, "activation_checkpoint.mode")) is not None:
         modes = checkpointing_modes()
         if type(config.activation_checkpoint) is not modes[mode]:
             config.activation_checkpoint = modes[mode]()
-
-
-def _lookup(content: Mapping[str, Any], path: str) -> Any:
-    value: Any = content
-    for name in path.split("."):
-        value = value.get(name) if isinstance(value, Mapping) else None
-    return value
 
 
 def _without_mode(given: SourcedValue) -> SourcedValue:

@@ -9,14 +9,13 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-import difflib
 import functools
 from collections.abc import Generator
 from typing import Any
 
 from torchtitan.distributed.activation_remat import ActivationRematConfig
 
-from monarch_titan.errors import UnknownOption
+from monarch_titan.errors import UnknownOption, closest
 from monarch_titan.options.given import (
     NO_EFFECT,
     OptionStatus,
@@ -87,8 +86,8 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
         path = names.name_in_0_4(table + name)
         if path == unknown and error.suggestion:  # it may be a field of a user's class
             known.add(error.suggestion.removeprefix(unknown.removesuffix(name)))
-        if is_within(path, unknown) and (near := difflib.get_close_matches(name, known, n=1)):
-            raise UnknownOption.named(table + name, table + near[0], where=error.where) from error
+        if is_within(path, unknown) and (near := closest(name, known)):
+            raise UnknownOption.named(table + name, table + near, where=error.where) from error
         if table == f"{unknown}.":  # a table that only 0.3 has
             raise UnknownOption.named(table + name, among=sorted(known), where=error.where) from error
         raise

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import json
 from collections.abc import Iterator
 from typing import Any
 
-from monarch_titan.errors import ConfigError, UnknownOption
+from monarch_titan.errors import ConfigError, UnknownOption, closest
 from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves
 from monarch_titan.options.sections import SECTIONS
 from monarch_titan.titan import names
@@ -116,11 +115,11 @@ def _refuse_unknown(base: Any, key: str, item: SourcedValue) -> None:
         if old and getattr(base, section, None)
         else []
     )
-    near = difflib.get_close_matches(name, old + fields, n=1)
+    near = closest(name, old + fields)
     if section == "optimizer" and name in param_groups.ARGUMENTS:
         raise UnknownOption.named(key, f"{OPTIMIZERS}.0.{name}", where=item.where)
-    if near and near[0] in old and section in ("training", "parallelism", "compile", "optimizer"):
-        raise UnknownOption.named(key, f"{section}.{near[0]}", where=item.where)
+    if near in old and section in ("training", "parallelism", "compile", "optimizer"):
+        raise UnknownOption.named(key, f"{section}.{near}", where=item.where)
 
 
 def _compute(settings: Settings, old: str, path: str, value: Any) -> None:
