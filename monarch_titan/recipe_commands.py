@@ -63,10 +63,10 @@ def _for_published_model(options: argparse.Namespace) -> str | None:
     """Return the options that are chosen for ``torchtitan.model``, or None if the recipe has no such model."""
     from monarch_titan.config import published, recipes
     from monarch_titan.config.loader import find, load_given, names_model
-    from monarch_titan.options.given import give
+    from monarch_titan.options.given import with_source
 
     choices, _ = recipes.split(options.overrides)
-    if options.name and not names_model(give(recipes.compose(options.name, choices), f"recipe {options.name}")):
+    if options.name and not names_model(with_source(recipes.compose(options.name, choices), f"recipe {options.name}")):
         return None
     given = find(options.name, options.overrides)
     # Without this setting, the file keeps working when monarch.num_replicas is raised.

@@ -19,7 +19,7 @@ from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, closest, did_you_mean
-from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, give, leaves, merge, nested
+from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, merge, nested, with_source
 from monarch_titan.titan import known_names
 
 LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
@@ -74,12 +74,12 @@ class _Translator:
         self._items = {key: item for key, item in leaves(given) if item.value != {} or key not in empty}
         self._flux = self._plain("model.name", "llama3") == "flux"
         self._rules = TABLE | FLUX if self._flux else TABLE
-        self._layer = give({}, given.source)
+        self._layer = with_source({}, given.source)
         self._rows: list[OptionStatus] = []
 
     def run(self) -> Translation:
         for path, value in self._defaults().items():
-            self._put(path, give(value, LEGACY_SOURCE, layer=-1))
+            self._put(path, with_source(value, LEGACY_SOURCE, layer=-1))
             self._rows.append(
                 OptionStatus(old="", new=path, value=value, status="default", reason=f"default of {LEGACY_SOURCE}")
             )
@@ -157,7 +157,7 @@ class _Translator:
             except ValueError as error:
                 return self._refuse(key, item, str(error))
             if changed != value:
-                item = dataclasses.replace(give(changed, item.source, layer=item.layer), line=item.line)
+                item = dataclasses.replace(with_source(changed, item.source, layer=item.layer), line=item.line)
                 return self._apply(key, rule.to, item, rule.reason)
         return self._apply(key, rule.to, item)
 
@@ -286,7 +286,7 @@ class _Translator:
                 )
             elif any(self._configures(table)):
                 path = f"torchtitan.converters.{table}.enable"
-                self._put(path, give(False, LEGACY_SOURCE))
+                self._put(path, with_source(False, LEGACY_SOURCE))
                 reason = "model.converters does not name it"
                 self._rows.append(OptionStatus(old="", new=path, value=False, status="default", reason=reason))
         if item is not None and not named:

@@ -26,12 +26,12 @@ from monarch_titan.options.given import (
     OptionStatus,
     SourcedValue,
     applied_rows,
-    give,
     leaves,
     located,
     lookup,
     merge,
     require,
+    with_source,
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
@@ -83,7 +83,7 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
     Raises ConfigError if there is no such file or recipe.
     """
     if name is None:
-        return with_overrides(give({}, COMMAND_LINE), overrides)
+        return with_overrides(with_source({}, COMMAND_LINE), overrides)
     path = Path(name)
     if path.suffix == ".toml" or path.exists() or len(path.parts) > 1:
         return gather(path, overrides)
@@ -91,7 +91,7 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
 
     choices, rest = recipes.split(overrides)
     tree, source = recipes.compose(path.name, choices), f"recipe {path.name}"
-    given = with_overrides(give(tree, source), rest)
+    given = with_overrides(with_source(tree, source), rest)
     if "compile" not in tree or not _continues_uncompiled(given):
         return given
     origins = recipes.origins(path.name, choices)
@@ -99,7 +99,9 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
         origin.file != recipes.COMPILED.resolve() for name, origin in origins.items() if name.startswith("compile.")
     ):
         return given
-    given = with_overrides(give({name: table for name, table in tree.items() if name != "compile"}, source), rest)
+    given = with_overrides(
+        with_source({name: table for name, table in tree.items() if name != "compile"}, source), rest
+    )
     if "compile" not in given.value:
         given.value["dump_folder"] = dataclasses.replace(given.value["dump_folder"], note=STAYS_UNCOMPILED)
     return given
@@ -180,7 +182,7 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
     given = _with_local_validation(_expand_home(given))
     config = titan.apply_options(base or _base_of(given), given)
     if _needs_checkpoints(config, given):
-        return build(merge(give({"checkpoint": {"enable": True}}, given.source), given), base)
+        return build(merge(with_source({"checkpoint": {"enable": True}}, given.source), given), base)
     _adjust_defaults(config, given)
     extend_collective_timeouts(config, lambda option: lookup(given, option) is not None)
     return _with_ranks(config, given)
@@ -198,7 +200,7 @@ def _with_local_validation(given: SourcedValue) -> SourcedValue:
         is_c4 = "sources" not in table.value
     if is_c4:
         return given
-    return merge(give({"validator": {"dataloader": {"dataset": "local_text"}}}, table.source), given)
+    return merge(with_source({"validator": {"dataloader": {"dataset": "local_text"}}}, table.source), given)
 
 
 def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bool:

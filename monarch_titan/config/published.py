@@ -17,7 +17,7 @@ import psutil
 from monarch_titan import titan, upstream
 from monarch_titan.control.folder.checkpoints import last_config, saved_step
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, SourcedValue, give, is_within, leaves, merge, nested, stack
+from monarch_titan.options.given import OptionStatus, SourcedValue, is_within, leaves, merge, nested, stack, with_source
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
 from monarch_titan.runtime import timeouts
@@ -76,9 +76,9 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
 
 def with_settings(given: SourcedValue, rows: list[OptionStatus]) -> SourcedValue:
     """Put the result of ``choose`` below the user's options."""
-    settings = give({}, given.source)
+    settings = with_source({}, given.source)
     for row in rows:
-        settings = merge(settings, nested(row.new, give(row.value, given.source)))
+        settings = merge(settings, nested(row.new, with_source(row.value, given.source)))
     return stack(settings, given)
 
 

@@ -12,7 +12,7 @@ from monarch_titan.config import recipes
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
 from monarch_titan.config.toml_text import as_toml
-from monarch_titan.options.given import OptionStatus, give, leaves, lookup, merge, nested
+from monarch_titan.options.given import OptionStatus, leaves, lookup, merge, nested, with_source
 from monarch_titan.titan import names
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
@@ -39,18 +39,18 @@ OTHER_NAMES = {"training.local_batch_size": names.MICROBATCH, "training.seq_len"
 def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     """Return the TOML text for ``file``, which trains as the recipe does with these overrides. Raises ConfigError."""
     config = load_given(given := find(name, overrides)).config
-    (choices, rest), changes = recipes.split(overrides), give({}, COMMAND_LINE)
+    (choices, rest), changes = recipes.split(overrides), with_source({}, COMMAND_LINE)
     for override in rest:  # references to environment variables stay as they are
         change, path = parse_override(override), override.partition("=")[0]
         if isinstance(text := lookup(config, path), str) and text == override.partition("=")[2]:
-            change = nested(path, give(text, COMMAND_LINE))  # such as a folder named 1.10
+            change = nested(path, with_source(text, COMMAND_LINE))  # such as a folder named 1.10
         changes = merge(changes, with_new_names(change))
-    tree = merge(give(recipes.compose(name, choices), f"recipe {name}"), changes)
+    tree = merge(with_source(recipes.compose(name, choices), f"recipe {name}"), changes)
     if "compile" not in given.value:  # the run in dump_folder began without it
         tree.value.pop("compile", None)
     for path, value in _present_values(config):
         if not any(other.startswith((path, OTHER_NAMES.get(path, path))) for other, _ in leaves(tree)):
-            tree = merge(tree, nested(path, give(value, "defaults")))
+            tree = merge(tree, nested(path, with_source(value, "defaults")))
     rows = [
         OptionStatus.applied(path, path, item, f"edit first: {EDIT_FIRST[path]}")
         for path, item in leaves(tree)

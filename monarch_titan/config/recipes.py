@@ -22,7 +22,7 @@ from monarch_titan.config.recipe_files import Origin
 from monarch_titan.config.sources import line_numbers, with_new_names
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError, closest
-from monarch_titan.options.given import give, lookup
+from monarch_titan.options.given import lookup, with_source
 from monarch_titan.released import RENAMED
 
 VARIABLE = "MONARCH_TITAN_RECIPES"
@@ -190,7 +190,7 @@ def with_reasons(text: str, known: Mapping[str, Origin]) -> str:
 def _translated(tree: dict[str, Any], name: str) -> dict[str, Any]:
     """Translate the old option names and values of one YAML file."""
     sections = {old.partition(".")[0] for old in RENAMED} & tree.keys()
-    return tree | with_new_names(give({key: tree[key] for key in sections}, f"recipe {name}")).plain()
+    return tree | with_new_names(with_source({key: tree[key] for key in sections}, f"recipe {name}")).plain()
 
 
 def _resolved(config: Any) -> Any:

@@ -19,7 +19,7 @@ import tomli
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import with_dataloader_sources
-from monarch_titan.options.given import SourcedValue, give, nested, stack
+from monarch_titan.options.given import SourcedValue, nested, stack, with_source
 from monarch_titan.options.variables import REFERENCE, SHELL_OPTIONS, expand_variables
 from monarch_titan.released import meant_value, new_value, renamed_keys
 
@@ -119,7 +119,7 @@ def parse(text: str, source: str) -> SourcedValue:
         content = tomli.loads(text)
     except tomli.TOMLDecodeError as error:
         raise ConfigError(f"{source}:{error.lineno}:{error.colno}: not TOML: {error.msg}.") from error
-    return with_new_names(give(content, source, line_numbers(text)))
+    return with_new_names(with_source(content, source, line_numbers(text)))
 
 
 def line_numbers(text: str) -> dict[str, int]:
@@ -150,7 +150,7 @@ def parse_override(override: str) -> SourcedValue:
     context = f"{COMMAND_LINE}: {override!r}"
     if not equals or not re.fullmatch(r"[\w-]+(\.[\w-]+)*", key):
         raise ConfigError(f"{context} is not of the form key=value, as in training.steps=100.")
-    return nested(key, dataclasses.replace(give(_parse_value(key, text, context), COMMAND_LINE), text=text))
+    return nested(key, dataclasses.replace(with_source(_parse_value(key, text, context), COMMAND_LINE), text=text))
 
 
 def _parse_value(key: str, text: str, context: str) -> Any:
@@ -216,6 +216,8 @@ def _with_environment(given: SourcedValue, path: str = "") -> SourcedValue:
             if text and REFERENCE.fullmatch(given.value):
                 with contextlib.suppress(ConfigError):  # such as gpu,preempt: only an option for text takes it
                     value = _parse_value("value", text, "")
-            typed = give(value, given.source, layer=given.layer).value if isinstance(value, list | dict) else value
+            typed = (
+                with_source(value, given.source, layer=given.layer).value if isinstance(value, list | dict) else value
+            )
             return dataclasses.replace(given, value=typed, text=text, verbatim=True)
     return given

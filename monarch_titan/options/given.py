@@ -64,7 +64,7 @@ class SourcedValue:
         return list(dict.fromkeys(inner)) or [self.source]
 
 
-def give(content: Any, source: str, lines: dict[str, int] | None = None, *, layer: int = 0) -> SourcedValue:
+def with_source(content: Any, source: str, lines: dict[str, int] | None = None, *, layer: int = 0) -> SourcedValue:
     """Attach a source to plain tables, lists and values; ``lines`` maps dotted paths to line numbers."""
 
     def walk(value: Any, option: str, line: int | None) -> SourcedValue:

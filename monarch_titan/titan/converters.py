@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, give
+from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.options.overlay import apply
 
 AUTO_FILTER = "auto_filter_small_kn"
@@ -37,7 +37,7 @@ def check_tables(given: SourcedValue, names: Collection[str], defaults: Callable
 def enabled_tables(tables: Mapping[str, Any], names: Collection[str], defaults: Callable[[str], Any]) -> dict[str, Any]:
     """Return the configurations of the enabled converters by name, in the order of ``names``."""
     return {
-        name: _converter_config(name, give(tables[name], "configuration"), defaults)
+        name: _converter_config(name, with_source(tables[name], "configuration"), defaults)
         for name in names
         if name in tables and tables[name].get(ENABLE, True)
     }

@@ -21,10 +21,10 @@ from monarch_titan.options.given import (
     OptionStatus,
     SourcedValue,
     applied_rows,
-    give,
     is_within,
     leaves,
     located,
+    with_source,
 )
 from monarch_titan.options.overlay import changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
@@ -213,7 +213,7 @@ def match_components(base: Any, config: Any) -> None:
     keys = components.selecting_keys(config) | {"hf_assets_path": config.hf_assets_path}
     if not hasattr(base.model, "layers") and base.validator is None:
         del keys["validator"]
-    for key, item in leaves(give(keys, settings.source)):
+    for key, item in leaves(with_source(keys, settings.source)):
         settings.put(key, key, item)
     base.parallelism = components.take_parallelism(base.parallelism, settings)
     components.take_components(base, settings)

@@ -13,7 +13,7 @@ from torchtitan.trainer import Trainer
 from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import give
+from monarch_titan.options.given import with_source
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.v3 import compat
@@ -462,9 +462,9 @@ def test_list_of_any_length_where_a_tuple_may_be_of_any():
     class Images:
         mean: "tuple[float, ...]" = (0.5,)
 
-    assert apply(Images(), give({"mean": [0.4, 0.5, 1]}, "here")).mean == (0.4, 0.5, 1.0)
+    assert apply(Images(), with_source({"mean": [0.4, 0.5, 1]}, "here")).mean == (0.4, 0.5, 1.0)
     with pytest.raises(ConfigError, match="mean must be a list whose items are each a number"):
-        apply(Images(), give({"mean": 3}, "here"))
+        apply(Images(), with_source({"mean": 3}, "here"))
 
 
 def test_any_model_trains_on_local_text_with_the_byte_tokenizer(tmp_path):

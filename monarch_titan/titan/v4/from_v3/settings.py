@@ -8,7 +8,7 @@ from collections import defaultdict
 from typing import Any
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import SourcedValue, give, is_within, merge, nested
+from monarch_titan.options.given import SourcedValue, is_within, merge, nested, with_source
 from monarch_titan.options.overlay import SCALARS
 
 DEFAULT_LAYER = -2
@@ -46,7 +46,7 @@ class Settings:
     def default(self, path: str, value: Any) -> None:
         """Set a path unless the user does."""
         if path not in self.items:
-            self.put("", path, give(value, self.source, layer=DEFAULT_LAYER))
+            self.put("", path, with_source(value, self.source, layer=DEFAULT_LAYER))
 
     def drop(self, path: str, reason: str) -> None:
         """Remove a path, if it is set, and record the reason."""
@@ -85,7 +85,7 @@ class Settings:
 
     def table(self, name: str = "") -> SourcedValue:
         """Return the values below a path, or all values, as nested tables."""
-        tree = give({}, self.source)
+        tree = with_source({}, self.source)
         for path in sorted(self.below(name) if name else self.items, key=self.layer):
             tree = merge(tree, nested(path.removeprefix(f"{name}."), self.items[path]))
         return tree
@@ -99,4 +99,4 @@ class Settings:
 
 def with_value(item: SourcedValue, value: Any) -> SourcedValue:
     """Return another value from the same place."""
-    return dataclasses.replace(item, value=give(value, item.source, layer=item.layer).value, text=None)
+    return dataclasses.replace(item, value=with_source(value, item.source, layer=item.layer).value, text=None)
