@@ -43,6 +43,7 @@ from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.recipe_commands import add_recipe_commands
 from monarch_titan.released import RENAMED_COMMANDS
 from monarch_titan.run_commands import add_run_commands
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -233,7 +234,7 @@ def demo(options: argparse.Namespace) -> int:
         config = load(path, *options.overrides)
         replica = min(1, config.monarch.num_replicas - 1)
         rank = min(1, config.monarch.ranks_per_replica - 1)
-        step = titan.facts(config).steps // 2
+        step = installed.facts(config).steps // 2
         config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
         return _run_and_report(config)
 
@@ -261,7 +262,7 @@ def chaos(options: argparse.Namespace) -> int:
             timer.start()
 
     with _loaded_config(options, notes=False, trains=True) as config:
-        facts = titan.facts(config)
+        facts = installed.facts(config)
         if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
             raise ConfigError.must("dump_folder", "have no checkpoints, from which chaos would continue", value)
@@ -297,7 +298,7 @@ def completion(options: argparse.Namespace) -> int:
 def _train_as_rank(options: argparse.Namespace) -> int:
     """Train as one of torchrun's ranks."""
     titan.install_cpu_device()  # before TorchTitan is imported
-    titan.start_logging()
+    installed.compat().start_logging()
     with _loaded_config(options, notes=os.environ.get("RANK") == "0") as config:
         trainer = config.build()
         try:

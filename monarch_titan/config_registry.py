@@ -9,8 +9,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
-from monarch_titan import cli, titan, titan_flags, upstream
+from monarch_titan import cli, titan_flags, upstream
 from monarch_titan.config.timeouts import extend_collective_timeouts
+from monarch_titan.titan import installed
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 
 __all__ = ["deepseek_v3_debug_diloco", "llama3_debug_diloco"]
@@ -27,7 +28,7 @@ def deepseek_v3_debug_diloco() -> MonarchTrainer.Config:
 
 
 def _debug(module: str) -> MonarchTrainer.Config:
-    config = as_monarch(titan.debug_config(module))
+    config = as_monarch(installed.base_configs().debug_config(module))
     config.torchtitan.module, config.torchtitan.config = "monarch_titan", f"{module}_debug_diloco"
     config.monarch.num_replicas, config.monarch.procs_per_host = 3, 2
     extend_collective_timeouts(config, lambda _: False)

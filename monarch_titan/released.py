@@ -77,7 +77,7 @@ MOVED = {
     "monarch_titan.titan.published_model": "monarch_titan.titan.hf.published_model",
     "monarch_titan.titan.published_weights": "monarch_titan.titan.hf.published_weights",
     "monarch_titan.titan.v4.float8_layers": "monarch_titan.titan.v4.float8.float8_layers",
-    "monarch_titan.titan.v4.functions": "monarch_titan.titan.v4.from_v3.functions",
+    "monarch_titan.titan.v4.functions": "monarch_titan.titan.v4.from_v3.presets",
     "monarch_titan.titan.v4.migration": "monarch_titan.titan.v4.from_v3.migration",
     "monarch_titan.titan.v4.param_groups": "monarch_titan.titan.v4.from_v3.param_groups",
     "monarch_titan.titan.v4.quantization": "monarch_titan.titan.v4.float8.quantization",
@@ -88,6 +88,21 @@ MOVED = {
     "monarch_titan.view.summary": "monarch_titan.monitor.summary",
 }
 """Former homes of modules. Queued jobs of an earlier version run two of them with ``python -m``."""
+
+TITAN_NAMES = {
+    "{version}.base_config": "base_config debug_config extend_config",
+    "{version}.checkpoint_format": "CheckpointFormat",
+    "{version}.compat": "start_logging",
+    "{version}.cpu": "adapt_to_device",
+    "{version}.facts": "facts",
+    "{version}.meta_model": "MetaModel",
+    "{version}.model_size": "activation_bytes logit_bytes optimizer_bytes saving_bytes",
+    "{version}.options": "apply_options extra_keys match_components native_paths release renamed_rows",
+    "{version}.parallelism": "check_parallelism check_without_accelerator",
+    "{version}.rules": "check_converters_here check_float8_comm check_tokenizer check_training notes",
+    "{version}.trainer": "canonical_fqn init_optim_state prepare",
+}
+"""Former attributes of ``monarch_titan.titan``, by the module of that folder that has them."""
 
 STALE_OVERRIDES = "monarch_titan.training.cpu."
 """Prefix of entries of ``override.imports`` in a stored ``config.toml``. Trainers add their successors themselves."""

@@ -50,6 +50,7 @@ from monarch_titan.options.given import require
 from monarch_titan.runtime.files import output_to, write_atomically
 from monarch_titan.runtime.tasks import alongside, suspend_running_loop
 from monarch_titan.runtime.timeouts import LOCK_SECONDS
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -99,14 +100,14 @@ def train(
 
 
 def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], None]]) -> RunSummary:
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     if facts.seed is None:
         facts.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
     kept = keep_defaults(config)
     resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
     if config.monarch.scheduler == "local":
         set_gpu_environment()
-        titan.adapt_to_device(config)
+        installed.cpu().adapt_to_device(config)
     else:
         discard_server()  # the command could not know the scheduler that a configuration function sets
     check(config, files=False)
@@ -180,7 +181,7 @@ def _write_config(text: str, path: Path) -> None:
 
 
 def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
-    facts, ranks = titan.facts(config), config.monarch.ranks_per_replica
+    facts, ranks = installed.facts(config), config.monarch.ranks_per_replica
     return RunStarted(
         dump_folder=str(folder),
         num_replicas=config.monarch.num_replicas,
@@ -250,7 +251,7 @@ async def _run(
     config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, data: RunData, events: EventLog
 ) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
-    monarch, checkpoints = config.monarch, titan.facts(config).checkpoints
+    monarch, checkpoints = config.monarch, installed.facts(config).checkpoints
     if monarch.scheduler != "local":
         os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
     upstream.set_monarch_environment(forks=True, here=monarch.scheduler == "local")
@@ -295,7 +296,7 @@ def build_controller(
     cluster: Cluster, config: MonarchTrainer.Config, checkpoints: RunCheckpoints, log: Callable[[Event], None]
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
-    monarch, facts, first = config.monarch, titan.facts(config), checkpoints.first
+    monarch, facts, first = config.monarch, installed.facts(config), checkpoints.first
     # Several replicas that save nothing would repeat the whole run without being asked to.
     restarts = facts.checkpoints and (monarch.num_replicas == 1 or not facts.load_only)
     return Controller(
@@ -319,7 +320,7 @@ def build_controller(
 async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Controller) -> bool:
     """End the run with a checkpoint before the controller's own job ends. Return whether the run is ending."""
     return (
-        titan.facts(config).checkpoints
+        installed.facts(config).checkpoints
         and await time_to_save(own_job.seconds_left, config.monarch.recovery.stall_timeout_seconds)
         and controller.end(TIME_LIMIT)
     )
@@ -327,7 +328,7 @@ async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Cont
 
 def _host_requirements(config: MonarchTrainer.Config, data: RunData) -> dict[str, Any]:
     """Return the files, package versions and kernels that remote hosts need."""
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     other = facts.data.path if facts.data.name != "local_text" and os.path.exists(facts.data.path or "") else None
     paths = [*data.first_files, other, facts.tokenizer_folder, titan.first_weights(config)]
     return {

@@ -12,11 +12,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.arguments import PROGRAM, add, completed, saved_steps, write_new
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import PARTIAL
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -196,7 +197,7 @@ def export(options: argparse.Namespace) -> int:
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
     config.torchtitan.tokenization = tokenization_of(read_options(part))
-    model = Export.of(titan.MetaModel(config).config, part, folder, dtype=options.dtype)
+    model = Export.of(installed.meta_model(config).config, part, folder, dtype=options.dtype)
     if options.weights_only:
         model = dataclasses.replace(model, weights_only=True)
     elif obstacle := model.obstacle():

@@ -16,6 +16,7 @@ from monarch_titan.control.events import Step, to_json
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.gpu_check.runs import Job
 from monarch_titan.run import train
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import plain_trainer
 
 if TYPE_CHECKING:
@@ -39,8 +40,8 @@ class _StepEvents:
 
 
 def _train_alone(config: MonarchTrainer.Config) -> None:
-    facts, folder = titan.facts(config), Path(config.dump_folder)
-    titan.prepare(config)
+    facts, folder = installed.facts(config), Path(config.dump_folder)
+    installed.trainer().prepare(config)
     trainer = plain_trainer(config)
     if os.environ["RANK"] == "0":
         folder.mkdir(parents=True, exist_ok=True)

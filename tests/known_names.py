@@ -39,10 +39,10 @@ def _bases() -> Iterator[Base]:
         if titan.version() == "v3":
             functions = {module: _functions(f"torchtitan.models.{module}.config_registry")}
         else:
-            from monarch_titan.titan.v4.from_v3.functions import FUNCTIONS
+            from monarch_titan.titan.v4.from_v3.presets import PRESETS
 
             recipes = [f"torchtitan_recipes.{package}.{module}" for package in ("models", "tests.models")]
-            functions = {module: list(FUNCTIONS[module])} | {
+            functions = {module: list(PRESETS[module])} | {
                 name: _functions(name) for name in recipes if find_spec(name)
             }
         yield from (Base(module=name, config=each) for name in functions for each in functions[name])

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 import cloudpickle
 import monarch.actor
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.actors.grace_time import GraceTime
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
@@ -31,6 +31,7 @@ from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserve
 from monarch_titan.runtime import sigterm
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
+from monarch_titan.titan import installed
 from monarch_titan.training.state.store import Store
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ class MonarchCluster:
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
         self._hosted = None if local else HostedLighthouse(launcher.address)
-        self._facts = titan.facts(config)
+        self._facts = installed.facts(config)
         replicas = (folder / f"replica_{replica}" for replica in range(config.monarch.shards))
         checkpoints = [replica / self._facts.checkpoint_folder for replica in replicas]
         self._grace = GraceTime(checkpoints, config.monarch.recovery.stall_timeout_seconds)

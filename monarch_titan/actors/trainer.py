@@ -21,7 +21,7 @@ from typing import Any
 from monarch.actor import Actor, Channel, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.actors.hangs import save_flight_record
 from monarch_titan.actors.relay import through_guard
 from monarch_titan.control.contracts import DataPositions, EndEarly, Launch, LighthouseRestarts, Order
@@ -39,6 +39,7 @@ from monarch_titan.launch.network.probe import Probe
 from monarch_titan.runtime.files import Log, lossy
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
+from monarch_titan.titan import installed
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -160,8 +161,8 @@ class TrainerActor(Actor):
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
         config = pickle.loads(self.setup.config)
         config.dump_folder = str(folder)
-        self.will_save = self.will_save and titan.facts(config).checkpoints
-        titan.start_logging(config)
+        self.will_save = self.will_save and installed.facts(config).checkpoints
+        installed.compat().start_logging(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:
             setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")

@@ -26,6 +26,7 @@ from monarch_titan.launch.schedulers.kubernetes import pod_template
 from monarch_titan.launch.schedulers.skypilot import check_task
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.options.variables import expand_variables
+from monarch_titan.titan import installed
 from monarch_titan.training import callbacks
 from monarch_titan.training.sync.outer_optimizer import custom_outer_optimizer
 
@@ -49,10 +50,10 @@ def check(config: MonarchTrainer.Config, *, files: bool = True) -> None:
         files: also check the data files. All other checks are independent of this host.
     """
     _check_monarch(config)
-    titan.check_training(config)
+    installed.rules().check_training(config)
     titan.check_published(config)
     _check_fault_tolerance(config)
-    titan.check_parallelism(config)
+    installed.parallelism().check_parallelism(config)
     if config.torchtitan.optimizer == "muon":
         titan.check_muon(config)
     check_float8_comm(config)
@@ -88,8 +89,8 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
         raise ConfigError(f"Linux must be 5.3 or newer here, to detect process exits: {error.strerror}.") from error
     if scheduler == "local":
         _check_devices(config)
-        titan.check_converters_here(config)
-    titan.check_tokenizer(config)
+        installed.rules().check_converters_here(config)
+    installed.rules().check_tokenizer(config)
     titan.check_ids(config)
     if create:
         _check_dump_folder(config.dump_folder)
@@ -139,7 +140,7 @@ def check_folder_on_volume(folder: str, options: Kubernetes) -> None:
 def _check_devices(config: MonarchTrainer.Config) -> None:
     """Check that there is a GPU for each rank, or that the configuration can run without GPUs."""
     if upstream.accelerator() is None:
-        titan.check_without_accelerator(config)
+        installed.parallelism().check_without_accelerator(config)
     if (visible := local_devices()) is None:
         return
     monarch, devices = config.monarch, len(visible.names)
@@ -298,7 +299,7 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     rule = f"be divisible by {path}.num_fragments ({section.num_fragments})"
     require(section.sync_steps % section.num_fragments == 0, f"{path}.sync_steps", rule, section.sync_steps)
     _check_delay(section)
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     if config.monarch.shard_validation and facts.validates:
         rule = f"be a multiple of {path}.sync_steps ({section.sync_steps}) with monarch.shard_validation"
         require(facts.validation_interval % section.sync_steps == 0, "validator.freq", rule, facts.validation_interval)
@@ -328,12 +329,12 @@ def check_float8_comm(config: MonarchTrainer.Config) -> None:
     """Raise ConfigError if ``[float8_comm]`` does not fit the replica. Check the parallelism first."""
     at_least(0, config.float8_comm, "float8_comm", "min_numel")
     _check_regions(config)
-    titan.check_float8_comm(config, _float8_paths(config))
+    installed.rules().check_float8_comm(config, _float8_paths(config))
 
 
 def _float8_paths(config: MonarchTrainer.Config) -> list[str]:
     """Return the options of ``[float8_comm]`` that are enabled and have tensors to send."""
-    unused = titan.facts(config).unused_float8_paths
+    unused = installed.facts(config).unused_float8_paths
     paths = ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
     return [path for path in paths if getattr(config.float8_comm, path) and path not in unused]
 

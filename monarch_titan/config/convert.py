@@ -15,7 +15,6 @@ from typing import Any
 import tomlkit
 from tomlkit.items import AoT, Comment, Item, Key, Table, Whitespace
 
-from monarch_titan import titan
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import load_given
 from monarch_titan.config.sources import gather, parse, with_overrides
@@ -23,6 +22,7 @@ from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, lookup
 from monarch_titan.released import new_path
+from monarch_titan.titan import installed
 
 BASE = "torchtitan"
 
@@ -49,13 +49,13 @@ def convert(path: Path) -> str:
     given = gather(path)
     loaded = load_given(given)
     if not legacy.is_legacy(given) and all(row.old == row.new for row in loaded.rows):
-        raise ConfigError(f"{path}: this file is in {titan.release()}'s names already.")
+        raise ConfigError(f"{path}: this file is in {installed.options().release()}'s names already.")
     native = legacy.translate(given).native if legacy.is_legacy(given) else given
     translation = legacy.Translation(native=native, rows=loaded.rows)
     text = _Converter(tomlkit.parse(path.read_bytes().decode("utf-8-sig")), translation).text()
     after = load_given(with_overrides(parse(text, f"{path} converted"), ())).config
     if _comparable(loaded.config) != _comparable(after):
-        raise ConfigError(f"{path}: this file cannot be expressed in {titan.release()}'s names.")
+        raise ConfigError(f"{path}: this file cannot be expressed in {installed.options().release()}'s names.")
     return text
 
 

@@ -14,6 +14,7 @@ from monarch_titan.data.inventory import Inventory, take_inventory
 from monarch_titan.data.manifest import FOLDER, ListedSource, read_manifest, write_manifest
 from monarch_titan.data.sources import Configured
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.local_text import MANIFEST, saved_fingerprints, sources_of
 from monarch_titan.titan.port import Dataset
 
@@ -48,7 +49,7 @@ class RunData:
 
 def local_sources(config: MonarchTrainer.Config) -> list[tuple[Dataset, list[Configured]]]:
     """Return the sources of each dataloader of ``local_text``. Raises ConfigError. No file is read."""
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     options = {"vocab_size": getattr(facts.model, "vocab_size", None), "run_folder": config.dump_folder}
     local = (each for each in (facts.data, facts.validation_data) if each is not None and each.name == "local_text")
     ours = (each for each in local if isinstance(each.loader, titan.LocalTextDataLoader.Config))
@@ -62,7 +63,7 @@ def list_data(config: MonarchTrainer.Config, step: int | None = None, listed: Ru
         step: that of the checkpoint to continue from, or 0 for none. By default the one that a start would try first.
         listed: an earlier result, which is returned if it continues the same data.
     """
-    facts, run = titan.facts(config), Path(config.dump_folder)
+    facts, run = installed.facts(config), Path(config.dump_folder)
     step = facts.load_step if step is None else step
     continues = step and facts.checkpoints and facts.loads_data_position
     previous = saved_options(run, None if step == -1 else step) if continues else None

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan
 from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.control.folder.retention import KEEP, exempt_all
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.files import write_atomically
+from monarch_titan.titan import installed, stored_options
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.safetensors_folder import digest
 
@@ -34,7 +34,7 @@ def tokenization_of(options: Mapping[str, Any]) -> Any:
 
 def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
     """Give the options that are not set, and whose default has changed, the values of the run. Returns notes."""
-    run, facts, notes = Path(config.dump_folder), titan.facts(config), []
+    run, facts, notes = Path(config.dump_folder), installed.facts(config), []
     previous = saved_options(run) if facts.checkpoints else None
     if config.torchtitan.tokenization is None:
         kept = "transformers" if previous is None else tokenization_of(previous)
@@ -60,7 +60,7 @@ def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
 
 def _has_used_gloo_on_gpus(config: MonarchTrainer.Config, last: Mapping[str, Any]) -> bool:
     """Return whether the run's last start did so. In version 0.1.0, ``auto`` meant gloo from torch 2.15 on."""
-    if not titan.facts(config).may_use_gpus:
+    if not installed.facts(config).may_use_gpus:
         return False
     before = last.get("fault_tolerance", {}).get("process_group")
     is_old = "state_transport" not in last.get("monarch", {})
@@ -72,15 +72,15 @@ def keep_checkpoints(config: MonarchTrainer.Config, folders: list[Path]) -> list
 
     Call it before the run's ``config.toml`` is replaced.
     """
-    last, limit = last_config(Path(config.dump_folder)), titan.CheckpointFormat(config).options.keep_latest_k
-    before = (last.get("checkpoint") or last.get("checkpointer") or {}).get("keep_latest_k", limit)
+    last, limit = last_config(Path(config.dump_folder)), installed.checkpoint_format(config).options.keep_latest_k
+    before = stored_options.keep_latest_k(last, limit)
     if not limit or 0 < before <= limit:
         return []
     try:
         steps = exempt_all(folders)
     except OSError as error:
         raise ConfigError.must("dump_folder", "be writable", f"{error.filename!r}: {error.strerror}") from error
-    option = titan.CheckpointFormat.name("checkpoint.keep_latest_k")
+    option = installed.option_name("checkpoint.keep_latest_k")
     note = f"the {len(steps)} checkpoints that were written with {option} = {before} stay until you delete them"
     return [f"{note}, or their files {KEEP}"] if steps else []
 
@@ -94,8 +94,8 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
     base, run = config.torchtitan, Path(config.dump_folder)
     if not base.model or base.train_from_scratch:
         return
-    folder = titan.CheckpointFormat(config).options.initial_load_path
-    now = _identity(base.model, base.revision, folder, titan.facts(config).tokenizer_folder)
+    folder = installed.checkpoint_format(config).options.initial_load_path
+    now = _identity(base.model, base.revision, folder, installed.facts(config).tokenizer_folder)
     first = _first_model(run, step) if step else now
     if None not in (first["weights"], now["weights"]):
         same = first["weights"] == now["weights"]

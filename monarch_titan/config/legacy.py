@@ -14,13 +14,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, closest, did_you_mean
 from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, merge, nested, with_source
-from monarch_titan.titan import known_names
+from monarch_titan.titan import installed, known_names
 
 LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
 """The source that messages name for a legacy default."""
@@ -189,7 +188,7 @@ class _Translator:
         if section in NATIVE_SECTIONS:
             return True
         sections = {name.split(".")[0] for name in self._rules}
-        native = titan.native_paths("flux", "flux-dev") if self._flux else known_names.native_paths()
+        native = installed.options().native_paths("flux", "flux-dev") if self._flux else known_names.native_paths()
         names = re.sub(r"\.\d+(?=\.|$)", ".0", key)
         above = {names[: dot.start()] for dot in re.finditer(r"\.", names)}
         tables = {path.rpartition(".")[0] for path in native} - {"optimizer.param_groups.0.optimizer_kwargs"}

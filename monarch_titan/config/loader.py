@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.config import legacy, published
 from monarch_titan.config.legacy import LEGACY_SOURCE
 from monarch_titan.config.notes import notes
@@ -35,8 +35,7 @@ from monarch_titan.options.given import (
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
-from monarch_titan.released import MOVED_CONFIGS
-from monarch_titan.titan import known_names
+from monarch_titan.titan import installed, known_names, stored_options
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -114,8 +113,7 @@ def _continues_uncompiled(given: SourcedValue) -> bool:
     run = Path(folder.text or str(folder.value))
     if not (last := last_config(run)) or saved_options(run) is None:
         return False
-    section, regions = last.get("compile", {}), last.get("model", {}).get("local_compile_regions", [])
-    return not (set(regions) - {"loss"} or (section.get("enable") and "model" in section.get("components", ())))
+    return not stored_options.compiled_its_model(last)
 
 
 def load_given(given: SourcedValue) -> Loaded:
@@ -137,7 +135,7 @@ def load_given(given: SourcedValue) -> Loaded:
         settings = published.choose(given, build)
     base = _base_of(given)
     config = build(published.with_settings(given, settings) if settings else given, base)
-    rows = titan.renamed_rows(base, given, rows)
+    rows = installed.options().renamed_rows(base, given, rows)
     return Loaded(config=config, rows=rows, notes=reinterpreted + notes(config), settings=settings)
 
 
@@ -170,8 +168,7 @@ def chosen_base(given: SourcedValue) -> Base:
 
 def base_config(base: Base) -> MonarchTrainer.Config:
     """Return the configuration that ``[torchtitan]`` names, with this package's sections. Raises ConfigError."""
-    module = MOVED_CONFIGS.get((base.module, base.config), base.module)
-    config = titan.base_config(dataclasses.replace(base, module=module))
+    config = installed.base_configs().base_config(base)
     from monarch_titan.training.trainer import as_monarch
 
     return dataclasses.replace(as_monarch(config), torchtitan=base)
@@ -180,7 +177,7 @@ def base_config(base: Base) -> MonarchTrainer.Config:
 def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> MonarchTrainer.Config:
     """Apply the options to ``base``, the configuration that ``[torchtitan]`` names. Legacy names are not accepted."""
     given = _with_local_validation(_expand_home(given))
-    config = titan.apply_options(base or _base_of(given), given)
+    config = installed.options().apply_options(base or _base_of(given), given)
     if _needs_checkpoints(config, given):
         return build(merge(with_source({"checkpoint": {"enable": True}}, given.source), given), base)
     _adjust_defaults(config, given)
@@ -208,7 +205,7 @@ def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bo
     chosen = any(
         key in ("checkpoint.enable", "checkpointer.enable", "checkpoint", "checkpointer") for key, _ in leaves(given)
     )
-    return config.monarch.scheduler != "local" and not chosen and not titan.facts(config).checkpoints
+    return config.monarch.scheduler != "local" and not chosen and not installed.facts(config).checkpoints
 
 
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
@@ -246,7 +243,7 @@ def _with_ranks(config: MonarchTrainer.Config, given: SourcedValue) -> MonarchTr
     section = given.value.get("monarch")
     if (section is not None and "procs_per_host" in section.value) or config.monarch.ranks_per_replica > 1:
         return config
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     ranks = max(facts.dp_replicate * facts.tp * facts.pp * facts.cp, 1) * max(facts.dp_shard, 1)
     if facts.dp_shard == -1:  # expert parallelism reuses the ranks of the other axes, so there must be enough
         ranks *= max(1, facts.ep // ranks)
@@ -305,7 +302,7 @@ def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None
     ):
         interval = max(-(-fault_tolerance.sync_steps // fragments), delay + 1)  # steps between two fragments
         fault_tolerance.sync_steps = interval * fragments
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     shared = config.monarch.shard_validation and facts.validates and fault_tolerance.sync_steps > 0
     if shared and lookup(given, "validator.freq") is None:
         facts.validation_interval = (

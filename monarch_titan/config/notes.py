@@ -13,6 +13,7 @@ from monarch_titan import titan, upstream
 from monarch_titan.config.timeouts import contradictions
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.schedulers import kubernetes, skypilot
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -28,14 +29,14 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
     """Return all notes on a configuration."""
     unused = [
         f"float8_comm.{path} has no effect here: {reason}"
-        for path, reason in titan.facts(config).unused_float8_paths.items()
+        for path, reason in installed.facts(config).unused_float8_paths.items()
     ]
     return [
         *unused,
         *no_checkpoint_notes(config),
         *loss_notes(config),
         *checkpoint_delay_notes(config),
-        *titan.notes(config),
+        *installed.rules().notes(config),
         *titan.published_notes(config),
         *download_notes(config),
         *dataset_notes(config),
@@ -51,7 +52,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
 
 def loss_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note for each setting that raised the loss in ``make bench-loss``."""
-    section, facts = config.fault_tolerance, titan.facts(config)
+    section, facts = config.fault_tolerance, installed.facts(config)
     if not section.enable or section.semi_sync_method == "none" or config.monarch.shards == 1:
         return []
     outer, windows = section.outer_optimizer, (facts.schedule_steps or facts.steps) / max(1, section.sync_steps)
@@ -96,7 +97,7 @@ def trace_protocol_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def validation_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if a run on local files would download its validation data."""
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     held_out = facts.validation_data
     if held_out is None or facts.data.name != "local_text" or held_out.name != "c4_validation" or held_out.path:
         return []
@@ -105,7 +106,7 @@ def validation_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def mixture_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note with each source's share of the tokens, if the data is an endless mixture."""
-    data = titan.facts(config).data
+    data = installed.facts(config).data
     if len(data.sources) < 2 or not data.infinite or not (total := sum(source.weight for source in data.sources)):
         return []
     return [f"data: {', '.join(f'{source.weight / total:.1%} from {source.path}' for source in data.sources)}"]
@@ -116,13 +117,13 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     from monarch_titan.estimate import overheads
     from monarch_titan.estimate.rates import Rates
 
-    section, facts = config.fault_tolerance, titan.facts(config)
+    section, facts = config.fault_tolerance, installed.facts(config)
     if not (section.enable and config.monarch.num_replicas > 1 and facts.may_use_gpus and facts.is_language_model):
         return []
     if facts.offloads or section.replicas_per_region or overheads.exchange(config, 0).backend != "gloo":
         return []
     try:
-        parameters, _ = titan.parameter_counts(titan.MetaModel(config).whole)
+        parameters, _ = titan.parameter_counts(installed.meta_model(config).whole)
     except (ConfigError, AssertionError, ValueError):  # the checks report it
         return []
     exchange, rates = overheads.exchange(config, parameters // config.monarch.ranks_per_replica), Rates()
@@ -137,7 +138,7 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def no_checkpoint_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if the run saves nothing, naming the responsible option."""
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     if facts.checkpoints and not facts.load_only:
         return []
     option = "checkpoint.load_only = true" if facts.checkpoints else "checkpoint.enable = false"
@@ -148,7 +149,7 @@ def no_checkpoint_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def checkpoint_delay_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if checkpoints are delayed to the next outer step after each ``checkpoint.interval``."""
-    section, facts = config.fault_tolerance, titan.facts(config)
+    section, facts = config.fault_tolerance, installed.facts(config)
     outer, interval = section.interval, facts.checkpoint_interval
     if not (facts.checkpoints and section.enable) or interval % outer == 0:
         return []
@@ -172,7 +173,7 @@ def oversubscription_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def dataset_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if one of TorchTitan's C4 datasets is pointed at a folder of plain text."""
-    data = titan.facts(config).data
+    data = installed.facts(config).data
     if not (data.name.startswith("c4") and data.path and any(Path(data.path).glob("*.txt"))):
         return []
     return [f'dataloader.dataset = "{data.name}" expects the files of C4; for your text, set it to "local_text"']
@@ -183,7 +184,7 @@ def download_notes(config: MonarchTrainer.Config) -> list[str]:
 
     The ``datasets`` library shards by file only if the number of readers divides the number of files.
     """
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     files, readers = DATASET_FILES.get(facts.data.name), config.monarch.shards * facts.dp_ranks
     if files is None or files % readers == 0:
         return []

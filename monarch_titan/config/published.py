@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.control.folder.checkpoints import last_config, saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, is_within, leaves, merge, nested, stack, with_source
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import Base, Monarch
 from monarch_titan.runtime import timeouts
-from monarch_titan.titan import names
+from monarch_titan.titan import installed, names
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import Architecture
 
@@ -103,7 +103,7 @@ def _dump_folder(base: Base) -> str:
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
-    facts, file = titan.facts(config), Architecture(hub.model_folder(config.torchtitan))
+    facts, file = installed.facts(config), Architecture(hub.model_folder(config.torchtitan))
     device, longest, tokens = ("a CPU", 256, 256) if cpu else ("a GPU", 4096, 8192)
     steps = facts.steps if _is_set(given, "training.steps") else STEPS
     length = max(1, facts.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
@@ -135,7 +135,7 @@ def _saving(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
 
 def _replicas(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
     section, outer = config.fault_tolerance, "fault_tolerance.outer_optimizer"
-    if not cpu and titan.facts(config).dp_shard == -1:
+    if not cpu and installed.facts(config).dp_shard == -1:
         yield "monarch.procs_per_host", *_gpus_per_host(config.monarch)
     if not section.enable:
         yield "fault_tolerance.enable", False, "a single replica; monarch.num_replicas adds more"

@@ -7,13 +7,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.config import recipes
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.sources import COMMAND_LINE, parse_override, with_new_names
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.options.given import OptionStatus, leaves, lookup, merge, nested, with_source
-from monarch_titan.titan import names
+from monarch_titan.titan import installed, names
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
 if TYPE_CHECKING:
@@ -67,7 +66,7 @@ def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
     """Yield the options of ``EDIT_FIRST`` that a recipe usually leaves to TorchTitan's configuration function."""
     from monarch_titan.titan.checks.checkpoint_checks import recorded
 
-    facts, groups = titan.facts(config), recorded(config)["optimizer"].get("param_groups", [])
+    facts, groups = installed.facts(config), recorded(config)["optimizer"].get("param_groups", [])
     yield "hf_assets_path", facts.tokenizer_folder or BYTE_TOKENIZER
     yield "training.steps", facts.steps
     if facts.is_language_model and facts.microbatch * facts.seq_len == facts.microbatch_tokens:

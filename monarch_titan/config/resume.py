@@ -22,6 +22,7 @@ from monarch_titan.control.folder.checkpoints import (
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.errors import ConfigError
 from monarch_titan.runtime.tasks import run_in_thread
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -33,7 +34,7 @@ def resume_point(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:
     Raises ConfigError in the cases of ``checkpoint_to_resume``, and if the run would start from step 0 and overwrite a
     checkpoint that is worth keeping.
     """
-    facts, max_replicas = titan.facts(config), config.monarch.max_replicas
+    facts, max_replicas = installed.facts(config), config.monarch.max_replicas
     point = checkpoint_to_resume(config, folder)
     steps, folders = facts.steps, checkpoint_folders(config, folder)
     if point.step > steps:
@@ -85,7 +86,7 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumeP
     Raises ConfigError if ``checkpoint.load_step`` cannot be loaded, or if the data positions were saved by a different
     number of replicas or ranks.
     """
-    facts, monarch = titan.facts(config), config.monarch
+    facts, monarch = installed.facts(config), config.monarch
     if not facts.checkpoints:
         return ResumePoint()
     step = None if facts.load_step == -1 else facts.load_step
@@ -109,7 +110,7 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumeP
 
 def checkpoint_folders(config: MonarchTrainer.Config, folder: Path) -> list[Path]:
     """Return the checkpoint folder of every possible replica."""
-    name = titan.facts(config).checkpoint_folder
+    name = installed.facts(config).checkpoint_folder
     return [folder / f"replica_{replica}" / name for replica in range(config.monarch.shards)]
 
 
@@ -147,6 +148,6 @@ class RunCheckpoints:
         own = step != self.first.step
         return (
             ledger(self._folders, step)
-            if step and (own or titan.facts(self._config).loads_data_position)
+            if step and (own or installed.facts(self._config).loads_data_position)
             else DataLedger()
         )

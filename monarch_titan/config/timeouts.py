@@ -7,9 +7,9 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.options.sections import DAY
 from monarch_titan.runtime import timeouts
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -18,12 +18,12 @@ COLLECTIVE_TIMEOUTS = {
     "comm.train_timeout_seconds": "collective_timeout",
     "comm.init_timeout_seconds": "first_collective_timeout",
 }
-"""TorchTitan's option -> its name in ``titan.facts``."""
+"""TorchTitan's option -> its name in ``installed.facts``."""
 
 
 def extend_collective_timeouts(config: MonarchTrainer.Config, is_set: Callable[[str], bool]) -> None:
     """Make the collectives inside a replica outlast the waits of a single rank, unless their timeouts are set."""
-    facts, exchange = titan.facts(config), config.fault_tolerance.process_group_timeout_ms / 1000
+    facts, exchange = installed.facts(config), config.fault_tolerance.process_group_timeout_ms / 1000
     longest = min(max(config.monarch.recovery.stall_timeout_seconds, exchange), DAY)
     for option, fact in COLLECTIVE_TIMEOUTS.items():
         if not is_set(option) and getattr(facts, fact) <= longest:
@@ -48,6 +48,6 @@ def _seconds(config: MonarchTrainer.Config, name: str) -> float | None:
     if name.isupper():
         return getattr(timeouts, name)
     if name in COLLECTIVE_TIMEOUTS:
-        return getattr(titan.facts(config), COLLECTIVE_TIMEOUTS[name])
+        return getattr(installed.facts(config), COLLECTIVE_TIMEOUTS[name])
     value = attrgetter(name)(config)
     return value / 1000 if value is not None and name.endswith("_ms") else value

@@ -8,11 +8,11 @@ import typing
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.config.loader import base_config, find, load_given
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import expressible
+from monarch_titan.titan import installed
 
 NO_BASE = "Made in Python: to train this file, name the configuration function that it started from in [torchtitan]."
 
@@ -41,11 +41,11 @@ def to_toml(config: Any) -> str:
     base = base_config(chosen) if chosen.config or chosen.flavor or chosen.model else None
     replaced: list[str] = []
     if base is not None:
-        titan.match_components(base, config)
-        if titan.facts(config).model_name != titan.facts(base).model_name:
-            replaced.append(titan.facts(config).model_option)
-    content = _with_keys(_table(config, base, "", replaced), titan.extra_keys(config))
-    if chosen.model and titan.facts(config).tokenizer_folder == titan.facts(base).tokenizer_folder:
+        installed.options().match_components(base, config)
+        if installed.facts(config).model_name != installed.facts(base).model_name:
+            replaced.append(installed.facts(config).model_option)
+    content = _with_keys(_table(config, base, "", replaced), installed.options().extra_keys(config))
+    if chosen.model and installed.facts(config).tokenizer_folder == installed.facts(base).tokenizer_folder:
         del content["hf_assets_path"]  # it follows the model, whose folder differs between hosts
     return as_toml(content, [NO_BASE] if base is None else [f"{option} {REPLACED}" for option in replaced])
 
@@ -68,7 +68,7 @@ def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str
     for f in dataclasses.fields(config):
         if f.name.startswith("_") or not expressible(hints[f.name]):
             continue
-        if not option and f.name == titan.facts(config).model_option:
+        if not option and f.name == installed.facts(config).model_option:
             continue
         path = f"{option}.{f.name}" if option else f.name
         value, old = getattr(config, f.name), getattr(base, f.name, None)

@@ -4,7 +4,7 @@
     print(estimate.layout)
     if (error := estimate.shortage()) is not None: ...
 
-``titan.MetaModel`` builds the meshes, pipeline stages and shards with TorchTitan's code. ``memory.py`` counts the
+``installed.meta_model`` builds the meshes, pipeline stages and shards with TorchTitan's code. ``memory.py`` counts the
 bytes.
 """
 
@@ -19,11 +19,13 @@ from monarch_titan import titan, upstream
 from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import capacity
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from monarch_titan.estimate.memory import Memory
+    from monarch_titan.titan.model_parts import BaseMetaModel
     from monarch_titan.training.trainer import MonarchTrainer
 
 GIB = 2**30
@@ -132,13 +134,13 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
 
     Raises ConfigError if the degrees do not fit the model, or if TorchTitan rejects the configuration.
     """
-    titan.check_parallelism(config)
-    if not (facts := titan.facts(config)).is_language_model:
+    installed.parallelism().check_parallelism(config)
+    if not (facts := installed.facts(config)).is_language_model:
         raise ConfigError.must("torchtitan.config", "give a language model to be measured", facts.model_name)
     if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
 
-    model, groups, notes = titan.MetaModel(config), [], []
+    model, groups, notes = installed.meta_model(config), [], []
     for rank in model.first_ranks():
         with model.on_rank(rank) as part:
             groups.append(_rank_group(model, part))
@@ -170,10 +172,10 @@ def check_memory(config: MonarchTrainer.Config) -> None:
     """
     from monarch_titan.estimate.memory import state_memory
 
-    monarch, facts = config.monarch, titan.facts(config)
+    monarch, facts = config.monarch, installed.facts(config)
     if monarch.scheduler != "local" or upstream.accelerator() is not None or not facts.is_language_model:
         return
-    model = titan.MetaModel(config)
+    model = installed.meta_model(config)
     replica = state_memory(model.config, list(model.whole.named_parameters()))
     healing = replica.snapshot if monarch.num_replicas > 1 else 0
     needed = (monarch.num_replicas * replica.total + healing) * facts.dp_replicate
@@ -187,7 +189,7 @@ def check_memory(config: MonarchTrainer.Config) -> None:
         )
 
 
-def _rank_group(model: titan.MetaModel, part: titan.Part) -> RankGroup:
+def _rank_group(model: BaseMetaModel, part: titan.Part) -> RankGroup:
     from monarch_titan.estimate.memory import rank_memory
 
     return RankGroup(
@@ -203,7 +205,7 @@ def _rank_group(model: titan.MetaModel, part: titan.Part) -> RankGroup:
 
 def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if there are too few micro-batches to fill the pipeline."""
-    facts = titan.facts(config)
+    facts = installed.facts(config)
     microbatches, pp = facts.local_batch // facts.microbatch, facts.pp
     if microbatches >= pp:
         return []
@@ -233,7 +235,7 @@ def _padding_notes(part: titan.Part) -> list[str]:
 def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[str]]:
     """Return the options that reduce each memory item, the most direct one first."""
 
-    facts, fault_tolerance = titan.facts(config), config.fault_tolerance
+    facts, fault_tolerance = installed.facts(config), config.fault_tolerance
     shards = ["more monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1"]
     if facts.dp_replicate > 1:
         shards.insert(0, "parallelism.data_parallel_replicate_degree = 1")
@@ -245,7 +247,7 @@ def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[
         gathered.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
     full = facts.recomputed == 1
     tokens = [f"smaller {facts.batch_option}"] if facts.local_batch > 1 else []
-    tokens += ["more parallelism.context_parallel_degree", f"smaller {facts.option_name('training.seq_len')}"]
+    tokens += ["more parallelism.context_parallel_degree", f"smaller {installed.option_name('training.seq_len')}"]
     fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     return {
         "parameters": shards + offload,

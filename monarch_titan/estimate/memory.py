@@ -23,6 +23,7 @@ import torch
 
 from monarch_titan import titan
 from monarch_titan.control.copies import SLOTS
+from monarch_titan.titan import installed
 from monarch_titan.training.tensors import local
 
 if TYPE_CHECKING:
@@ -89,14 +90,15 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
     lasting, (_, exchange) = state_memory(config, parameters), _between_replicas(config, parameters)
-    sharded, facts, (saved, recomputed) = lasting.state, titan.facts(config), titan.activation_bytes(config, part)
+    sharded, facts, sizes = lasting.state, installed.facts(config), installed.model_size()
+    saved, recomputed = sizes.activation_bytes(config, part)
     training = {
         **_fsdp_buffers(config, part),
         "activations": saved + recomputed,
-        "logits": titan.logit_bytes(config, part),
+        "logits": sizes.logit_bytes(config, part),
     }
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
-    if facts.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := titan.saving_bytes(part)):
+    if facts.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := sizes.saving_bytes(part)):
         lasting = replace(lasting, saving={"gathered for a checkpoint": gathered})
     if facts.pp == 1:
         accumulates = facts.step_batch > facts.local_batch * facts.dp_ranks or config.monarch.global_batch == "fixed"
@@ -117,7 +119,7 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
         # The shard's storage, which FSDP pads to the size of the largest rank's.
         "parameters": sum(local(p).untyped_storage().nbytes() for _, p in parameters),
         "gradients": sum(_nbytes(p) for _, p in parameters if p.requires_grad),
-        "optimizer states": titan.optimizer_bytes(config, parameters),
+        "optimizer states": installed.model_size().optimizer_bytes(config, parameters),
         "outer state": _between_replicas(config, parameters)[0],
     }
     section = config.fault_tolerance
@@ -181,7 +183,7 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
     reduces until its last micro-batch, so it holds the parameters and gradients of all units. So does gradient
     accumulation with a deferred reduction.
     """
-    facts, units = titan.facts(config), part.gathered_units()
+    facts, units = installed.facts(config), part.gathered_units()
     holds_all = facts.pp > 1 or (facts.defers_reduction and facts.step_batch > facts.local_batch * facts.dp_ranks)
     policy, size, reduced = facts.reshard_policy, facts.param_bytes, facts.reduce_bytes
     numels = sorted((numel for _, numel in units), reverse=True)
@@ -203,4 +205,4 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
 def _float8_copies(config: MonarchTrainer.Config) -> int:
     """Return FP8's extra bytes per parameter of a unit: cast weights, all-gather output and reduce-scatter buffers."""
     comm = config.float8_comm
-    return titan.facts(config).quantized + comm.all_gather + 2 * comm.reduce_scatter
+    return installed.facts(config).quantized + comm.all_gather + 2 * comm.reduce_scatter

@@ -8,13 +8,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.control.copies import automatic_interval
 from monarch_titan.estimate.memory import FP32
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
 from monarch_titan.float8.collectives import layouts
 from monarch_titan.float8.format import Format
+from monarch_titan.titan import installed
 from monarch_titan.training.sync.process_groups import backend_of
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class Exchange:
 def exchange(config: MonarchTrainer.Config, parameters: int) -> Exchange:
     """Count the exchanges of a job's rank that has this many parameters."""
     section, float8 = config.fault_tolerance, config.float8_comm.between_replicas
-    backend = backend_of(section, on_gpus=not titan.facts(config).offloads)
+    backend = backend_of(section, on_gpus=not installed.facts(config).offloads)
     fragments = section.num_fragments if section.semi_sync_method == "diloco" else 1
     return count_exchange(backend, parameters, replicas=config.monarch.num_replicas, float8=float8, fragments=fragments)
 
@@ -114,7 +114,7 @@ def checkpoint_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float
 
 def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> tuple[Pause, float]:
     """Return the cost of checkpoints, and the seconds for which each is written in the background."""
-    facts, rank = titan.facts(config), estimate.worst
+    facts, rank = installed.facts(config), estimate.worst
     if not facts.checkpoints or facts.load_only:
         return Pause(), 0.0
     interval = max(facts.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)

@@ -15,6 +15,7 @@ from monarch_titan.estimate.overheads import Exchange, Pause
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import NETWORK_EFFICIENCY, Gpu, Layout, find_gpu, sensitivity, step
 from monarch_titan.options.given import require
+from monarch_titan.titan import installed
 from monarch_titan.titan.port import Costs
 
 if TYPE_CHECKING:
@@ -233,7 +234,7 @@ def _exposed_seconds(seconds: float, section: FaultTolerance, step_seconds: floa
 def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
     """Return the throughput model's description of a replica."""
 
-    facts, degrees, float8 = titan.facts(config), estimate.degrees, config.float8_comm
+    facts, degrees, float8 = installed.facts(config), estimate.degrees, config.float8_comm
     seq_len = min(facts.seq_len, facts.microbatch_tokens)
     return Layout(
         ranks=estimate.hosts_per_replica * estimate.procs_per_host,

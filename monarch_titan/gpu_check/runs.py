@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 import psutil
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.config.loader import load
 from monarch_titan.control.events import Event, Step, from_json
 from monarch_titan.estimate.job import measure
 from monarch_titan.gpu_check.probe_process import ProbeFailed
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -50,13 +51,13 @@ class Job:
 
     def config(self, *options: str) -> MonarchTrainer.Config:
         config = load(self.recipe, *self.options, *options)
-        model = titan.facts(config).model
+        model = installed.facts(config).model
         model.layers = model.layers[: self.layers]
         return config
 
     @property
     def name(self) -> str:
-        return f"{titan.facts(self.config()).model_name} with {self.layers} layers"
+        return f"{installed.facts(self.config()).model_name} with {self.layers} layers"
 
     def fits(self, memory: int) -> bool:
         return measure(self.config()).worst.memory.total < USABLE_MEMORY * memory

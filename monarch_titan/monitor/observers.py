@@ -6,8 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.control.events import Event, ReplicaFailed, Scaled
+from monarch_titan.titan import installed
 from monarch_titan.training.callbacks import Callback, build_callbacks, call, load_callback
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ CONTROLLER_HOOKS = ("on_failure", "on_replicas")
 def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
     """Build the observers of a run that writes to ``folder``. Raises ConfigError if one cannot start."""
     observers: list[Callable[[Event], None]] = []
-    telemetry, facts = config.monarch.telemetry, titan.facts(config)
+    telemetry, facts = config.monarch.telemetry, installed.facts(config)
     if telemetry.prometheus:
         from monarch_titan.monitor.prometheus import Prometheus
 

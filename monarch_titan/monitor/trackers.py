@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.control import events
 from monarch_titan.monitor.replica_summary import SHARING, State
 from monarch_titan.monitor.step_means import StepMeans
 from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -134,7 +134,7 @@ class Tracker:
 
     def _open(self) -> list[_TensorBoard | _WandB]:
         """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
-        summary, facts, writers = self._summary, titan.facts(self._config), []
+        summary, facts, writers = self._summary, installed.facts(self._config), []
         summary.read_earlier_parts(self._folder / "events.jsonl")
         committed_before = summary.all_committed_tokens - summary.committed_tokens
         self._since = summary.started.time if summary.started else self._now, committed_before

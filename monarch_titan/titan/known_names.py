@@ -14,10 +14,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.options.given import SourcedValue, leaves, lookup, nested
 from monarch_titan.options.overlay import paths, unknown_option
 from monarch_titan.options.sections import SECTIONS, Base
+from monarch_titan.titan import installed
 from monarch_titan.titan.names import refuse_names_of_0_4
 
 
@@ -29,7 +29,7 @@ def file() -> Path:
     - ``closed``: the tables whose keys are the same in all of these, whatever a file selects; "" is the top level;
     - ``names``: the dotted paths of the options, except those in this package's sections.
     """
-    return Path(__file__).parent / titan.version() / "names.json"
+    return Path(__file__).parent / installed.version() / "names.json"
 
 
 @functools.cache
@@ -63,8 +63,8 @@ def _names() -> list[str]:
 
 
 def native_paths() -> frozenset[str]:
-    """Return ``titan.native_paths()``, from the list if possible."""
-    return frozenset(_names()) if _is_current() else titan.native_paths()
+    """Return ``installed.options().native_paths()``, from the list if possible."""
+    return frozenset(_names()) if _is_current() else installed.options().native_paths()
 
 
 def check_keys(base: Base, given: SourcedValue) -> None:
@@ -75,7 +75,7 @@ def check_keys(base: Base, given: SourcedValue) -> None:
         table, _, name = unlisted.rpartition(".")
         if not name or table not in _listed()["closed"] or not describes(base):
             continue
-        if titan.version() == "v3":
+        if installed.version() == "v3":
             refuse_names_of_0_4(None, nested(key, item))
         prefix = f"{table}." if table else ""
         below = [path.removeprefix(prefix) for path in dict.fromkeys(names) if path.startswith(prefix)]

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+from abc import abstractmethod
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -67,6 +68,10 @@ class BaseMetaModel:
     def __init__(self, config: TrainerConfig) -> None:
         self.config: Any = copy.deepcopy(config)
         self.world_size = config.monarch.ranks_per_replica
+
+    @abstractmethod
+    def on_rank(self, rank: int) -> contextlib.AbstractContextManager[Part]:
+        """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
 
     def first_ranks(self) -> list[int]:
         """Return the first rank of each group that shares pipeline stages. It holds the group's largest shards.

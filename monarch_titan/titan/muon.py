@@ -22,7 +22,7 @@ from monarch_titan import titan, upstream, versions
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import compat
+from monarch_titan.titan import compat, installed
 from monarch_titan.titan.model_parts import axis_size, sharded_dim
 from monarch_titan.titan.port import TrainerConfig
 
@@ -147,7 +147,7 @@ def allocate_state(optimizer: torch.optim.Optimizer) -> None:
     TorchTitan does that with a step. Muon's has collectives, but the ranks of a replica heal independently.
     """
     if not isinstance(optimizer, DistMuon):
-        titan.init_optim_state(optimizer)
+        installed.trainer().init_optim_state(optimizer)
         return
     for parameter in optimizer.param_groups[0]["params"]:
         optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
@@ -155,7 +155,7 @@ def allocate_state(optimizer: torch.optim.Optimizer) -> None:
 
 def check_muon(config: TrainerConfig) -> None:
     """Raise ConfigError for options with which TorchTitan's Muon cannot run."""
-    facts, groups = titan.facts(config), titan.optimizer_groups(config)
+    facts, groups = installed.facts(config), installed.muon_config().optimizer_groups(config)
     require(facts.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", facts.tp)
     require(not facts.offloads, "training.enable_cpu_offload", f"be false {WITH_MUON}", True)
     captured = facts.cuda_graphs and getattr(getattr(config, "optim", None), "enable_cuda_graph", False)
@@ -163,7 +163,7 @@ def check_muon(config: TrainerConfig) -> None:
     names = [group["optimizer_name"] for group in titan.recorded(config)["optimizer"]["param_groups"]]
     rule = 'be "adamw" for a configuration that has its own DistMuon'
     require("DistMuon" not in names, "torchtitan.optimizer", rule, "muon")
-    model = titan.MetaModel(config)
+    model = installed.meta_model(config)
     for rank in model.first_ranks():
         with model.on_rank(rank) as part:
             divide(part.modules, groups)

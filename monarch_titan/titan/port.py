@@ -25,7 +25,7 @@ class TrainerConfig(Protocol):
 
     def __getattr__(self, name: str) -> Any: ...
 
-    def __setattr__(self, name: str, value: Any) -> None: ...
+    def __setattr__(self, name: str, value: Any, /) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -44,7 +44,7 @@ class Dataset:
 
 
 class Facts:
-    """TorchTitan's options that other rooms need: ``titan.facts(config)``.
+    """TorchTitan's options that other folders need: ``installed.facts(config)``.
 
     This is a view of the configuration, not a copy. ``config.dump_folder`` and this package's sections are read
     directly.
@@ -111,10 +111,6 @@ class Facts:
 
     def __init__(self, config: Any) -> None:
         self.config = config
-
-    def option_name(self, name: str) -> str:
-        """Return the installed version's name for an option of TorchTitan 0.3, for messages."""
-        return name
 
     @property
     def is_language_model(self) -> bool:

@@ -12,7 +12,8 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError, did_you_mean
 from monarch_titan.options.given import SourcedValue, leaves
-from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
+from monarch_titan.released import MOVED_CONFIGS
 from monarch_titan.versions import running
 
 BYTE_TOKENIZER = "byte_tokenizer"
@@ -22,6 +23,11 @@ LOCAL_TEXT = "local_text"
 """The dataset name that selects the loader of local text files."""
 
 TORCHFT_TRAINER = "torchtitan.experiments.torchft.trainer"
+
+
+def with_current_module(base: Base) -> Base:
+    """Return ``base`` with the module that has its configuration function today."""
+    return dataclasses.replace(base, module=MOVED_CONFIGS.get((base.module, base.config), base.module))
 
 
 def find_module(module: str, prefixes: Iterable[str]) -> ModuleType:

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from monarch_titan import titan, upstream
-from monarch_titan.titan import compat
+from monarch_titan import upstream
+from monarch_titan.titan import compat, installed
 from monarch_titan.titan.port import TrainerConfig
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ def fsdp_if_needed(trainer: Any, config: TrainerConfig) -> contextlib.AbstractCo
 
 def _need_for_fsdp(trainer: Any, config: TrainerConfig) -> str | None:
     """Return the first reason to keep FSDP on one CPU rank, if there is one."""
-    facts, groups = titan.facts(config), trainer.recorded_options["optimizer"]["param_groups"]
+    facts, groups = installed.facts(config), trainer.recorded_options["optimizer"]["param_groups"]
     overrides = [entry if isinstance(entry, str) else entry[0] for entry in config.override.imports]
     modules = {*_modules(trainer), *_modules(config), *overrides}
     foreign = sorted(name for name in modules if name.partition(".")[0] not in PACKAGES)

@@ -23,7 +23,7 @@ def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, res
         planned = stored.get("optim", stored).get("lr_scheduler", {}).get("total_steps", "null")
         if planned != "null" and planned < more:
             overrides.append(f"lr_scheduler.total_steps={more}")
-    checkpoint = stored.get("checkpoint") or stored.get("checkpointer", {})
+    checkpoint = _checkpoint(stored)
     if not checkpoint.get("enable", True):
         overrides.append("checkpoint.enable=true")
     if checkpoint.get("load_step", -1) != -1:
@@ -31,3 +31,18 @@ def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, res
     if checkpoint.get("exclude_from_loading") and saved > resumed:  # an older one may not load without it
         overrides.append("checkpoint.exclude_from_loading=[]")
     return overrides
+
+
+def keep_latest_k(stored: dict[str, Any], default: int) -> int:
+    """Return the number of checkpoints that the run kept."""
+    return _checkpoint(stored).get("keep_latest_k", default)
+
+
+def compiled_its_model(stored: dict[str, Any]) -> bool:
+    """Return whether the run compiled more than its loss."""
+    section, regions = stored.get("compile", {}), stored.get("model", {}).get("local_compile_regions", [])
+    return bool(set(regions) - {"loss"} or (section.get("enable") and "model" in section.get("components", ())))
+
+
+def _checkpoint(stored: dict[str, Any]) -> dict[str, Any]:
+    return stored.get("checkpoint") or stored.get("checkpointer") or {}

@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from torchtitan.config import Configurable
 
-from monarch_titan import titan
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
 from monarch_titan.titan.hf.hugging_face import write_json
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
@@ -76,7 +76,7 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
     with tempfile.TemporaryDirectory() as folder:
         write_json(Path(folder, "config.json"), dict(config))
         try:
-            stock = titan.facts(titan.base_config(Base(model=folder))).model
+            stock = installed.facts(installed.base_configs().base_config(Base(model=folder))).model
         except ConfigError:  # transformers has models that TorchTitan cannot continue
             return
     expected = {name: (part, kind) for name, part, kind in _modules(stock)}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,9 +9,9 @@ from typing import Any
 
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
-from monarch_titan.titan import compat, cpu
+from monarch_titan.titan import compat, cpu, installed
 from monarch_titan.titan.optimizers import follow_schedules
 from monarch_titan.titan.port import BuildShard
 
@@ -136,10 +135,9 @@ def install_collectives(model: torch.nn.Module, config: Any, **options: Any) -> 
 
 def adapt_float8_comm(config: Any) -> None:
     """Disable unused paths of ``[float8_comm]`` and replace the token dispatchers. A second call changes nothing."""
-    for path in titan.facts(config).unused_float8_paths:
+    for path in installed.facts(config).unused_float8_paths:
         setattr(config.float8_comm, path, False)
     if config.float8_comm.expert_dispatch:
-        dispatch = importlib.import_module(f"{titan.__name__}.{titan.version()}.float8_dispatch")
-        entry = (dispatch.OVERRIDE, {"element": config.float8_comm.format})
+        entry = (installed.float8_dispatch().OVERRIDE, {"element": config.float8_comm.format})
         if entry not in config.override.imports:
             config.override.imports = [*config.override.imports, entry]

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.distributed import ReduceOp
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState, ShardOpened
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
@@ -61,7 +62,7 @@ class Membership:
         healing.register(manager, trainer)
         config = trainer.config
         self._every_step = config.fault_tolerance.semi_sync_method == "none"
-        self._facts = titan.facts(config)
+        self._facts = installed.facts(config)
         self._schedule_steps = self._facts.schedule_steps or self._facts.steps  # before a stop lowers the steps
         shards = config.monarch.shards
         finite = shards > 1 and not self._facts.data.infinite

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.control.events import DataEnded, RowsLeftOut, TrainerFinished
+from monarch_titan.titan import installed
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.state.contents import Contents
@@ -87,7 +88,7 @@ class Single(Standalone):
         super().__init__(trainer)
         self.context, self._writer, self._contents = context, writer, Contents(trainer)
         self._copies = Copies(trainer, context, writer, self._contents)
-        saves = titan.facts(trainer.config).checkpoints
+        saves = installed.facts(trainer.config).checkpoints
         self._save_vote = StepVote(upstream.replica_store(), dist.get_rank()) if saves else None
 
     def join(self) -> None:

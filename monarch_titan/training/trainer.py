@@ -21,6 +21,7 @@ from monarch_titan.control.events import WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
+from monarch_titan.titan import installed
 from monarch_titan.titan.port import BuildShard
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
@@ -80,7 +81,7 @@ class MonarchTrainer(titan.Trainer):
                 return launcher(self)
             if not kwargs and os.environ.get("RANK") == "0" and self.monarch.num_replicas > 1:
                 print(ONE_REPLICA.format(self.monarch.num_replicas), file=sys.stderr)
-            titan.prepare(self)
+            installed.trainer().prepare(self)
             return titan.Trainer.Config.build(self, **kwargs)
 
     config: Config
@@ -93,7 +94,7 @@ class MonarchTrainer(titan.Trainer):
         self.interrupted = False
         """Whether an order or a lack of replicas has ended training before its last step."""
         self._role = Standalone(self)
-        self._facts = facts = titan.facts(config)
+        self._facts = facts = installed.facts(config)
         self._joined, self._stepped, wandb = False, False, facts.wandb
         if place is not None:
             self.replica_checkpointer = ReplicaCheckpoints
@@ -296,7 +297,7 @@ class MonarchTrainer(titan.Trainer):
 
 def as_monarch(config: Any) -> MonarchTrainer.Config:
     """Add this package's sections to the configuration of TorchTitan's trainer, or of a trainer derived from it."""
-    return titan.extend_config(config, monarch_trainer)
+    return installed.base_configs().extend_config(config, monarch_trainer)
 
 
 @functools.cache

@@ -22,6 +22,7 @@ from monarch_titan.config.convert import convert
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
 from monarch_titan.titan.port import Facts
 from monarch_titan.titan.v4 import models
@@ -348,4 +349,4 @@ def test_data_sources_select_local_text_and_are_written_back(file, base):
 
 
 def test_messages_about_checkpoints_name_the_key_that_a_file_has():
-    assert titan.CheckpointFormat.name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"
+    assert installed.option_name("optimizer.param_groups.0.optimizer_name") == "optim.optimizer.optimizers.0.name"

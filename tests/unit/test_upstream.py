@@ -37,7 +37,7 @@ from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher
 from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.tools.utils import get_device_info
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.compat import _all_to_all
 from monarch_titan.titan.v3 import compat
@@ -292,7 +292,7 @@ def test_torchtitan_picks_no_cpu_device_by_itself():
 
 INSTALL = """
 from monarch_titan import upstream
-from monarch_titan.titan.v3 import compat
+from monarch_titan.titan import compat
 compat.install_cpu_device(); compat.install_cpu_device()
 import torch.distributed as dist, torchtitan.tools.utils as tools
 from torchtitan.distributed import utils
@@ -538,7 +538,7 @@ def report(status, rank=1):
 def test_torch_2_13_has_what_torchtitan_calls_after_the_first_step_on_accelerators_too(monkeypatch):
     monkeypatch.delattr(torch.distributed, "set_timeout", raising=False)
     monkeypatch.setattr(upstream, "accelerator", lambda: "cuda")
-    compat.install_cpu_device()
+    titan.install_cpu_device()
     assert callable(torch.distributed.set_timeout)
 
 

@@ -104,7 +104,7 @@ def test_port_follows_the_installed_torchtitan(installed, titan, torch, chosen):
 
 def test_torchtitan_that_cannot_run_on_this_torch_is_one_line(installed, monkeypatch, capsys):
     installed["torchtitan"] = "0.4.0"
-    monkeypatch.setattr(cli.titan, "version", cli.titan.version.__wrapped__)
+    monkeypatch.setattr(cli.installed, "version", cli.installed.version.__wrapped__)
     assert cli.main(["train", "llama3_debug"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.endswith(

@@ -23,7 +23,9 @@ from monarch_titan.control.folder.checkpoint_files import read_options, write_op
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
 from monarch_titan.runtime.files import write_atomically
+from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
+from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.local_text import continue_data
 from monarch_titan.titan.port import TrainerConfig
 
@@ -56,7 +58,7 @@ LR_JUMP = 0.05
 """The relative change of the learning rate above which a jump is reported."""
 
 
-def recorded(config: object) -> dict[str, Any]:
+def recorded(config: Any) -> dict[str, Any]:
     """Return the options to record with a checkpoint, as JSON values by full name.
 
     Args:
@@ -64,18 +66,14 @@ def recorded(config: object) -> dict[str, Any]:
     """
     extra = {}
     if not isinstance(config, Mapping):
-        view = titan.CheckpointFormat(config)
+        view = installed.checkpoint_format(config)
         config, extra = view.to_record(), view.extra_records()
     sections = {name: _to_json(lookup(config, name)) or {} for name in SECTIONS}
     return sections | {name: _to_json(lookup(config, name)) for name in RECORDED} | extra
 
 
-def _name(option: str) -> str:
-    return titan.CheckpointFormat.name(option)
-
-
 def _from_beginning() -> str:
-    return f"to read the data from its beginning, set {_name(EXCLUDED)} = ['dataloader']"
+    return f"to read the data from its beginning, set {option_name(EXCLUDED)} = ['dataloader']"
 
 
 def _to_json(value: Any) -> Any:
@@ -135,7 +133,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
     if not previous:
         return
     require_version(previous)
-    view = titan.CheckpointFormat(config)
+    view = installed.checkpoint_format(config)
     view.check_changes(previous)
     current, excluded = recorded(config), view.options.exclude_from_loading
     if "dataloader" not in excluded:
@@ -144,7 +142,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
         if isinstance(config.dataloader, titan.LocalTextDataLoader.Config):
             continue_data(previous, config.dataloader)
     if "optimizer" not in excluded:
-        remedy = f"to reset the optimizer's state, set {_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
+        remedy = f"to reset the optimizer's state, set {option_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
         before = previous.get("torchtitan", {}).get("optimizer", "adamw")
         _require_same("torchtitan.optimizer", before, config.torchtitan.optimizer, remedy)
         saved_states = list(_optimizer_states(previous))
@@ -158,7 +156,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
 
 def _require_same(option: str, previous: Any, current: Any, remedy: str) -> None:
     if None not in (previous, current) and previous != current:
-        option, before, value = _name(option), json.dumps(previous), json.dumps(current)
+        option, before, value = option_name(option), json.dumps(previous), json.dumps(current)
         raise ConfigError.must(option, f"be {before}, as when the checkpoint was written", f"{value}: {remedy}")
 
 
@@ -174,11 +172,11 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
 
     ``previous`` and ``config`` are as in ``check_changes``.
     """
-    view = titan.CheckpointFormat(config)
-    excluded, option = view.options.exclude_from_loading, _name(EXCLUDED)
+    view = installed.checkpoint_format(config)
+    excluded, option = view.options.exclude_from_loading, option_name(EXCLUDED)
     notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
     if "lr_scheduler" in excluded:
-        left = titan.facts(config).steps - resume_point.step
+        left = installed.facts(config).steps - resume_point.step
         notes.append(
             f"the learning-rate schedule starts again, and the {left} steps that remain cover only its beginning; to "
             f"end with its decay, remove lr_scheduler from {option}"
@@ -188,7 +186,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     current = recorded(config)
     notes += view.change_notes(previous)
     notes += [
-        f"{_name(name)} = {json.dumps(current[name])} is not applied: {reason}"
+        f"{option_name(name)} = {json.dumps(current[name])} is not applied: {reason}"
         for name, reason in NOT_APPLIED.items()
         if name in previous and current[name] not in (None, previous[name])
     ]
@@ -197,34 +195,34 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     if current[DATA_PATH] != previous[DATA_PATH] and "dataloader" not in excluded:
         notes.append(f"{DATA_PATH} was changed: reading continues at the saved position; {_from_beginning()}")
     if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
-        notes += _lr_jump_notes(previous, current, resume_point.step)
+        notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step)
     return notes
 
 
-def _lr_jump_notes(previous: Mapping[str, Any], current: Mapping[str, Any], step: int) -> list[str]:
+def _lr_jump_notes(schedule: Any, previous: Mapping[str, Any], current: Mapping[str, Any], step: int) -> list[str]:
     """Return a note if a new schedule length makes the learning rate jump."""
     ends = [options["lr_scheduler"].get("total_steps") or options["training.steps"] for options in (previous, current)]
     if ends[0] == ends[1] or None in ends:
         return []
     before, planned, after = (
-        _lr_factor(previous, ends[0], step - 1),
-        _lr_factor(previous, ends[0], step),
-        _lr_factor(current, ends[1], step),
+        _lr_factor(schedule, previous, ends[0], step - 1),
+        _lr_factor(schedule, previous, ends[0], step),
+        _lr_factor(schedule, current, ends[1], step),
     )
     if min(before, planned) * (1 - LR_JUMP) <= after <= max(before, planned) * (1 + LR_JUMP):
         return []
     return [
         f"the learning rate jumps from {before:.2g} to {after:.2g} of its maximum, because its schedule now ends at "
         f"step {ends[1]}, not {ends[0]}. To avoid this, give every start of a run the same "
-        f"{_name('lr_scheduler.total_steps')}"
+        f"{option_name('lr_scheduler.total_steps')}"
     ]
 
 
-def _lr_factor(options: Mapping[str, Any], end: int, step: int) -> float:
+def _lr_factor(kind: Any, options: Mapping[str, Any], end: int, step: int) -> float:
     """Return the schedule's learning-rate factor for the step after ``step``."""
-    names = {field.name for field in dataclasses.fields(titan.CheckpointFormat.Schedule)}
+    names = {field.name for field in dataclasses.fields(kind)}
     arguments = {name: value for name, value in options["lr_scheduler"].items() if name in names}
-    schedule = titan.CheckpointFormat.Schedule(**arguments | {"total_steps": end})
+    schedule = kind(**arguments | {"total_steps": end})
     disabled = logging.root.manager.disable
     logging.disable(logging.WARNING)  # the trainers already warn if the warm-up is longer than the schedule
     try:

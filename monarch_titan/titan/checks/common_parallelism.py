@@ -6,6 +6,7 @@ from typing import Any
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
+from monarch_titan.titan import installed
 from monarch_titan.titan.port import Facts
 
 
@@ -77,7 +78,7 @@ def check_stage_count(facts: Facts, parts: list[list[str]] | None) -> None:
     degrees, pp = facts.config.parallelism, facts.pp
     if parts is not None:
         rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
-        require(len(parts) % pp == 0, facts.option_name("parallelism.module_fqns_per_model_part"), rule, len(parts))
+        require(len(parts) % pp == 0, installed.option_name("parallelism.module_fqns_per_model_part"), rule, len(parts))
     elif degrees.pipeline_parallel_layers_per_stage is None:
         layers, schedule = len(facts.model.layers), degrees.pipeline_parallel_schedule
         stages = pp if issubclass(get_schedule_class(schedule), PipelineScheduleSingle) else 2 * pp
@@ -104,7 +105,7 @@ def check_on_cpu(facts: Facts, checkpointer: Any, gpu_modules: list[Any]) -> Non
     """Refuse options that need a GPU, and models with one of the classes ``gpu_modules``."""
     require(not facts.offloads, "training.enable_cpu_offload", "be false without a GPU to offload from", True)
     mode, rule = getattr(checkpointer, "async_mode", None), 'be "async" or "disabled" without a GPU'
-    require(mode != "async_with_pinned_mem", facts.option_name("checkpoint.async_mode"), rule, mode)
+    require(mode != "async_with_pinned_mem", installed.option_name("checkpoint.async_mode"), rule, mode)
     for part in module_configs(facts, *gpu_modules):
         kind = type(part).__qualname__.removesuffix(".Config")
         rule = f"give a model without {kind}, which needs a GPU"

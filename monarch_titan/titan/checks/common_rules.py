@@ -16,6 +16,7 @@ from monarch_titan.control.folder.checkpoint_files import MODELS
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, positive, require
+from monarch_titan.titan import installed
 from monarch_titan.titan.port import Facts, TrainerConfig
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
@@ -29,7 +30,7 @@ def check_intervals(facts: Facts) -> None:
     """Check the logging interval, the learning-rate schedule and the timeouts."""
     config = facts.config
     at_least(1, config.metrics, "metrics", "log_freq")
-    schedule, path = facts.schedule, facts.option_name("lr_scheduler")
+    schedule, path = facts.schedule, installed.option_name("lr_scheduler")
     at_least(0, schedule, path, "warmup_steps")
     rule = f"be at least training.steps ({config.training.steps}), or the learning rate falls below zero"
     enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps
@@ -43,20 +44,20 @@ def check_intervals(facts: Facts) -> None:
 def check_checkpointer(facts: Facts, checkpointer: Any, *, seed: bool) -> None:
     """Check the class and the folder of a checkpointer's configuration. ``seed`` is ``create_seed_checkpoint``."""
     rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
-    require(not seed, facts.option_name("checkpoint.create_seed_checkpoint"), rule, seed)
+    require(not seed, installed.option_name("checkpoint.create_seed_checkpoint"), rule, seed)
     kind = type(checkpointer).__qualname__
     supported = not facts.checkpoints or kind == "CheckpointManager.Config"
     require(
         supported,
-        facts.option_name("checkpoint"),
+        installed.option_name("checkpoint"),
         "be TorchTitan's CheckpointManager, which replicas can be resumed from",
         kind,
     )
     folder = facts.checkpoint_folder
     below = not (os.path.isabs(folder) or "://" in folder or ".." in Path(folder).parts)
-    require(below, facts.option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
+    require(below, installed.option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
     distinct = os.path.normpath(folder) != MODELS
-    require(distinct, facts.option_name("checkpoint.folder"), "differ from the folder of the final model", folder)
+    require(distinct, installed.option_name("checkpoint.folder"), "differ from the folder of the final model", folder)
 
 
 def check_pattern(option: str, pattern: str) -> None:

@@ -7,15 +7,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from monarch_titan import titan
 from monarch_titan.control.folder.checkpoint_files import read_options
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
+from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.trained_model import RECORD, changed_fields, model_record
 
@@ -27,18 +28,14 @@ SCALES = ("_scale_inv", "_scales")
 HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
 
 
-def _name(option: str) -> str:
-    return titan.CheckpointFormat.name(option)
-
-
 def first_weights(config: TrainerConfig) -> str | None:
     """Return the local folder from which a run started now would load its initial weights.
 
     Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
     """
-    if not titan.facts(config).checkpoints:
+    if not installed.facts(config).checkpoints:
         return None
-    checkpoint = titan.CheckpointFormat(config).options
+    checkpoint = installed.checkpoint_format(config).options
     folder = checkpoint.initial_load_path or (config.hf_assets_path if checkpoint.initial_load_in_hf else None)
     if folder is None or "://" in folder or saved_step(Path(config.dump_folder)):
         return None
@@ -49,9 +46,9 @@ def check_weights(config: TrainerConfig) -> None:
     """Raise ConfigError if the initial weights cannot be read or belong to a different model."""
     if (folder := first_weights(config)) is None:
         return
-    view = titan.CheckpointFormat(config)
+    view = installed.checkpoint_format(config)
     in_hf = view.options.initial_load_in_hf
-    option = _name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
+    option = option_name("checkpoint.initial_load_path") if view.options.initial_load_path else "hf_assets_path"
     if config.torchtitan.model and folder == config.hf_assets_path:
         option = "torchtitan.model"
     try:
@@ -61,10 +58,12 @@ def check_weights(config: TrainerConfig) -> None:
         raise
     except Exception as error:  # a truncated file can raise any type of error
         raise ConfigError.must(option, "be readable", repr(folder), cause=one_line(error)) from error
-    model = titan.facts(config).model_name
+    model = installed.facts(config).model_name
     if difference := _difference(config, folder, in_hf=in_hf):
         if ".lora_a." in difference:
-            difference += f": export the checkpoint, and load the export with {_name('checkpoint.initial_load_in_hf')}"
+            difference += (
+                f": export the checkpoint, and load the export with {option_name('checkpoint.initial_load_in_hf')}"
+            )
         raise ConfigError.must(option, f"hold the weights of {model}", f"{folder!r}, where {difference}")
 
 
@@ -82,14 +81,14 @@ def check_continued(config: TrainerConfig, step: Path) -> None:
         remedy = "use another dump_folder to start a new run"
         if same:
             remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
-        raise ConfigError(f"the model must {rule}, got {titan.facts(config).model_name}: {remedy}.")
+        raise ConfigError(f"the model must {rule}, got {installed.facts(config).model_name}: {remedy}.")
 
 
 def model_notes(config: TrainerConfig, step: Path) -> list[str]:
     """Return a note for each change since a checkpoint with which its weights compute something else."""
-    if (before := read_options(step).get(RECORD)) is None or not titan.facts(config).is_language_model:
+    if (before := read_options(step).get(RECORD)) is None or not installed.facts(config).is_language_model:
         return []
-    now = model_record(titan.facts(config).model)[RECORD]
+    now = model_record(installed.facts(config).model)[RECORD]
     changes = changed_fields(before["config"], now["config"])
     scales = [sorted({*record["adapters"].values()}) for record in (before, now)]
     changes += [("LoRA's alpha / rank", *scales)] * (scales[0] != scales[1])
@@ -98,11 +97,11 @@ def model_notes(config: TrainerConfig, step: Path) -> list[str]:
 
 def _difference(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
     """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
-    if not titan.facts(config).is_language_model:
+    if not installed.facts(config).is_language_model:
         return ""  # MetaModel can only build language models
-    view, model = titan.CheckpointFormat(config), titan.MetaModel(config).whole
+    view, model = installed.checkpoint_format(config), installed.meta_model(config).whole
     expected = view.published(model.state_dict()) if in_hf else model.state_dict()
-    reader = view.published_reader(folder) if in_hf else view.reader(folder, [model])
+    reader = view.published_reader(folder) if in_hf else installed.checkpoint_reader(folder, [model])
     stored = reader.read_metadata().state_dict_metadata
     for name, tensor in expected.items():
         if (shape := getattr(stored.get(name), "size", None)) != tensor.shape:
@@ -165,7 +164,9 @@ def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
         if missing := sorted({*listed} - files):
             raise ConfigError.must(option, "have all files of its index", f"{got} without {missing[0]}")
     elif not (folder / ".metadata").is_file():
-        hint = f", which has safetensors: set {_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
+        hint = (
+            f", which has safetensors: set {option_name('checkpoint.initial_load_in_hf')} to read them" if files else ""
+        )
         if steps := sorted(folder.glob("step-*")):
             hint = f", which has {steps[-1].name}"
         raise ConfigError.must(option, "be the folder of a checkpoint's step", f"{got}{hint}")

@@ -28,10 +28,11 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadata
 from torchtitan.config import TORCH_DTYPE_MAP
 
-from monarch_titan import titan, upstream, versions
+from monarch_titan import upstream, versions
 from monarch_titan.control.folder.checkpoint_files import PARTIAL, read_options
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import complete, for_transformers, write_json
@@ -89,7 +90,7 @@ class Export:
             tokenizer, dtype: default to the configured ones.
             record: the checkpoint's ``model_record``, if it is at hand. If it is empty, ``config`` was trained.
         """
-        view, assets, options = titan.CheckpointFormat(config), config.hf_assets_path, read_options(checkpoint)
+        view, assets, options = installed.checkpoint_format(config), config.hf_assets_path, read_options(checkpoint)
         record = options.get(RECORD) if record is None else record
         model, record = view.model, record or model_record(view.model)[RECORD]
         if "lm_head" in record["adapters"] and model.enable_weight_tying:  # the head differs from the embedding now
@@ -214,7 +215,7 @@ class Export:
             raise ConfigError(f"torchtitan must be 0.{then} to export {str(self.checkpoint)!r}, got 0.{now}.")
         if then == now:
             return Reader(self.checkpoint)
-        return titan.CheckpointFormat.reader(self.checkpoint, [self._on_meta()])
+        return installed.checkpoint_reader(self.checkpoint, [self._on_meta()])
 
     def _renamed(self, tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Convert tensors. Some adapters skip a name that they do not know, and others raise: here all skip it."""
@@ -355,21 +356,21 @@ def _convert_independently(
 
 def require_exportable(config: Any) -> None:
     """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
-    if not titan.CheckpointFormat(config).has_adapter:
-        name = titan.facts(config).model_name
+    if not installed.checkpoint_format(config).has_adapter:
+        name = installed.facts(config).model_name
         raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
-    titan.check_tokenizer(config)
+    installed.rules().check_tokenizer(config)
 
 
 def is_exportable(config: Any) -> bool:
     """Return whether a run's model can be exported. If not, a new run that is to export it raises ConfigError."""
-    facts, run = titan.facts(config), Path(config.dump_folder)
-    if not (facts.checkpoints and titan.CheckpointFormat(config).has_adapter):
+    facts, run = installed.facts(config), Path(config.dump_folder)
+    if not (facts.checkpoints and installed.checkpoint_format(config).has_adapter):
         return False
     if not facts.is_language_model:
         return True
-    export = Export.of(titan.MetaModel(config).config, run, run, tokenizer=object(), record={})
+    export = Export.of(installed.meta_model(config).config, run, run, tokenizer=object(), record={})
     if (obstacle := export.obstacle(saved=False)) and facts.exports and not saved_step(run):
-        option = facts.option_name("checkpoint.last_save_in_hf")
+        option = installed.option_name("checkpoint.last_save_in_hf")
         raise ConfigError(f"{option} must be false for this model, got true: {obstacle}. {INSTEAD}", option=option)
     return not obstacle and try_describe(export.model) is not None

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from monarch_titan import titan
 from monarch_titan.options.given import require
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.transformers_config import moe_of
@@ -20,21 +20,22 @@ SHARED_FOLDER = "published_model"
 
 def check_published(config: TrainerConfig) -> None:
     """Raise ConfigError for an option that contradicts ``torchtitan.model``."""
-    base, facts = config.torchtitan, titan.facts(config)
+    base, facts = config.torchtitan, installed.facts(config)
     if not base.model:
         return
     file = Architecture(hub.model_folder(base))
     rule = f"be at most {file.context}, the max_position_embeddings of {base.model}"
-    require(facts.seq_len <= file.context, facts.option_name("training.seq_len"), rule, facts.seq_len)
+    require(facts.seq_len <= file.context, installed.option_name("training.seq_len"), rule, facts.seq_len)
     if not base.train_from_scratch:
         file.is_quantized()
-        rule = f"be true to load the model's weights (to save nothing, set {facts.option_name('checkpoint.load_only')})"
-        require(facts.checkpoints, facts.option_name("checkpoint.enable"), rule, False)
+        load_only = installed.option_name("checkpoint.load_only")
+        rule = f"be true to load the model's weights (to save nothing, set {load_only})"
+        require(facts.checkpoints, installed.option_name("checkpoint.enable"), rule, False)
 
 
 def published_notes(config: TrainerConfig) -> list[str]:
     """Return a note if nothing balances the load of a published model's experts."""
-    layers = titan.facts(config).model.layers if config.torchtitan.model else ()
+    layers = installed.facts(config).model.layers if config.torchtitan.model else ()
     experts = [moe for moe in map(moe_of, layers) if moe is not None]
     if all(moe.load_balance_coeff or getattr(moe.router, "aux_loss", None) for moe in experts):
         return []
@@ -58,7 +59,7 @@ def use_published_weights(config: TrainerConfig, folder: Path | None = None) -> 
         return
     check_published(config)
     folder = folder or hub.fetch(config.torchtitan, weights=True)
-    options = titan.CheckpointFormat(config).options
+    options = installed.checkpoint_format(config).options
     options.initial_load_path = str(folder)
     options.initial_load_in_hf = options.initial_load_model_only = True
     options.initial_load_in_hf_quantized = Architecture(folder).is_quantized()
@@ -67,5 +68,5 @@ def use_published_weights(config: TrainerConfig, folder: Path | None = None) -> 
 def _needs_weights(config: TrainerConfig) -> bool:
     base = config.torchtitan
     return bool(base.model) and not (
-        base.train_from_scratch or titan.CheckpointFormat(config).options.initial_load_path
+        base.train_from_scratch or installed.checkpoint_format(config).options.initial_load_path
     )

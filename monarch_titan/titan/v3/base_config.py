@@ -23,6 +23,7 @@ from monarch_titan.titan.registry import (
     makes_config,
     nearest,
     require_trainer_config,
+    with_current_module,
 )
 from monarch_titan.titan.v3 import compat
 
@@ -37,6 +38,7 @@ def base_config(base: Base) -> Any:
 
     Raises ConfigError if there is no such module, function or model, or if it needs a package that is not installed.
     """
+    base = with_current_module(base)
     if base.model:
         return _published_config(base)
     if is_within(base.module, "torchtitan_recipes"):

@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, Any
 from monarch_titan import upstream
 from monarch_titan.titan.compat import (
     fake_ranks,
-    install_cpu_device,
-    main,
     owner,
     start_structured_log,
 )
@@ -28,7 +26,7 @@ if TYPE_CHECKING:
     from torchtitan.distributed import ParallelDims
     from torchtitan.trainer import Trainer
 
-__all__ = ["install_cpu_device", "main", "owner"]
+__all__ = ["owner"]
 
 
 def spmd_backend_needs_dtensor() -> bool:

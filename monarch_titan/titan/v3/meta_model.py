@@ -38,7 +38,6 @@ class MetaModel(BaseMetaModel):
 
     @contextlib.contextmanager
     def on_rank(self, rank: int) -> Generator[Part]:
-        """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
         backend = self.config.parallelism.spmd_backend
         with compat.fake_world(rank, self.world_size, backend):
             dims = ParallelDims.from_config(self.config.parallelism, self.world_size)

@@ -18,16 +18,12 @@ from monarch_titan.titan.model_size import (
     OPTIMIZER_STATES,
     Block,
     block,
-    costs,
     loss_bytes,
-    parameter_counts,
     peak_elements,
 )
 from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3.facts import facts
-
-__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts", "saving_bytes"]
 
 
 def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:

@@ -35,11 +35,12 @@ from monarch_titan.titan.registry import (
     loss_for,
     nearest,
     require_trainer_config,
+    with_current_module,
 )
 from monarch_titan.titan.v4 import compat, datasets, models, published
 from monarch_titan.titan.v4.components import BALANCERS, REMAT
-from monarch_titan.titan.v4.from_v3.functions import FUNCTIONS, Function, function_of_0_3, short_name
 from monarch_titan.titan.v4.from_v3.migration import as_in_0_3
+from monarch_titan.titan.v4.from_v3.presets import PRESETS, Preset, preset_of, short_name
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
 
@@ -51,20 +52,21 @@ def base_config(base: Base, **choices: Any) -> Any:
 
     Raises ConfigError if there is no such module, function or model, or if it needs a package that is not installed.
     """
+    base = with_current_module(base)
     if base.attn_backend:
         choices["attn_backend"] = base.attn_backend
     if base.model:
         return _published_config(base, choices)
-    if (function := function_of_0_3(base)) is not None:
-        return _as_in_0_3(short_name(base.module), function, choices)
+    if (preset := preset_of(base)) is not None:
+        return _as_in_0_3(short_name(base.module), preset, choices)
     _refuse_short_name(base.module)
     registry = find_module(base.module, [""])
     package = registry.__name__.removesuffix(".config_registry")
     if not base.config:
         if package.startswith("torchtitan_recipes."):
             raise ConfigError.must("torchtitan.config", f"name a function of {base.module}", "none")
-        model = _model(package, base.flavor, {"seq_len": Function().seq_len} | choices)
-        return _from_numbers(Function(), model)
+        model = _model(package, base.flavor, {"seq_len": Preset().seq_len} | choices)
+        return _from_preset(Preset(), model)
     with compat.flavors_built_with(choices):
         config = copy.copy(call_function(registry, base.config, **choices))  # it may return the same object again
     require_trainer_config(config)
@@ -81,8 +83,8 @@ def base_config(base: Base, **choices: Any) -> Any:
 
 def debug_config(module: str) -> Any:
     """Return the debug model of a module, set up to train on a CPU in seconds and to download nothing."""
-    function = dataclasses.replace(FUNCTIONS[module][f"{module}_debugmodel"], seq_len=128, batch=2)
-    config = _as_in_0_3(module, function, {})
+    preset = dataclasses.replace(PRESETS[module][f"{module}_debugmodel"], seq_len=128, batch=2)
+    config = _as_in_0_3(module, preset, {})
     config.dataloader = LocalTextDataLoader.Config()
     return for_debugging(config)
 
@@ -118,7 +120,7 @@ def _refuse_short_name(module: str) -> None:
         if searched and name != "multimodal" and importlib.util.find_spec(f"{package}.{name}"):
             raise ConfigError(
                 f'torchtitan.module must be "{package}.{name}", with one of its functions as torchtitan.config, got '
-                f'"{module}": on TorchTitan 0.4 only files for {", ".join(FUNCTIONS)} keep their meaning.',
+                f'"{module}": on TorchTitan 0.4 only files for {", ".join(PRESETS)} keep their meaning.',
                 option="torchtitan.module",
                 related=["torchtitan.config"],
             )
@@ -139,23 +141,23 @@ def _model(package: str, flavor: str, choices: dict[str, Any]) -> Any:
         raise ConfigError.about("torchtitan.flavor", f"{name} {flavor} cannot be made: {error}") from error
 
 
-def _as_in_0_3(module: str, function: Function, choices: dict[str, Any]) -> Any:
+def _as_in_0_3(module: str, preset: Preset, choices: dict[str, Any]) -> Any:
     own = {
-        "seq_len": function.seq_len,
-        "parallelism": ParallelismConfig(**function.parallelism),
-        "attn_backend": function.attn_backend or ("varlen" if module == "gpt_oss" else "flex"),
+        "seq_len": preset.seq_len,
+        "parallelism": ParallelismConfig(**preset.parallelism),
+        "attn_backend": preset.attn_backend or ("varlen" if module == "gpt_oss" else "flex"),
     }
-    model = _model(f"torchtitan.models.{module}", function.flavor, own | choices)
-    as_in_0_3(model, module, function.flavor)
-    model.local_compile_regions = models.compile_regions(model, function.compiled)
-    return _from_numbers(function, model)
+    model = _model(f"torchtitan.models.{module}", preset.flavor, own | choices)
+    as_in_0_3(model, module, preset.flavor)
+    model.local_compile_regions = models.compile_regions(model, preset.compiled)
+    return _from_preset(preset, model)
 
 
 def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     """Return a configuration with the model and the tokenizer of ``torchtitan.model``, for local text."""
     file = Architecture(folder := model_folder(base))
     attention = "varlen" if file.module == "gpt_oss" else "flex"
-    own: dict[str, Any] = {"seq_len": Function().seq_len, "parallelism": ParallelismConfig(), "attn_backend": attention}
+    own: dict[str, Any] = {"seq_len": Preset().seq_len, "parallelism": ParallelismConfig(), "attn_backend": attention}
     choices = own | choices
     template = _model(f"torchtitan.models.{file.module}", "debugmodel", {"parallelism": choices["parallelism"]})
     try:
@@ -164,32 +166,30 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
         raise
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {error}") from error
-    config = _from_numbers(Function(), model)
+    config = _from_preset(Preset(), model)
     config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
     return config
 
 
-def _from_numbers(function: Function, model: Any) -> Any:
-    length = getattr(model, "max_context_length", function.seq_len)
+def _from_preset(preset: Preset, model: Any) -> Any:
+    length = getattr(model, "max_context_length", preset.seq_len)
     config = Trainer.Config(
         model=model,
         training=TrainingConfig(
-            num_tokens_per_microbatch_per_dp_rank=function.batch * length,
+            num_tokens_per_microbatch_per_dp_rank=preset.batch * length,
             max_context_length=length,
-            steps=function.steps,
+            steps=preset.steps,
             disable_cuda_graphs=True,
         ),
-        dataloader=datasets.in_stored_order(function.dataset),
-        activation_remat=REMAT[function.remat](),
-        loss=loss_for(ChunkedLossWrapper.Config() if function.chunked_loss else CrossEntropyLoss.Config(), model),
+        dataloader=datasets.in_stored_order(preset.dataset),
+        activation_remat=REMAT[preset.remat](),
+        loss=loss_for(ChunkedLossWrapper.Config() if preset.chunked_loss else CrossEntropyLoss.Config(), model),
     )
-    config.parallelism = ParallelismConfig(
-        context_parallel_load_balancer=BALANCERS["headtail"](), **function.parallelism
-    )
-    config.optim.optimizer.optimizers = [AdamW.Config(pattern=".*", lr=function.lr)]
-    config.optim.lr_scheduler = dataclasses.replace(config.optim.lr_scheduler, **function.schedule)
-    config.metrics = dataclasses.replace(config.metrics, **function.metrics)
-    config.profiler = dataclasses.replace(config.profiler, **function.profiler)
-    if function.assets:
-        config.hf_assets_path = f"./assets/hf/{function.assets}"
+    config.parallelism = ParallelismConfig(context_parallel_load_balancer=BALANCERS["headtail"](), **preset.parallelism)
+    config.optim.optimizer.optimizers = [AdamW.Config(pattern=".*", lr=preset.lr)]
+    config.optim.lr_scheduler = dataclasses.replace(config.optim.lr_scheduler, **preset.schedule)
+    config.metrics = dataclasses.replace(config.metrics, **preset.metrics)
+    config.profiler = dataclasses.replace(config.profiler, **preset.profiler)
+    if preset.assets:
+        config.hf_assets_path = f"./assets/hf/{preset.assets}"
     return config

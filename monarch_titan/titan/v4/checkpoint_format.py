@@ -14,25 +14,19 @@ from torchtitan.components.optim import LRSchedulersContainer
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
 from monarch_titan.titan.hf.safetensors_folder import for_loading
-from monarch_titan.titan.names import name_in_0_4
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.facts import facts
-from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, MigratingReader, new_in_0_4
+from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, new_in_0_4
 
 
 class CheckpointFormat:
-    """A view of a configuration for the checks and the export of checkpoints. ``v3`` documents the members."""
+    """A view of a configuration for the checks and the export of checkpoints. ``installed.py`` has its contract."""
 
     Schedule = LRSchedulersContainer.Config
     OPTIMIZER_PARTS = (OPTIMIZER, LR_SCHEDULER)  # TorchTitan refuses the first without the second
-    reader = MigratingReader
 
     def __init__(self, config: Any) -> None:
         self._config, self.model = config, config.model
-
-    @staticmethod
-    def name(option: str) -> str:
-        return name_in_0_4(option)
 
     @property
     def options(self) -> Any:

@@ -14,13 +14,11 @@ from typing import Any
 
 from monarch_titan.titan.compat import (
     fake_ranks,
-    install_cpu_device,
-    main,
     owner,
     start_structured_log,
 )
 
-__all__ = ["install_cpu_device", "main", "owner"]
+__all__ = ["owner"]
 
 
 def start_logging(config: Any = None) -> None:

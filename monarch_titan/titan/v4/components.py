@@ -23,7 +23,7 @@ from monarch_titan.options.overlay import apply
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.registry import BYTE_TOKENIZER, LOCAL_TEXT
 from monarch_titan.titan.v4 import datasets
-from monarch_titan.titan.v4.from_v3.functions import defaults_of_0_3
+from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3
 from monarch_titan.titan.v4.from_v3.settings import Settings
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
@@ -66,8 +66,8 @@ def take_components(config: Any, settings: Settings) -> None:
 
 
 def _checkpointer(config: Any, settings: Settings) -> Any:
-    enable, function = settings.take("checkpointer.enable", kind=bool), defaults_of_0_3(config.torchtitan)
-    section = config.checkpointer or CheckpointManager.Config(**(function.checkpointer if function else {}))
+    enable, preset = settings.take("checkpointer.enable", kind=bool), defaults_of_0_3(config.torchtitan)
+    section = config.checkpointer or CheckpointManager.Config(**(preset.checkpointer if preset else {}))
     if settings.value("checkpointer.last_save_in_hf") is True:
         # TorchTitan requires both. The run still saves a full checkpoint to continue from.
         settings.items["checkpointer.last_save_model_only"] = settings.items["checkpointer.last_save_in_hf"]
@@ -76,13 +76,13 @@ def _checkpointer(config: Any, settings: Settings) -> Any:
 
 
 def _validator(config: Any, settings: Settings) -> Any:
-    path, function = "validator.enable", defaults_of_0_3(config.torchtitan)
+    path, preset = "validator.enable", defaults_of_0_3(config.torchtitan)
     enable, section = settings.value(path, kind=bool), copy.copy(config.validator)
     if section is None:
         rule = "be false for this model, unless the configuration function makes a validator"
         settings.require(not enable or hasattr(config.model, "layers"), path, rule)
-        section = Validator.Config(**(function.validator if function else {}))
-        section.dataloader.shuffle = function is None
+        section = Validator.Config(**(preset.validator if preset else {}))
+        section.dataloader.shuffle = preset is None
     settings.take(path)
     if hasattr(section, "dataloader"):
         section.dataloader = _loader(section.dataloader, settings, "validator.dataloader")

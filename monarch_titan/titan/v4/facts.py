@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from monarch_titan.titan.common_facts import CommonFacts, derived, option
-from monarch_titan.titan.names import name_in_0_4
 from monarch_titan.titan.port import Dataset, Facts
 from monarch_titan.titan.v4 import datasets, models
 from monarch_titan.titan.v4.float8.quantization import compiles_model, enabled_converters
@@ -90,9 +89,6 @@ class _Facts(CommonFacts):
         lambda config: "dataloader" not in getattr(config.checkpointer, "exclude_from_loading", ())
     )
     exports = _optional("checkpointer.last_save_in_hf", False)
-
-    def option_name(self, name: str) -> str:
-        return name_in_0_4(name)
 
 
 def facts(config: Any) -> Facts:

@@ -35,7 +35,6 @@ class MetaModel(BaseMetaModel):
 
     @contextlib.contextmanager
     def on_rank(self, rank: int) -> Generator[Part]:
-        """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
         with compat.fake_world(rank, self.world_size):
             context = self._context()
             with as_config_errors():

@@ -9,13 +9,11 @@ import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan.titan.model_parts import Part, local
-from monarch_titan.titan.model_size import OPTIMIZER_STATES, costs, loss_bytes, parameter_counts, peak_elements
+from monarch_titan.titan.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
 from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
-
-__all__ = ["activation_bytes", "costs", "logit_bytes", "optimizer_bytes", "parameter_counts", "saving_bytes"]
 
 
 def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:

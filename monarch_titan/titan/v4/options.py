@@ -35,7 +35,7 @@ from monarch_titan.titan.v4 import components, datasets, models
 from monarch_titan.titan.v4.base_config import base_config
 from monarch_titan.titan.v4.float8.quantization import check_converters
 from monarch_titan.titan.v4.from_v3 import param_groups
-from monarch_titan.titan.v4.from_v3.functions import Function, function_of_0_3
+from monarch_titan.titan.v4.from_v3.presets import Preset, preset_of
 from monarch_titan.titan.v4.from_v3.settings import Settings
 from monarch_titan.titan.v4.from_v3.translation import translate
 
@@ -108,7 +108,7 @@ def _built_for(base: Any, length: int, parallelism: Any) -> Any:
         for each in dataclasses.fields(rebuilt):
             if each.name not in SECTIONS:
                 setattr(config, each.name, getattr(rebuilt, each.name))
-    if not choices or function_of_0_3(base.torchtitan) is None:  # a function may keep the model that it returns
+    if not choices or preset_of(base.torchtitan) is None:  # a function may keep the model that it returns
         config.model = copy.deepcopy(config.model)
     models.set_context_length(config.model, length)
     return config
@@ -135,13 +135,13 @@ def _apply_sections(config: Any, settings: Settings, given: SourcedValue) -> Non
 
 def _transform(config: Any, switches: dict[str, bool | None], capacity: int) -> None:
     """Change the model in place for the finished options. Its dispatchers were built for ``capacity`` tokens."""
-    function, tokens = function_of_0_3(config.torchtitan) or Function(), models.tokens_per_rank(config)
+    preset, tokens = preset_of(config.torchtitan) or Preset(), models.tokens_per_rank(config)
     tables = config.torchtitan.converters
-    implied = {name: copy.deepcopy(table) | tables.get(name, {}) for name, table in function.converters.items()}
+    implied = {name: copy.deepcopy(table) | tables.get(name, {}) for name, table in preset.converters.items()}
     config.torchtitan = dataclasses.replace(config.torchtitan, converters=tables | implied)
     for dispatcher in models.parts(config.model, *models.BUFFERED) if tokens != capacity else ():
         dispatcher.num_max_tokens_per_rank = tokens
-    if backend := config.torchtitan.moe_comm_backend or function.moe_comm_backend:
+    if backend := config.torchtitan.moe_comm_backend or preset.moe_comm_backend:
         models.use_dispatcher(config.model, backend, tokens)
     models.use_context_parallelism(config.model, config.parallelism.context_parallel_degree)
     for path, use in ((ASYNC_TP, models.use_async_tp), (BALANCED, models.use_balanced_routing)):

@@ -42,6 +42,7 @@ from monarch_titan.control.folder.checkpoint_files import (
 )
 from monarch_titan.control.folder.retention import retire
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
+from monarch_titan.titan import installed
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.training.checkpoints.background import BackgroundSaves, failure_reason
@@ -85,7 +86,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             self._load_from(step_folder(Path(self.folder), step), extra)
         self.states[REPLICA] = extra
         self._saves = BackgroundSaves(self.trainer, self._context, copies, contents, self._retire)
-        if step and step == titan.facts(self.trainer.config).steps and not self.load_only:
+        if step and step == installed.facts(self.trainer.config).steps and not self.load_only:
             self._save_model(step)  # the run that trained this step may not have saved the model
         forget_model_state(self)
 
@@ -97,7 +98,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
     def _load_from(self, folder: Path, extra: ExtraState) -> None:
         membership, manifest = self.trainer.membership, read_manifest(folder, 0)
-        reader = titan.CheckpointFormat.reader(folder, self.trainer.model_parts)
+        reader = installed.checkpoint_reader(folder, self.trainer.model_parts)
         names = reader.read_metadata().state_dict_metadata
         extra.expect(manifest, self.loads_data_position, names)
         with torch.no_grad():

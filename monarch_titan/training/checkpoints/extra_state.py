@@ -11,8 +11,9 @@ import numpy
 import torch
 import torch.distributed as dist
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.control.folder.checkpoint_files import RankManifest
+from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -84,7 +85,7 @@ class ExtraState:
                 membership.seen.load_state_dict(state["batches"])
                 self.trained = state.get("trained", [])
                 if all(membership.seen.ended):
-                    titan.facts(self._trainer.config).steps = self._trainer.step
+                    self._trainer.end_at(self._trainer.step, interrupted=self._trainer.interrupted)
             membership.manager.load_state_dict(state["manager"])
             membership.sync.load_state_dict(state["sync"])
         # Later checkpoints hold everything.
@@ -95,7 +96,7 @@ class ExtraState:
         """Return a text that changes when sources or files are added."""
         texts = getattr(self._trainer.dataloader, "texts", None)
         grown = [each.fingerprint for each in (texts.corpora if texts else ()) if each is not None and each.has_grown]
-        return repr(titan.facts(self._trainer.config).data.sources) + "".join(grown)
+        return repr(installed.facts(self._trainer.config).data.sources) + "".join(grown)
 
 
 def random_state() -> bytes:

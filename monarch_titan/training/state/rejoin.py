@@ -15,10 +15,10 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from monarch_titan import titan
 from monarch_titan.control.events import StateServed
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
+from monarch_titan.titan import installed
 from monarch_titan.training.state import healing
 from monarch_titan.training.state.peer_status import (
     MIN_REMAINING_SECONDS,
@@ -75,7 +75,7 @@ class Rejoin:
         self._board.publish(status)
 
     def _quorum_step(self) -> int:
-        return min(self._trainer.step + self._sync.steps_to_quorum, titan.facts(self._trainer.config).steps)
+        return min(self._trainer.step + self._sync.steps_to_quorum, installed.facts(self._trainer.config).steps)
 
     def begin_window(self) -> None:
         """Stop following the peers after a committed outer step."""

@@ -39,8 +39,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan import titan
 from monarch_titan.runtime import tasks
+from monarch_titan.titan import installed
 from monarch_titan.training.state.snapshot import identity
 from monarch_titan.training.sync.comparison import Comparison
 from monarch_titan.training.sync.exchange import Exchange, PendingSum
@@ -115,7 +115,7 @@ class OuterSync:
         self._config, self._at_end, self._schedule_position = config, at_end, schedule_position
         # named_parameters() gives a tied parameter once; pipeline stages on one rank never share any.
         parameters: list[tuple[str, torch.Tensor]] = [
-            (titan.canonical_fqn(name), parameter)
+            (installed.trainer().canonical_fqn(name), parameter)
             for model in model_parts
             for name, parameter in model.named_parameters()
         ]

@@ -17,6 +17,7 @@ import pytest
 
 from monarch_titan import titan
 from monarch_titan.options.sections import SECTIONS
+from monarch_titan.titan import names
 from tests.support import ROOT
 from tests.support.layers import LAYERS
 
@@ -40,6 +41,9 @@ DISTRIBUTIONS = {
     "sky": "skypilot",
     "yaml": "pyyaml",
 }
+
+# Keys of our own tables, too, and sections that a user's file has on every version.
+ALSO_OUR_WORDS = {"loss", "model", "optimizer", "compile", "dataloader"}
 
 UPSTREAM = {"torch", "torchft", "torchtitan", "monarch"}
 
@@ -163,9 +167,26 @@ def torchtitan_options(module: Module) -> list[str]:
     return reads
 
 
-@pytest.mark.parametrize("uses", [torchtitan_imports, torchtitan_options])
+def torchtitan_keys(module: Module) -> list[str]:
+    """Reads of TorchTitan's sections, of either version, from a parsed file: ``stored["checkpoint"]`` or ``.get()``."""
+    paths = {*(path for path in titan.native_paths() if "." in path), *names.RENAMED.values()}
+    sections = {path.split(".")[0] for path in paths} - {*SECTIONS, *ALSO_OUR_WORDS}
+    reads = []
+    for node in ast.walk(module.tree):
+        match node:
+            case (
+                ast.Subscript(slice=ast.Constant(str(key)))
+                | ast.Call(ast.Attribute(attr="get" | "pop" | "setdefault"), [ast.Constant(str(key)), *_])
+                | ast.Compare(ast.Constant(str(key)), [ast.In() | ast.NotIn()])
+            ) if key.split(".")[0] in sections:
+                reads.append(ast.unparse(node))
+    return reads
+
+
+@pytest.mark.parametrize("uses", [torchtitan_imports, torchtitan_options, torchtitan_keys])
 def test_only_one_folder_knows_torchtitan(uses):
-    assert [(module.name, use) for module in modules() if module.folder != "titan" for use in uses(module)] == []
+    outside = [module for module in modules() if module.folder != "titan"]
+    assert [(module.name, use) for module in outside for use in uses(module)] == []
 
 
 @pytest.mark.parametrize(
@@ -180,6 +201,9 @@ def test_only_one_folder_knows_torchtitan(uses):
         (torchtitan_options, "job.training.steps"),
         (torchtitan_options, "degrees = self._config.parallelism"),
         (torchtitan_options, "getattr(config, 'model_spec', None)"),
+        (torchtitan_keys, "stored['checkpoint']"),
+        (torchtitan_keys, "stored.get('checkpointer', {})"),
+        (torchtitan_keys, "'training.steps' in given"),
     ],
 )
 def test_uses_of_torchtitan_are_seen(uses, code):
@@ -198,8 +222,9 @@ def private_imports(module: Module) -> Iterator[str]:
 
 
 def foreign_attributes(module: Module) -> Iterator[str]:
-    """Private attributes that are neither made in this file nor the standard library's."""
-    own = {name for node in ast.walk(module.tree) for name in made_by(node)}
+    """Private attributes that are not made in this file or, for a trainer, in its base, nor by the standard library."""
+    bases = [each for each in modules() if each.name == "titan.trainer" and module.name.endswith(".trainer")]
+    own = {name for each in (module, *bases) for node in ast.walk(each.tree) for name in made_by(node)}
     for node in ast.walk(module.tree):
         if isinstance(node, ast.Attribute) and private(node.attr) and node.attr not in own:
             of = ast.unparse(node.value)

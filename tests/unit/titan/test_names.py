@@ -8,19 +8,19 @@ from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.v4.from_v3.functions import FUNCTIONS
+from monarch_titan.titan.v4.from_v3.presets import PRESETS
 
 ON_CPU = [
     (module, name)
-    for module, functions in FUNCTIONS.items()
-    for name, function in functions.items()
-    if not function.converters and function.attn_backend != "flex_flash"
+    for module, presets in PRESETS.items()
+    for name, preset in presets.items()
+    if not preset.converters and preset.attn_backend != "flex_flash"
 ]
 
 
 @pytest.mark.parametrize(("module", "name"), ON_CPU)
 def test_the_numbers_kept_for_0_4_are_those_of_0_3(module, name):
-    kept, real = FUNCTIONS[module][name], titan.base_config(Base(module=module, config=name))
+    kept, real = PRESETS[module][name], titan.base_config(Base(module=module, config=name))
     bare = titan.base_config(Base(module=module, flavor="debugmodel"))
     for section, table in {
         "lr_scheduler": kept.schedule,

@@ -1,4 +1,4 @@
-"""Every name and every fact that the port declares exists."""
+"""Every name and every option that the contract of ``titan`` declares exists. Also run on TorchTitan 0.4."""
 
 import ast
 import typing
@@ -6,6 +6,7 @@ from pathlib import Path
 
 from monarch_titan import titan
 from monarch_titan.config.loader import load
+from monarch_titan.released import TITAN_NAMES
 from monarch_titan.titan.port import Facts
 
 
@@ -16,8 +17,12 @@ def test_type_checker_sees_the_names_that_exist():
         if type(node) is ast.ImportFrom
     ]
     typed = {alias.name for node in imports if node.module.startswith(titan.__name__) for alias in node.names}
-    assert typed == {name for names in (titan.MODULES | titan.SHARED).values() for name in names.split()}
+    assert typed - {"version"} == {name for names in titan.HOMES.values() for name in names.split()}
     assert all(callable(getattr(titan, name)) for name in typed)
+
+
+def test_former_attributes_of_the_folder_exist():
+    assert all(callable(getattr(titan, name)) for names in TITAN_NAMES.values() for name in names.split())
 
 
 def test_every_fact_has_its_declared_type():

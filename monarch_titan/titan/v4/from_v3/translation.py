@@ -25,7 +25,7 @@ from monarch_titan.titan.names import (
 from monarch_titan.titan.registry import LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v4 import datasets, models
 from monarch_titan.titan.v4.from_v3 import param_groups
-from monarch_titan.titan.v4.from_v3.functions import defaults_of_0_3, function_of_0_3
+from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3, preset_of
 from monarch_titan.titan.v4.from_v3.settings import Settings, with_value
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
@@ -206,8 +206,8 @@ def _compile(base: Any, settings: Settings) -> None:
         settings.paths[first].append(REGIONS)
         settings.reasons[last] = "TorchTitan 0.4 compiles these functions, not whole layers"
     _retire(settings, enable, listed)
-    function = function_of_0_3(base.torchtitan)
-    tables = (function.converters if function else {}) | base.torchtitan.converters
+    preset = preset_of(base.torchtitan)
+    tables = (preset.converters if preset else {}) | base.torchtitan.converters
     if settings.value(ASYNC_TP, False, bool):
         if settings.value("parallelism.tensor_parallel_degree", base.parallelism.tensor_parallel_degree) == 1:
             if not models.has_async_tp(base.model):

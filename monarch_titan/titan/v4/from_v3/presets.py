@@ -1,6 +1,6 @@
-"""The configuration functions of TorchTitan 0.3, as numbers.
+"""Presets: the hyperparameters of TorchTitan 0.3's configuration functions.
 
-TorchTitan 0.4 dropped some of these functions and changed others. A file that names one trains with 0.3's numbers.
+TorchTitan 0.4 dropped some of these functions and changed others. A file that names one trains with 0.3's values.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from monarch_titan.titan.registry import nearest
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Function:
-    """The choices of one function. The defaults are TorchTitan 0.3's, and each table holds a section's options."""
+class Preset:
+    """The values of one function. The defaults are TorchTitan 0.3's, and each table holds a section's options."""
 
     flavor: str = ""
     attn_backend: str = ""
@@ -41,7 +41,7 @@ class Function:
 INTERLEAVED = {"pipeline_parallel_schedule": "Interleaved1F1B"}
 COSINE = {"warmup_steps": 2000, "decay_ratio": 0.8, "decay_type": "cosine", "min_lr_factor": 0.1}
 
-DEBUG = Function(
+DEBUG = Preset(
     flavor="debugmodel",
     steps=10,
     schedule={"warmup_steps": 2, "decay_ratio": 0.8},
@@ -49,7 +49,7 @@ DEBUG = Function(
     checkpointer={"interval": 10, "last_save_model_only": False},
 )
 LLAMA_DEBUG = replace(DEBUG, parallelism=INTERLEAVED, validator={"freq": 5, "steps": 10})
-LLAMA = Function(
+LLAMA = Preset(
     dataset="c4",
     seq_len=8192,
     steps=1000,
@@ -58,7 +58,7 @@ LLAMA = Function(
     validator={"freq": 500, "steps": 1200},
 )
 LLAMA_LARGE = replace(LLAMA, remat="full", parallelism={"tensor_parallel_degree": 8})
-DEEPSEEK = Function(
+DEEPSEEK = Preset(
     flavor="671B",
     assets="DeepSeek-V3.1-Base",
     dataset="c4",
@@ -69,16 +69,16 @@ DEEPSEEK = Function(
     schedule=COSINE,
     parallelism=INTERLEAVED | {"expert_parallel_degree": 2},
 )
-QWEN = Function(
+QWEN = Preset(
     dataset="c4", batch=4, seq_len=4096, checkpointer={"last_save_model_only": False, "export_dtype": "float16"}
 )
 QWEN_SMALL = replace(QWEN, lr=3e-4, steps=10, schedule={"warmup_steps": 2}, metrics={"log_freq": 1})
 QWEN_MOE_DEBUG = replace(QWEN_SMALL, flavor="debugmodel_moe", dataset="c4_test")
 QWEN_LARGE = replace(QWEN, steps=3000, remat="full", schedule={"warmup_steps": 600})
 GPT_OSS_DEBUG = replace(DEBUG, remat="none", validator=LLAMA_DEBUG.validator)
-GPT_OSS = Function(dataset="c4", batch=1, seq_len=8192, remat="full", schedule=COSINE)
+GPT_OSS = Preset(dataset="c4", batch=1, seq_len=8192, remat="full", schedule=COSINE)
 
-FUNCTIONS = {
+PRESETS = {
     "llama3": {
         "llama3_debugmodel": LLAMA_DEBUG,
         "llama3_debugmodel_varlen_attn": replace(LLAMA_DEBUG, attn_backend="varlen"),
@@ -155,30 +155,30 @@ def short_name(module: str) -> str:
     return module.removeprefix("torchtitan.models.").removesuffix(".config_registry")
 
 
-def function_of_0_3(base: Base) -> Function | None:
-    """Return the function that ``base`` names in 0.3's way, or None for any other module.
+def preset_of(base: Base) -> Preset | None:
+    """Return the preset that ``base`` names in 0.3's way, or None for any other module.
 
     Raises ConfigError if the module has no such function here.
     """
     if base.model:
-        return Function()  # a published model has the same defaults in every version
+        return Preset()  # a published model has the same defaults in every version
     module = short_name(base.module)
-    if module not in FUNCTIONS:
+    if module not in PRESETS:
         return None
-    if base.config and base.config not in FUNCTIONS[module]:
+    if base.config and base.config not in PRESETS[module]:
         raise ConfigError.about(
             "torchtitan.config",
             f"{module} has no function {base.config!r} on TorchTitan 0.4, whose own are in the "
-            f'module "torchtitan_recipes.tests.models.{module}"{nearest(base.config, FUNCTIONS[module])}',
+            f'module "torchtitan_recipes.tests.models.{module}"{nearest(base.config, PRESETS[module])}',
         )
-    function = FUNCTIONS[module].get(base.config, Function())
+    preset = PRESETS[module].get(base.config, Preset())
     if base.flavor:
-        return replace(function, flavor=base.flavor, attn_backend="", moe_comm_backend="", converters={})
-    return function
+        return replace(preset, flavor=base.flavor, attn_backend="", moe_comm_backend="", converters={})
+    return preset
 
 
-def defaults_of_0_3(base: Base) -> Function | None:
+def defaults_of_0_3(base: Base) -> Preset | None:
     """Return the defaults of the checkpointer and the validator, which a configuration lacks while they are off."""
     if short_name(base.module) == "monarch_titan":
-        return Function(validator=LLAMA_DEBUG.validator if base.config.startswith("llama3") else {})
-    return function_of_0_3(base)
+        return Preset(validator=LLAMA_DEBUG.validator if base.config.startswith("llama3") else {})
+    return preset_of(base)
