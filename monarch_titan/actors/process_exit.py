@@ -1,6 +1,6 @@
 """Process exits: noticing them at once, and finding out how a process died.
 
-``ProcessExits.describe`` gives the one answer, whichever process started the dead one.
+``ProcessExits.exit_of`` gives the one answer, whichever process started the dead one.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Container
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from monarch_titan import upstream
 from monarch_titan.host.processes import describe_exit, pid_namespace, watched
@@ -40,6 +40,15 @@ class DeadProcess:
     """Whether the observer's host had an out-of-memory kill at about the same time."""
 
 
+class Exit(NamedTuple):
+    """The way in which a process ended."""
+
+    code: int | None
+    """As in ``subprocess``, or HUNG; None if nobody knows it."""
+    cause: str
+    """The same in words, such as "killed by SIGKILL"."""
+
+
 class ActorDied(Exception):
     """An actor died during a call; the message says how."""
 
@@ -59,13 +68,15 @@ class ProcessExits:
         """Time and exit code of Monarch's latest report that had an exit code."""
         self._reported = asyncio.Event()
 
-    async def describe(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> str:
-        """Return how a process died, such as "killed by SIGKILL". Without ``hosts``, it ran beside the controller."""
+    async def exit_of(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> Exit:
+        """Return how a process died. Without ``hosts``, it ran beside the controller."""
         if (code := await self._exit_code(process, hosts)) is None:
             server_died = self._fork_server is not None and self._fork_server.pid is None
-            return "the fork server died, and all processes with it" if server_died else "its process is gone"
+            return Exit(
+                None, "the fork server died, and all processes with it" if server_died else "its process is gone"
+            )
         out_of_memory = code == -signal.SIGKILL and process.out_of_memory
-        return describe_exit(code) + (" when its host had run out of memory" if out_of_memory else "")
+        return Exit(code, describe_exit(code) + (" when its host had run out of memory" if out_of_memory else ""))
 
     async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
         """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
@@ -113,7 +124,7 @@ class ProcessExits:
             # Monarch's messages end with the cause, whereas errors.one_line takes the first line.
             last_line = (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
             raise ActorDied(last_line if code is None else describe_exit(code)) from error
-        raise ActorDied(await self.describe(DeadProcess(pid=pid), hosts))
+        raise ActorDied((await self.exit_of(DeadProcess(pid=pid), hosts)).cause)
 
     async def _has_hung(self, pid: int, hosts: MeshAllocation | None) -> bool:
         """Return whether a watchdog has killed a process. Monarch may report the death before the agent does."""

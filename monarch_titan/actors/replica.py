@@ -34,7 +34,7 @@ from monarch_titan.host.watchdog import send_heartbeats
 from monarch_titan.launch.contracts import ADDRESS, reserved_port
 from monarch_titan.runtime.timeouts import CAUSE_SECONDS, REMOTE_CAUSE_SECONDS
 
-HUNG = "it hung: it does not answer"
+NO_ANSWER = "it hung: it does not answer"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -48,6 +48,7 @@ class RootCause:
     last_lines: list[str]
     trained: bool
     """Whether the replica had finished its first steps, by which time all its groups are formed."""
+    hung: bool = False
     state_fault: StateFault | None = None
 
 
@@ -185,7 +186,7 @@ class ReplicaActor(Actor):
         rank = odd if rank is None else rank
         root = self._root_cause(rank, f"{cause}; {places}")
         # The log now ends with the stacks of idle threads.
-        return dataclasses.replace(root, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
+        return dataclasses.replace(root, hung=True, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
 
     def _leave_quorum(self) -> None:
         """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
@@ -222,7 +223,7 @@ class ReplicaActor(Actor):
             silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS) if error.timed_out or has_remote else []
             if not (silent and has_remote and await self._process_dies(REMOTE_CAUSE_SECONDS)):
                 if silent and error.timed_out:
-                    return await self._kill_hung(silent[0], HUNG)
+                    return await self._kill_hung(silent[0], NO_ANSWER)
                 return dataclasses.replace(self._root_cause(rank, error.text), state_fault=error.state_fault)
         reports = [upstream.read_process_report(report) for report in self.reports]
         dead = next(iter([*self.dead_ranks, *(rank for rank, _ in reports if rank is not None)]), None)
@@ -230,7 +231,7 @@ class ReplicaActor(Actor):
         if dead is None and code is None and not has_remote:
             # All processes are alive, so Monarch has reported one that does not answer.
             silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS)
-            return await self._kill_hung(silent[0] if silent else None, HUNG)
+            return await self._kill_hung(silent[0] if silent else None, NO_ANSWER)
         pid = None if dead is None else self.pids[dead]
         return self._root_cause(dead, DeadProcess(pid=pid, exit_code=code, out_of_memory=self.memory_kills.any))
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
+import signal
 from collections.abc import Callable
 from typing import Any
 
@@ -14,9 +16,13 @@ from monarch_titan.actors.process_exit import ActorDied, ProcessExits, awaited, 
 from monarch_titan.actors.replica import ReplicaActor, RootCause
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
+from monarch_titan.host.watchdog import HUNG
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.runtime.tasks import cancel, first_result
 from monarch_titan.runtime.timeouts import START_SECONDS
+
+COMMUNICATION_ERROR = re.compile(r"Dist\w*Error|gloo|[nr]ccl|timed out|SIGABRT", re.IGNORECASE)
+"""Exceptions that a bad link can explain. Torch raises many of them as RuntimeError, so only their text tells."""
 
 
 class ReplicaProcesses:
@@ -91,10 +97,16 @@ class ReplicaProcesses:
             return Failure(cause=f"its replica actor died: {death}")
         finally:
             await cancel(*background)
-        if root is None:
-            return None
-        cause = root.cause if isinstance(root.cause, str) else await self._exits.describe(root.cause, self._hosts)
-        if not root.trained:
+        return None if root is None else await self._failure(root)
+
+    async def _failure(self, root: RootCause) -> Failure:
+        """Look up the exit code of a dead rank, and test the links if they can explain a failed start."""
+        if isinstance(root.cause, str):
+            cause, may_be_link = root.cause, root.hung or COMMUNICATION_ERROR.search(root.cause)
+        else:
+            code, cause = await self._exits.exit_of(root.cause, self._hosts)
+            may_be_link = code in (HUNG, -signal.SIGABRT)  # NCCL's watchdog ends a process with SIGABRT
+        if may_be_link and not root.trained:
             cause = await self._hosts.diagnose_links(cause)
         return Failure(
             cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines, state_fault=root.state_fault

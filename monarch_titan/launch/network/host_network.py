@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import re
 from collections.abc import Callable, Iterable, Mapping
 
 from monarch_titan.launch.agents.agent_connection import Host, Job
@@ -12,9 +11,6 @@ from monarch_titan.launch.network.data_network import DataNetwork
 from monarch_titan.launch.network.links import LinkTest, hosts_to_exclude, ring_is_broken
 from monarch_titan.launch.network.probe import Probe
 from monarch_titan.runtime.timeouts import LINK_WATCH_SECONDS
-
-COMMUNICATION_FAILURE = re.compile(r"Dist\w*Error|gloo|[nr]ccl|timed out|^it hung|SIGABRT", re.IGNORECASE)
-"""Causes of a failure that a bad link can explain. NCCL's watchdog ends a process with SIGABRT."""
 
 CHOICE_INTERVALS = 30
 """Intervals of the watch after which the choice is repeated, so that a repaired network is used again."""
@@ -69,11 +65,11 @@ class HostNetwork:
                     self._reject(list(hosts)[index], f"link test: {text}")
 
     async def diagnose(self, members: list[Host], cause: str) -> tuple[str, bool]:
-        """Test the links of a replica that failed before it trained.
+        """Test the links of a replica that failed before it trained, in a way that a bad link can explain.
 
         Returns the cause with the result, and whether a host was excluded.
         """
-        if len(probes(members)) < 2 or not COMMUNICATION_FAILURE.search(cause):
+        if len(probes(members)) < 2:
             return cause, False
         faulty, result = await hosts_to_exclude(probes(members), probes(self.hosts))
         # The default choice avoids a network that misses a host, but NCCL still uses it.

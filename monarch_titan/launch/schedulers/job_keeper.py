@@ -21,7 +21,7 @@ import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from monarch_titan import upstream
 from monarch_titan.errors import one_line
@@ -31,13 +31,20 @@ from monarch_titan.runtime.import_path import imported
 
 RUNNING, CANCELLED = "running", "it was cancelled"
 POLL_SECONDS = 2.0
-WRONG_MESH = "monarch.job.factory must make a mesh named"
 
 REFUSED = 2
 """Exit code if the job could not be created, or is not what the factory must make."""
 
 LONGEST_TEMPORARY_PATH = 40
 """``ProcessJob`` makes sockets below the temporary folder, and the path of a socket has at most 107 bytes."""
+
+
+class End(NamedTuple):
+    """The reason of a job's end, and the keeper's exit code."""
+
+    reason: str
+    exit_code: int = 0
+
 
 # Monarch's variables describe the process that runs this script, and would mislead the agent's own worker.
 AGENT_SCRIPT = """
@@ -93,20 +100,22 @@ def environment() -> dict[str, str]:
 
 def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> int:
     """Run a command on the hosts of a new job until it ends, a host fails or it is cancelled. Return the exit code."""
-    ends: queue.SimpleQueue[str] = queue.SimpleQueue()
+    ends: queue.SimpleQueue[End] = queue.SimpleQueue()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a job may wait for its hosts while it is created
     lock = os.open(record.stage_file, os.O_RDWR | os.O_CREAT)
     fcntl.flock(lock, fcntl.LOCK_EX)
     import monarch.actor
 
-    monarch.actor.unhandled_fault_hook = lambda fault: ends.put(f"a host has failed: {' '.join(str(fault).split())}")
+    monarch.actor.unhandled_fault_hook = lambda fault: ends.put(
+        End(f"a host has failed: {' '.join(str(fault).split())}")
+    )
     with contextlib.ExitStack() as stack:
         try:
             job = _made(factory, record.name, hosts)
             stack.callback(record.job_file.unlink, missing_ok=True)
             stack.callback(_kill, job)
             job.apply()
-            signal.signal(signal.SIGTERM, lambda *_: ends.put(CANCELLED))
+            signal.signal(signal.SIGTERM, lambda *_: ends.put(End(CANCELLED)))
             write_atomically(record.job_file, job.dumps().hex(), mode=0o600)
         except (Exception, SystemExit, KeyboardInterrupt) as error:  # noqa: BLE001 (the user's code)
             traceback.print_exc()
@@ -114,8 +123,9 @@ def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> in
             return REFUSED
         threading.Thread(target=lambda: ends.put(_run(job, record, hosts, command)), daemon=True).start()
         threading.Thread(target=lambda: ends.put(_removed(record)), daemon=True).start()
-        os.ftruncate(lock, os.pwrite(lock, (reason := ends.get()).encode(), 0))  # a removed file stays removed
-    return REFUSED if reason.startswith(WRONG_MESH) else 0
+        end = ends.get()
+        os.ftruncate(lock, os.pwrite(lock, end.reason.encode(), 0))  # a removed file stays removed
+    return end.exit_code
 
 
 def _made(factory: str, name: str, hosts: int) -> Any:
@@ -135,29 +145,30 @@ def _kill(job: Any) -> None:
         traceback.print_exc()
 
 
-def _removed(record: Record) -> str:
+def _removed(record: Record) -> End:
     """Return once a later controller has killed the job and removed its record."""
     while True:
         time.sleep(POLL_SECONDS)
         with contextlib.suppress(OSError):  # the file system may be away
             if not record.job_file.exists():
-                return CANCELLED
+                return End(CANCELLED)
 
 
-def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> str:
+def _run(job: Any, record: Record, hosts: int, command: Sequence[str]) -> End:
     """Run a command on all hosts of a job, and return why it has ended."""
     from monarch.job import exec_command
 
     try:
         mesh = getattr(job.state(cached_path=None), record.name, None)
         if mesh is None or mesh.size() != hosts:
-            return f"{WRONG_MESH} {record.name} with {hosts} hosts, got {'none' if mesh is None else mesh.size()}"
+            rule = f"make a mesh named {record.name} with {hosts} hosts"
+            return End(f"monarch.job.factory must {rule}, got {'none' if mesh is None else mesh.size()}", REFUSED)
         record.stage_file.write_text(RUNNING, encoding="utf-8")
         logged = ["bash", "-c", AGENT_SCRIPT, str(record.folder / job_log(record.name)), *command]
-        return f"the host agent has ended with exit code {exec_command(mesh.flatten('hosts'), logged).get()}"
+        return End(f"the host agent has ended with exit code {exec_command(mesh.flatten('hosts'), logged).get()}")
     except Exception as error:  # noqa: BLE001 (each kind of job has its own)
         traceback.print_exc()
-        return one_line(error)
+        return End(one_line(error))
 
 
 def kill(record: Record) -> int:

@@ -12,8 +12,11 @@ import pytest
 from monarch_titan.actors import process_exit
 from monarch_titan.actors.lighthouse import LighthouseProcess
 from monarch_titan.actors.process_exit import DeadProcess, ProcessExits
+from monarch_titan.actors.replica import RootCause
+from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.host import processes
 from monarch_titan.host.processes import LAST_BYTES, LAST_LINES, MemoryKills, last_lines, out_of_memory_kills
+from monarch_titan.host.watchdog import HUNG
 
 
 def test_last_lines_are_those_that_say_something(tmp_path):
@@ -85,9 +88,31 @@ def test_cause_comes_from_the_best_source(monkeypatch, facts, server, hosts, rep
     async def describe():
         exits = ProcessExits(server)
         exits.on_fault(SimpleNamespace(report=lambda: report))
-        return await exits.describe(DeadProcess(**{"pid": 7, **facts}), hosts)
+        return (await exits.exit_of(DeadProcess(**{"pid": 7, **facts}), hosts)).cause
 
     assert asyncio.run(describe()) == cause
+
+
+@pytest.mark.parametrize(
+    ("facts", "tested"),
+    [
+        ({"cause": "ValueError: bad batch"}, False),
+        ({"cause": "DistBackendError: connection reset"}, True),
+        ({"cause": "DistBackendError: connection reset", "trained": True}, False),
+        ({"cause": "in any words", "hung": True}, True),
+        ({"cause": DeadProcess(pid=7, exit_code=-6)}, True),
+        ({"cause": DeadProcess(pid=7, exit_code=HUNG)}, True),
+        ({"cause": DeadProcess(pid=7, exit_code=-9)}, False),
+    ],
+)
+def test_only_a_communication_failure_starts_a_link_test(facts, tested):
+    hosts = SimpleNamespace(diagnose_links=AsyncMock(return_value="a bad link"))
+
+    async def failure():
+        processes = ReplicaProcesses(hosts, 1, ProcessExits(None), Mock(), None, on_order=Mock())
+        return await processes._failure(RootCause(**{"rank": 0, "log": "", "last_lines": [], "trained": False} | facts))
+
+    assert (asyncio.run(failure()).cause == "a bad link") == tested
 
 
 def test_lighthouse_that_dies_while_it_starts_is_noticed_at_once():
