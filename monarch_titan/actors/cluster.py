@@ -214,8 +214,7 @@ class ProcessStarter:
         """Return the bootstrap command for ``hosts``, or for the controller's host, once the fork server is ready."""
         if hosts is not None and hosts.start is not None:
             command = monarch.actor.default_bootstrap_cmd().with_env(hosts.environment)
-            command.program, *arguments = hosts.start
-            command.args = arguments or command.args
+            command.program, *command.args = hosts.start
             return command
         # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
         environment = {} if self._single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}

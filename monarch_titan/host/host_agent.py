@@ -14,7 +14,6 @@ import contextlib
 import functools
 import io
 import os
-import secrets
 import signal
 import socket
 import subprocess
@@ -162,8 +161,8 @@ class HostAgent:
                 self.faulty = True
                 connection.send(ill=fault)
                 return fault
-            with ProbeServer(connection.local_address, request.get("network")) as server:
-                ready = {"start": start, "devices": devices} | ({"probe": server.probe} if "network" in request else {})
+            with ProbeServer(connection.local_address, request["network"]) as server:
+                ready = {"start": start, "devices": devices, "probe": server.probe}
                 return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
         except NoInterface as error:
             self.faulty = True
@@ -184,8 +183,7 @@ class HostAgent:
         ready: dict[str, Any],
     ) -> str | None:
         """Start Monarch's worker, report this host as ``ready`` and follow orders. Raises ConnectionLost."""
-        # A controller of an older release sends neither key.
-        self._session, timeout = request.get("session") or secrets.token_hex(8), request.get("timeout", 0)
+        self._session, timeout = request["session"], request["timeout"]
         address, lease = connection.local_address, Lease(self._folder, self._session)
         ranks = LocalRanks(self._folder, lease)
 
@@ -204,7 +202,7 @@ class HostAgent:
                     return await self._follow_orders(session, worker)
 
     async def _prepare(
-        self, address: str, forks: bool | None, alone: bool, tls: dict[str, str], float8_experts: bool = False
+        self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool
     ) -> tuple[dict[str, str], list[str]]:
         """Start the fork server; return the environment and the command for new processes."""
         set_gpu_environment()
@@ -212,10 +210,10 @@ class HostAgent:
         environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
         environment.setdefault(compiled.CACHE, str(self._folder))
         upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
-        if not alone:
+        if not single_rank:
             environment.setdefault("OMP_NUM_THREADS", "1")
         try:
-            await self._start_fork_server(preload=forks is not False)
+            await self._start_fork_server(preload=preload)
         except ForkServerError as error:
             print(f"{error}. Each process imports its own libraries, which is slower.", flush=True)
             await self._start_fork_server(preload=False)

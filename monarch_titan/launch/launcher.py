@@ -73,8 +73,12 @@ async def launcher(
         yield LocalLauncher(local_devices(), monarch.procs_per_host)
         return
     tls = tls_environment(monarch)
-    start = {"forks": monarch.fork_server, "alone": monarch.procs_per_host == 1, "tls": tls}
-    start["float8_experts"] = needs.get("float8_experts", False)
+    start = {
+        "preload": monarch.fork_server is not False,
+        "single_rank": monarch.procs_per_host == 1,
+        "tls": tls,
+        "float8_experts": needs.get("float8_experts", False),
+    }
     backend = scheduler(monarch, folder)
     async with AgentLauncher(
         backend,

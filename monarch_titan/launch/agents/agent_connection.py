@@ -1,10 +1,11 @@
 """Heartbeat connection between a host agent and the controller, and the controller's records of hosts and jobs.
 
 An agent finds the controller in ``hosts.json`` in the run's folder. Each message is a JSON object on one line, and an
-empty object is a heartbeat. The keys are released, because a job can outlive its controller:
+empty object is a heartbeat. A job can outlive its controller, so ``needs`` has the controller's versions, and an agent
+of another version answers ``unfit``.
 
 0. Agent: ``challenge``. Controller: its own ``challenge``, and a ``proof`` that it knows the token. Agent: ``proof``.
-   An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message.
+   An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message. It is always unfit.
 1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
 2. Controller: ``start``, ``authority``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
 3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
@@ -195,7 +196,7 @@ class Host:
 
     name: str
     """The scheduler's name for the host."""
-    hostname: str = ""
+    hostname: str
     connection: Session
     devices: list[str]
     """Names of its GPUs; empty if they were not checked."""
@@ -204,13 +205,12 @@ class Host:
     """Port of its Monarch worker."""
     start: list[str]
     """Command that starts a process on the host."""
+    probe: Probe
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     """Set when the host has dropped off the data network."""
     stopping: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when its agent has had SIGTERM and stays for a checkpoint."""
-    probe: Probe | None = None
-    """Its probe server; None if its agent is of an earlier version."""
     exits: dict[int, asyncio.Future[int | None]] = field(default_factory=dict)
     """Process id -> exit code, set when the agent reports the exit."""
 

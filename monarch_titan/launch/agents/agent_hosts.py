@@ -24,11 +24,14 @@ from monarch_titan.launch.agents.leases import Lease
 from monarch_titan.launch.contracts import Scheduler
 from monarch_titan.launch.network.host_network import HostNetwork
 from monarch_titan.launch.network.probe import Probe
+from monarch_titan.released import VERSION
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import ConditionSignal, first_result
 
 if TYPE_CHECKING:
     from monarch.actor import HostMesh
+
+TOO_OLD = f"it has monarch-titan 0.1.0, but the controller has {VERSION}"
 
 
 class AgentLauncher:
@@ -186,7 +189,8 @@ class AgentLauncher:
                 require_gpus=required,
                 network=self.network.option,
             )
-            ready = await connection.receive()
+            # An agent of 0.1.0 compares the installed version, which after an upgrade is not the one that it runs.
+            ready: dict[str, Any] = {"unfit": TOO_OLD} if "word" in hello else await connection.receive()
             if "ill" in ready:
                 job.faulty = hello["host"], ready["ill"]
                 self._changes.notify()
@@ -195,12 +199,10 @@ class AgentLauncher:
                 job.unfit = f"host {hello['host']}: {ready['unfit']}"
                 self._changes.notify()
                 return
-            ready["probe"] = Probe(*ready["probe"]) if "probe" in ready else None
+            ready["probe"] = Probe(*ready["probe"])
             lease, worker = Lease(self._folder, name), (ready["address"], ready["port"])
             session = HostSession(connection, self._watch, name=name, lease=lease, worker=worker)
-            host = job.hosts[index] = Host(
-                name=hello["host"], hostname=hello.get("hostname", ""), connection=session, **ready
-            )
+            host = job.hosts[index] = Host(name=hello["host"], hostname=hello["hostname"], connection=session, **ready)
             self._changes.notify()
             while "leaves" not in (message := await session.receive()):
                 if "pid" in message:

@@ -18,7 +18,7 @@ CHOICE_INTERVALS = 30
 
 def probes(hosts: Iterable[Host]) -> dict[Probe, str]:
     """Return the probe servers of hosts, with the hosts' names."""
-    return {host.probe: host.name for host in hosts if host.probe is not None}
+    return {host.probe: host.name for host in hosts}
 
 
 class HostNetwork:

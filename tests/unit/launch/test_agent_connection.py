@@ -22,7 +22,8 @@ class AgentConnection:
 
 def with_host(scenario):
     async def run():
-        host = Host(name="n1", connection=AgentConnection(), devices=[], address="10.0.0.1", port=1, start=[])
+        unused = {"hostname": "", "devices": [], "address": "", "port": 0, "start": [], "probe": None}
+        host = Host(name="n1", connection=AgentConnection(), **unused)
         return await scenario(host)
 
     return asyncio.run(run())

@@ -8,6 +8,7 @@ import dataclasses
 import os
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,8 +18,11 @@ from monarch_titan.launch.agents.agent_connection import (
     AgentConnection,
     ConnectionLost,
     ControllerEndpoint,
+    Job,
     NotOurController,
 )
+from monarch_titan.launch.agents.agent_hosts import AgentLauncher
+from monarch_titan.released import VERSION
 
 SECRET = "the-secret-of-the-run"
 
@@ -71,6 +75,18 @@ def test_client_is_refused_without_the_secret_and_a_released_agent_is_admitted(f
                 return await admitted.get()
 
     assert (asyncio.run(run()) is not None) == admits
+
+
+def test_released_agent_is_unfit_whatever_is_installed_on_its_host(tmp_path, monkeypatch):
+    monkeypatch.setattr("monarch_titan.launch.agents.certificates.sealed_authority", lambda _: "")
+
+    async def run():
+        hosts = AgentLauncher(Mock(), tmp_path, "", hosts=1, timeout=1, start={}, needs={}, gpus=0, log=Mock())
+        hosts._token, hosts._jobs["replica0"] = SECRET, (job := Job("replica0", "1"))
+        await hosts._serve_agent(Mock(), {"word": SECRET, "job": "replica0", "place": 0, "host": "n1"})
+        return job.unfit
+
+    assert asyncio.run(run()) == f"host n1: it has monarch-titan 0.1.0, but the controller has {VERSION}"
 
 
 def test_agent_refuses_a_controller_with_another_secret():

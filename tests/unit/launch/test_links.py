@@ -120,7 +120,7 @@ def test_other_hosts_show_the_faulty_end_of_a_link(fabric: Fabric, bad: int) -> 
 
 def supervised(option: str | None) -> tuple[host_network.HostNetwork, list[str]]:
     """Return the network of four hosts, and the list to which it adds excluded hosts."""
-    unused: dict[str, Any] = {"connection": None, "devices": [], "address": "", "port": 0, "start": []}
+    unused: dict[str, Any] = {"hostname": "", "connection": None, "devices": [], "address": "", "port": 0, "start": []}
     job = Job("job", "1", {probe.port: Host(name=name, probe=probe, **unused) for probe, name in hosts(4).items()})
     excluded: list[str] = []
     return host_network.HostNetwork(option, {"job": job}, lambda names, _: excluded.extend(names)), excluded
