@@ -26,7 +26,7 @@ from monarch_titan.control.contracts import Allocation, HostsLost, Launch, Light
 from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
 from monarch_titan.host.forkserver import PRELOADED, ForkServer, ForkServerError
 from monarch_titan.host.forkserver_early import take_server
-from monarch_titan.host.watchdog import Watchdog
+from monarch_titan.host.services import HostServer
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 from monarch_titan.runtime import sigterm
 from monarch_titan.runtime.addresses import host_port
@@ -91,26 +91,23 @@ class MonarchCluster:
         monarch_section = self._config.monarch
         if monarch_section.scheduler == "local":
             self._fork_server = take_server(self._modules, self._folder / "forkserver.log")
-        watchdog = Watchdog()  # for processes on this host
-        variables = await self._cleanup.enter_async_context(watchdog.watching(upstream.socket_folder()))
-        self._exits = ProcessExits(self._fork_server, watchdog.killed)
+        self._server = HostServer(upstream.socket_folder(), Store(shared=True))
+        self._exits = ProcessExits(self._fork_server, self._server.watchdog.killed)
         monarch.actor.unhandled_fault_hook = self._exits.on_fault
         self._starter = ProcessStarter(
             self._fork_server,
             required=bool(monarch_section.fork_server),
             single_rank=monarch_section.shards * monarch_section.ranks_per_replica + monarch_section.spares == 1,
-            variables=variables,
         )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
-        self._store = Store(upstream.socket_folder(), shared=True)  # for replicas on this host
         return self
 
     async def __aexit__(self, *_: object) -> None:
         async with self._cleanup:
             if self._fork_server is not None:
                 self._fork_server.stop()  # also kills the processes that Monarch would wait for
-            self._store.close()
+            self._server.close()
             await asyncio.gather(*self._stopping)
             self._reserved.close()
 
@@ -166,7 +163,7 @@ class MonarchCluster:
         stopping.add_done_callback(self._stopping.discard)
 
     def free_copies(self, replica: int) -> None:
-        self._store.free(replica)
+        self._server.store.free(replica)
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
         launch = functools.partial(self._launch_lighthouse, attempt, replicas_needed)
@@ -196,7 +193,6 @@ class ProcessStarter:
     Args:
         required: whether to fail if the fork server cannot preload the libraries, rather than start it without them.
         single_rank: whether the run has only one rank, which may use all cores.
-        variables: environment variables for the processes on the controller's host.
     """
 
     def __init__(
@@ -205,10 +201,8 @@ class ProcessStarter:
         *,
         required: bool,
         single_rank: bool,
-        variables: dict[str, str] | None = None,
     ) -> None:
         self._fork_server, self._required, self._single_rank = fork_server, required, single_rank
-        self._variables = variables or {}
 
     async def command(self, hosts: MeshAllocation | None = None) -> Any:
         """Return the bootstrap command for ``hosts``, or for the controller's host, once the fork server is ready."""
@@ -218,7 +212,7 @@ class ProcessStarter:
             return command
         # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
         environment = {} if self._single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
-        environment.update(self._variables | ({} if hosts is None else hosts.environment))
+        environment.update({} if hosts is None else hosts.environment)
         server = self._fork_server
         assert server is not None, "hosts without an agent belong to a local run"
         try:

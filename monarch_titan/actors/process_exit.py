@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from monarch_titan import upstream
-from monarch_titan.host.processes import describe_exit, pid_namespace, watched
-from monarch_titan.host.watchdog import HUNG
+from monarch_titan.host.processes import HUNG, describe_exit, pid_namespace, watched
 from monarch_titan.runtime.timeouts import REPORT_SECONDS, STOP_SECONDS
 
 if TYPE_CHECKING:

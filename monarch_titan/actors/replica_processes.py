@@ -16,7 +16,7 @@ from monarch_titan.actors.process_exit import ActorDied, ProcessExits, awaited, 
 from monarch_titan.actors.replica import ReplicaActor, RootCause
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Failure, Launch, Order, RankDied
-from monarch_titan.host.watchdog import HUNG
+from monarch_titan.host.processes import HUNG
 from monarch_titan.launch.contracts import MeshAllocation
 from monarch_titan.runtime.tasks import cancel, first_result
 from monarch_titan.runtime.timeouts import START_SECONDS

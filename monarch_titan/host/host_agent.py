@@ -29,10 +29,10 @@ from monarch_titan import upstream
 from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
-from monarch_titan.host.orphans import LocalRanks
+from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
-from monarch_titan.host.processes import container_memory_kills, watched
-from monarch_titan.host.watchdog import HUNG, Watchdog
+from monarch_titan.host.processes import HUNG, container_memory_kills, watched
+from monarch_titan.host.services import HostServer
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.agents.agent_connection import (
     AgentConnection,
@@ -74,7 +74,6 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
     """Serve one controller after another, and return the exit code."""
     agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
     starting = starting_stamp(folder)
-    copies = Store(upstream.socket_folder(), shared=False)
     try:
         while not stop.is_set():
             if (connected := await _connect(folder)) is not None:
@@ -99,7 +98,6 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
         return 0
     finally:
         agent.close()
-        copies.close()
 
 
 async def _connect(folder: Path) -> tuple[AgentConnection, ControllerEndpoint] | None:
@@ -131,7 +129,8 @@ class HostAgent:
         self._folder, self._job, self._stop = folder, job, stop
         log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
         self._fork_server = ForkServer(["monarch_titan.host.preload"], log)
-        self._gpus, self._watchdog = GpuCheck(), Watchdog()
+        self._server = HostServer(upstream.socket_folder(), Store(shared=False))
+        self._gpus = GpuCheck()
         self.faulty = False
         """Whether this host has failed its check."""
         self._session = ""
@@ -186,20 +185,18 @@ class HostAgent:
         self._session, timeout = request["session"], request["timeout"]
         address, lease = connection.local_address, Lease(self._folder, self._session)
         ranks = LocalRanks(self._folder, lease)
+        self._server.verbs["follow"] = ranks.follow
 
         async def save(reason: str) -> None:
             print(time.strftime("%X"), f"the controller: {reason}; the trainers save and stop", flush=True)
             await ranks.save()
 
-        async with ranks.listening() as for_ranks, self._watchdog.watching(upstream.socket_folder()) as for_actors:
-            variables = for_ranks | for_actors | monarch_timeouts(timeout)
-            with lease.held(), _worker(address, environment | variables) as (port, worker):
-                connection.send(address=address, port=port, **ready)
-                session = AgentSession(
-                    connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save
-                )
-                with contextlib.closing(session):
-                    return await self._follow_orders(session, worker)
+        variables = {AGENT_SOCKET: self._server.path, **monarch_timeouts(timeout)}
+        with lease.held(), _worker(address, environment | variables) as (port, worker):
+            connection.send(address=address, port=port, **ready)
+            session = AgentSession(connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save)
+            with contextlib.closing(session):
+                return await self._follow_orders(session, worker)
 
     async def _prepare(
         self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool
@@ -272,11 +269,13 @@ class HostAgent:
         """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()
-        connection.send(pid=pid, code=HUNG if pid in self._watchdog.killed else await self._fork_server.exit_code(pid))
+        hung = pid in self._server.watchdog.killed
+        connection.send(pid=pid, code=HUNG if hung else await self._fork_server.exit_code(pid))
 
     def close(self) -> None:
-        """Stop the fork server and its processes."""
+        """Stop the fork server and its processes, and free the copies."""
         self._fork_server.stop()
+        self._server.close()
 
 
 class _Stop:

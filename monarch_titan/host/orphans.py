@@ -10,18 +10,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import os
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from monarch_titan import upstream
 from monarch_titan.launch.agents.leases import Lease, wait_until_over
 from monarch_titan.runtime.tasks import first_result, run_in_thread
 from monarch_titan.runtime.timeouts import HEARTBEAT_SECONDS, LEASE_RENEWAL_SECONDS, ORPHAN_SAVE_SECONDS, REJOIN_SECONDS
+from monarch_titan.training.state.connection import Connection, stream_to_host
 
 AGENT_SOCKET = "MONARCH_TITAN_AGENT_SOCKET"
-"""Environment variable with the path of the host agent's socket. Local runs have none."""
+"""Environment variable with the path of the host's server, if an agent runs it."""
 
 SAVE, BUSY, IDLE = b"s", b"b", b"i"
 
@@ -36,40 +35,37 @@ class LocalRanks:
 
     def __init__(self, folder: Path, lease: Lease) -> None:
         self._folder, self._lease = folder, lease
-        self._busy: dict[asyncio.StreamWriter, bool] = {}
+        self._busy: dict[Connection, bool] = {}
         self._saving = False
 
-    @contextlib.asynccontextmanager
-    async def listening(self) -> AsyncGenerator[dict[str, str]]:
-        """Accept ranks, and yield the environment variables with which they connect."""
-        path = os.path.join(upstream.socket_folder(), f"agent-{os.getpid()}")
-        with contextlib.closing(await asyncio.start_unix_server(self._serve, path)):
-            yield {AGENT_SOCKET: path}
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._busy[writer] = True
-        if self._saving:
-            writer.write(SAVE)
-        # Python 3.11 prints a traceback for a handler that is cancelled at exit.
-        with contextlib.suppress(OSError, asyncio.CancelledError):
-            while status := await reader.read(1):
-                self._busy[writer] = status == BUSY
-        del self._busy[writer]
-        writer.close()
+    def follow(self, connection: Connection) -> None:
+        """Receive a rank's reports until it closes the connection."""
+        self._busy[connection] = True
+        try:
+            if self._saving:
+                connection.stream.send(SAVE)
+            while status := connection.stream.recv(1):
+                self._busy[connection] = status == BUSY
+        finally:
+            del self._busy[connection]
 
     async def save(self) -> None:
         """Request a checkpoint, and wait for all hosts of the run: they may need our lighthouse, stores or state."""
         self._saving = True
-        for writer in self._busy:
-            writer.write(SAVE)
+        for connection in self._busy.copy():
+            with contextlib.suppress(OSError):  # the rank has just died
+                connection.stream.send(SAVE)
         await first_result(self._renew_lease(), self._all_saved(), asyncio.sleep(ORPHAN_SAVE_SECONDS))
 
+    def _any_busy(self) -> bool:
+        return any(self._busy.copy().values())  # the server's threads change it
+
     async def _renew_lease(self) -> None:
-        while await run_in_thread(functools.partial(self._lease.renew, busy=any(self._busy.values()))):
+        while await run_in_thread(functools.partial(self._lease.renew, busy=self._any_busy())):
             await asyncio.sleep(LEASE_RENEWAL_SECONDS)
 
     async def _all_saved(self) -> None:
-        while any(self._busy.values()):
+        while self._any_busy():
             await asyncio.sleep(HEARTBEAT_SECONDS)
         await wait_until_over(await run_in_thread(functools.partial(Lease.all, self._folder)), or_idle=True)
 
@@ -92,10 +88,10 @@ async def lighthouse_answers(lighthouse: str) -> bool:
 
 async def follow_agent(path: str, end: Callable[[], Awaitable[bool]]) -> None:
     """In a rank: wait for the agent's request, then call ``end`` periodically. It returns whether work is unsaved."""
-    reader, writer = await asyncio.open_unix_connection(path)
-    with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):  # this process ends with the agent
-        await reader.readexactly(len(SAVE))
-        while True:
-            writer.write(BUSY if await end() else IDLE)
-            await writer.drain()
-            await asyncio.sleep(HEARTBEAT_SECONDS)
+    loop = asyncio.get_running_loop()
+    # After an error, this process ends with the agent.
+    with contextlib.suppress(OSError), await stream_to_host(path, "follow") as stream:
+        if await loop.sock_recv(stream, len(SAVE)):
+            while True:
+                await loop.sock_sendall(stream, BUSY if await end() else IDLE)
+                await asyncio.sleep(HEARTBEAT_SECONDS)

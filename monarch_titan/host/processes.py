@@ -11,12 +11,14 @@ import signal
 from collections.abc import Generator
 from pathlib import Path
 
-from monarch_titan.host.watchdog import HUNG
 from monarch_titan.launch.contracts import host_name
 from monarch_titan.runtime.files import COLOURS
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS
 
 PR_SET_PDEATHSIG = 1
+
+HUNG = -1000
+"""Stands in for the exit code of a process that a watchdog has killed."""
 
 LAST_LINES, LAST_BYTES = 4, 4096
 """Size of the log tail in a failure report."""

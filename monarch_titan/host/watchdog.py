@@ -9,73 +9,40 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS, HEARTBEAT_SECONDS
-
-WATCHDOG_SOCKET = "MONARCH_TITAN_WATCHDOG_SOCKET"
-"""Environment variable with the path of the socket of this host's watchdog."""
-
-HUNG = -1000
-"""Stands in for the exit code of a process that a watchdog has killed."""
-
-
-@dataclass(slots=True)
-class _Watched:
-    pid: int
-    missed: int = 0
-    """Ticks of the watchdog since the last heartbeat. Ticks do not pass while the whole host stands still."""
-
-
-class Watchdog:
-    """Kills processes on this host whose heartbeats stop. The host agent or a local run's controller runs it."""
-
-    def __init__(self) -> None:
-        self._watched: dict[asyncio.StreamWriter, _Watched] = {}
-        self.killed: set[int] = set()
-        """Ids of the processes that it has killed."""
-
-    @contextlib.asynccontextmanager
-    async def watching(self, folder: str) -> AsyncGenerator[dict[str, str]]:
-        """Listen in a private folder, and yield the environment variables that ``send_heartbeats`` needs."""
-        path = os.path.join(folder, "watchdog")
-        with contextlib.closing(await asyncio.start_unix_server(self._serve, path)):
-            ticking = asyncio.create_task(self._tick())
-            try:
-                yield {WATCHDOG_SOCKET: path}
-            finally:
-                ticking.cancel()
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Python 3.11 prints a traceback for a handler that is cancelled at exit.
-        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
-            if line := await reader.readline():
-                process = self._watched[writer] = _Watched(int(line))
-                self.killed.discard(process.pid)  # process ids are reused
-                while await reader.readline():
-                    process.missed = 0
-        self._watched.pop(writer, None)
-
-    async def _tick(self) -> None:
-        while True:
-            await asyncio.sleep(HEARTBEAT_SECONDS)
-            for writer, process in list(self._watched.items()):
-                process.missed += 1
-                if process.missed * HEARTBEAT_SECONDS > FROZEN_SECONDS:
-                    del self._watched[writer]
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(process.pid, signal.SIGKILL)
-                        self.killed.add(process.pid)
+from monarch_titan.training.state.connection import Connection, socket_path, stream_to_host
 
 
 async def send_heartbeats() -> None:
-    """Show this host's watchdog, if it has one, that the running event loop is alive. Cancelling ends the watch."""
-    if (path := os.environ.get(WATCHDOG_SOCKET)) is None:
-        return
-    _, writer = await asyncio.open_unix_connection(path)
-    with contextlib.closing(writer), contextlib.suppress(OSError):  # this process ends with the watchdog's
+    """Show this host's watchdog that the running event loop is alive. Cancelling ends the watch."""
+    path = socket_path(os.environ["XDG_RUNTIME_DIR"])
+    # After an error, this process ends with the watchdog's.
+    with contextlib.suppress(OSError), await stream_to_host(path, "watch", pid=os.getpid()) as stream:
         while True:
-            writer.write(f"{os.getpid()}\n".encode())
-            await writer.drain()
+            await asyncio.get_running_loop().sock_sendall(stream, b".")
             await asyncio.sleep(HEARTBEAT_SECONDS)
+
+
+class Watchdog:
+    """Kills processes on this host whose heartbeats stop."""
+
+    def __init__(self) -> None:
+        self.killed: set[int] = set()
+        """Ids of the processes that it has killed."""
+
+    def watch(self, connection: Connection, pid: int) -> None:
+        """Receive the heartbeats of a process until it closes the connection or has to be killed."""
+        self.killed.discard(pid)  # process ids are reused
+        connection.stream.settimeout(HEARTBEAT_SECONDS)
+        missed = 0
+        while missed * HEARTBEAT_SECONDS <= FROZEN_SECONDS:
+            try:
+                if not connection.stream.recv(4096):
+                    return
+                missed = 0
+            except TimeoutError:
+                missed += 1  # a suspension of the whole host counts as one
+        self.killed.add(pid)  # before anyone can notice the exit
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)

@@ -25,6 +25,7 @@ from torch.distributed import TCPStore
 from torchft.checkpointing import HTTPTransport
 from torchft.checkpointing.pg_transport import PGTransport
 
+from monarch_titan.host.services import HostServer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.server import StateServer
@@ -54,7 +55,7 @@ def state(value: float) -> dict[str, torch.Tensor]:
 def state_server(rank: int, folder: str) -> StateServer:
     """Return the server of a rank with a store of its own. As in a run with copies, its slots outlive a transfer."""
     os.environ["XDG_RUNTIME_DIR"] = folder
-    Store(folder, shared=False)
+    HostServer(folder, Store(shared=False))
     place = {"lighthouse": "", "lighthouse_attempt": 0, "hostname": address(rank), "dump_folder": ""}
     context = ReplicaContext(replica=rank, attempt=0, rank=0, report=print, secret="bench", **place)
     return StateServer(SnapshotWriter(context, Monarch()), address(rank), TIMEOUT)

@@ -65,12 +65,14 @@ import gc, os, tempfile, torch
 from monarch_titan.options.sections import Monarch
 from monarch_titan.training.state import memory
 from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.host.services import HostServer
 from monarch_titan.training.state.store import Label, Store
 from monarch_titan.training.state.writer import SnapshotWriter
 from tests.support.stores import context_of
 
 with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
-    store, writer = Store(os.environ["XDG_RUNTIME_DIR"], shared=False), SnapshotWriter(context_of(), Monarch())
+    HostServer(os.environ["XDG_RUNTIME_DIR"], Store(shared=False))
+    writer = SnapshotWriter(context_of(), Monarch())
     memory.SEGMENT_BYTES, write, delays = 2**14, memory.Memory.write, []
     state = {"weights": [torch.full((2**11,), float(n), device="sim") for n in range(4)]}
 

@@ -24,6 +24,7 @@ from monarch_titan.config.earlier_starts import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.job import measure
+from monarch_titan.host.services import HostServer
 from monarch_titan.titan import compat
 from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment
@@ -132,7 +133,7 @@ def main(recipe, options, plain, layers):
     counts = {} if plain else {"estimate": estimated(config)}
     ranks = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(monarch.ranks_per_replica)}
     os.environ.update(ranks, MASTER_ADDR="127.0.0.1", MASTER_PORT="1", XDG_RUNTIME_DIR=os.getcwd())
-    store = Store(os.getcwd(), shared=False, available=lambda: 2**44)
+    store = HostServer(os.getcwd(), Store(shared=False, available=lambda: 2**44)).store
     with stand_ins.all_of(monarch.num_replicas, monarch.ranks_per_replica, written), contextlib.suppress(Enough):
         trainer = plain_trainer(config) if plain else member(config, parts)
         parts.watch("step", trainer, "train_step")

@@ -17,6 +17,7 @@ from monarch_titan import upstream
 from monarch_titan.control.contracts import Failure
 from monarch_titan.control.events import Event, ReplicaStarted, Report
 from monarch_titan.host.forkserver import MODULE_VARIABLE
+from monarch_titan.host.services import HostServer
 from monarch_titan.launch.contracts import reserved_port
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.training.state.store import Store
@@ -182,7 +183,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def running(self):
-        self._store, path = Store(str(self._folder), shared=True), self._folder / "ranks"
+        self._host, path = HostServer(str(self._folder), Store(shared=True)), self._folder / "ranks"
         server = await asyncio.start_unix_server(self._serve, path)
         try:
             yield self
@@ -190,7 +191,7 @@ class Cluster:
             server.close()
             for task in self._listening:
                 task.cancel()
-            self._store.close()
+            self._host.close()
             self._reserved.close()
 
     def fork(self, log, variables, stdout=None):
@@ -228,7 +229,7 @@ class Cluster:
         return replica
 
     def free_copies(self, replica):
-        self._store.free(replica)
+        self._host.store.free(replica)
 
     async def start_lighthouse(self, attempt, replicas_needed):
         monarch = self.config.monarch

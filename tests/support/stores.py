@@ -11,6 +11,7 @@ import time
 
 import pytest
 
+from monarch_titan.host.services import HostServer
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.slots import RankSlots
 from monarch_titan.training.state.store import Store
@@ -21,13 +22,14 @@ SECRET = "the secret of this run"
 
 @pytest.fixture
 def new_store(monkeypatch):
-    """Return a function that makes a host's store. Trainers that are built next run on that host."""
+    """Return a function that makes a host's server with its store. Trainers that are built next run on that host."""
     with contextlib.ExitStack() as stack:
 
         def new(shared=False, free=2**32):
             folder = stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp"))  # socket paths must be short
             monkeypatch.setenv("XDG_RUNTIME_DIR", folder)
-            return stack.enter_context(contextlib.closing(Store(folder, shared=shared, available=lambda: free)))
+            server = HostServer(folder, Store(shared=shared, available=lambda: free))
+            return stack.enter_context(contextlib.closing(server))
 
         yield new
 
@@ -45,9 +47,9 @@ def context_of(replica=0, **fields):
     return ReplicaContext(**{"replica": replica, "attempt": 0, "rank": 0, "report": lambda _: None} | place | fields)
 
 
-def memory_bytes(store):
-    """Return the bytes of memory that a store's files take."""
-    return sum(512 * os.fstat(file.descriptor).st_blocks for file in store._files.values())
+def memory_bytes(server):
+    """Return the bytes of memory that the files of a server's store take."""
+    return sum(512 * os.fstat(file.descriptor).st_blocks for file in server.store._files.values())
 
 
 def until(condition, seconds=60):

@@ -1,6 +1,6 @@
-"""Signed connections between ranks and stores. Importing this module does not load torch.
+"""Signed connections, and the server that answers requests on them. Importing this module does not load torch.
 
-Both ends send a random number, and derive a key from the two numbers and the run's secret. Each message then carries
+Both ends send a random number, and derive a key from the two numbers and a secret. Each message then carries
 an HMAC of its direction, its position and its contents. So the secret is never sent, and a recorded message is
 worthless. Unix sockets use an empty secret: only the run's user can enter their folder.
 """
@@ -15,14 +15,18 @@ import os
 import secrets
 import socket
 import threading
+import time
 from collections.abc import Callable, Mapping
-from typing import Any, Self
+from typing import Any, Self, TypeAlias
 
 from monarch_titan import upstream
 from monarch_titan.control.copies import StoreAddress
+from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
 
 NONCE_BYTES, LENGTH_BYTES, SIGNATURE_BYTES = 16, 8, 32
+
+Verb: TypeAlias = Callable[..., None]
 
 
 class Refused(OSError):
@@ -111,7 +115,7 @@ class Connection:
         return data
 
 
-def connect(address: StoreAddress | str, secret: str = "", timeout: float = COPY_SILENCE_SECONDS) -> Connection:
+def connect(address: StoreAddress | str, secret: str = "", timeout: float | None = COPY_SILENCE_SECONDS) -> Connection:
     """Connect to a TCP address or a Unix socket. ``timeout`` limits each silence. Raises OSError."""
     local = isinstance(address, str)
     with contextlib.ExitStack() as on_error:
@@ -124,32 +128,58 @@ def connect(address: StoreAddress | str, secret: str = "", timeout: float = COPY
     return connection
 
 
-class Server:
-    """Answers each connection on a thread. The first message names a verb, and the rest are the verb's arguments."""
+async def stream_to_host(path: str, verb: str, **arguments: Any) -> socket.socket:
+    """Send a request to this host's server. Return the socket, for an event loop's ``sock_`` methods."""
 
-    def __init__(self, listener: socket.socket, secret: str, verbs: Mapping[str, Callable[..., None]]) -> None:
-        self._listener, self.secret, self._verbs, self._closed = listener, secret, verbs, False
+    def request() -> socket.socket:
+        connection = connect(path, timeout=None)
+        connection.send(verb=verb, **arguments)
+        connection.stream.setblocking(False)
+        return connection.stream
+
+    return await run_in_thread(request)
+
+
+def socket_path(folder: str) -> str:
+    """Return the path of the Unix socket of a host's server, given the run's socket folder there."""
+    return f"{folder}/host"
+
+
+class Server:
+    """Answers each connection on its own thread, so that no request waits for another.
+
+    Args:
+        verbs: the first message names one, which is called with the connection and the message's other values.
+        timeout: limits each silence of a client on another host. The default is that of a copy.
+    """
+
+    def __init__(
+        self, listener: socket.socket, secret: str, verbs: Mapping[str, Verb], timeout: float | None = None
+    ) -> None:
+        self._listener, self.secret, self._verbs, self._timeout = listener, secret, verbs, timeout
+        self.closed = False
         self.port = 0 if listener.family == socket.AF_UNIX else listener.getsockname()[1]
-        threading.Thread(target=self._accept, name="state server", daemon=True).start()
+        threading.Thread(target=self._accept, name="server", daemon=True).start()
 
     def close(self) -> None:
         """Accept no more connections."""
-        self._closed = True
+        self.closed = True
         with self._listener, contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread in accept()
 
     def _accept(self) -> None:
-        while not self._closed:
-            with contextlib.suppress(OSError):
+        while not self.closed:
+            try:
                 threading.Thread(target=self._answer, args=self._listener.accept()[:1], daemon=True).start()
+            except OSError:  # closed, or out of file descriptors
+                time.sleep(0.1)
 
     def _answer(self, stream: socket.socket) -> None:
         with stream, contextlib.suppress(OSError):  # the client reports a broken connection
-            stream.settimeout(COPY_SILENCE_SECONDS)
+            # On a Unix socket, the kernel closes the connection if the client dies.
+            stream.settimeout(None if stream.family == socket.AF_UNIX else self._timeout or COPY_SILENCE_SECONDS)
             connection = Connection(stream, self.secret, serves=True)
             message = connection.receive()
-            if connection.is_local:
-                connection.allow_silence()  # the kernel closes the connection if the rank dies
             try:
                 if (answer := self._verbs.get(message.pop("verb"))) is None:
                     raise Refused("there is no such request")

@@ -1,8 +1,8 @@
 """The store of a host: it keeps the ranks' snapshots in memory. Importing this module does not load torch.
 
-It runs in a process that outlives the trainers: the host agent, or the controller of a local run. Each rank has one
-anonymous file (memfd), which the kernel frees however the run ends. Ranks on this host get its descriptor, and others
-send and fetch ranges of it. The rank decides where its tensors lie; the store remembers that for each of its slots.
+It is part of the host's server (``host/services.py``), which outlives the trainers. Each rank has one anonymous file
+(memfd), which the kernel frees however the run ends. Ranks on this host get its descriptor, and others send and fetch
+ranges of it. The rank decides where its tensors lie; the store remembers that for each of its slots.
 
 A slot loses its label when writing starts and gets the new label when writing has finished, so a partial snapshot is
 never found. The blocks of a snapshot are not used again while a connection reads it.
@@ -17,13 +17,12 @@ import threading
 import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 import xxhash
 
 from monarch_titan.control.copies import MEMORY_SHARE
-from monarch_titan.training.state.connection import Connection, Refused, Server, listening_socket
+from monarch_titan.training.state.connection import Connection, Refused
 from monarch_titan.training.state.host_memory import available_bytes
 
 IO_BYTES = 2**20
@@ -79,11 +78,6 @@ class _File:
         self.replaced = [each for each in (*self.replaced, self.slots.pop(slot, None)) if each and each.readers]
 
 
-def socket_path(folder: str) -> str:
-    """Return the path of the store's Unix socket in a run's socket folder."""
-    return f"{folder}/store"
-
-
 def steps(ranges: Sequence[Range]) -> Iterator[tuple[int, int]]:
     """Yield the ranges in parts of at most ``IO_BYTES``."""
     for offset, size in ranges:
@@ -105,29 +99,20 @@ class Store:
     """Keeps snapshots until it is closed or the process ends.
 
     Args:
-        folder: the run's socket folder, which only its user can enter.
         shared: whether several replicas train on this host at once.
         available: returns the bytes of memory that are still free.
     """
 
-    def __init__(self, folder: str, *, shared: bool, available: Callable[[], int] = available_bytes) -> None:
-        self.path, self._shared, self._available = socket_path(folder), shared, available
+    def __init__(self, *, shared: bool, available: Callable[[], int] = available_bytes) -> None:
+        self._shared, self._available = shared, available
         self._files: dict[tuple[int, int], _File] = {}
         self._reserved: dict[tuple[int, int], int] = {}
         """(replica, rank) -> the bytes that its snapshots will take."""
         self._lock = threading.Lock()
-        self._verbs = {"labels": self._labels, "read": self._read, "mirror": self._mirror}
-        local = {"listen": self._listen, "keep": self._keep, "reserve": self._reserve, "write": self._write}
-        listener = socket.create_server(self.path, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
-        self._local = Server(listener, "", self._verbs | local | {"drop": self._drop})
-        self._network: Server | None = None
 
     def close(self) -> None:
-        """Stop serving and free all snapshots."""
-        for server in filter(None, (self._local, self._network)):
-            server.close()
+        """Free all snapshots."""
         self._free(lambda *_: True)
-        Path(self.path).unlink(missing_ok=True)
 
     def free(self, replica: int) -> None:
         """Free all snapshots of a replica."""
@@ -141,23 +126,17 @@ class Store:
 
     # Requests of this host's ranks -----------------------------------------------------------------------------------
 
-    def _listen(self, connection: Connection, host: str, secret: str) -> None:
-        """Serve other hosts that know the secret, and reply with the port."""
-        with self._lock:
-            self._network = self._network or Server(listening_socket(host), secret, self._verbs)
-            self._network.secret = secret  # each controller has its own
-        connection.send(port=self._network.port)
-
-    def _keep(self, connection: Connection, replica: int, ranks: list[int]) -> None:
+    def keep(self, connection: Connection, replica: int, ranks: list[int]) -> None:
         """Free the snapshots that do not belong on this host any more."""
         self._free(lambda owner, rank: not (rank in ranks if owner == replica else self._shared))
         connection.send()
 
-    def _drop(self, connection: Connection, replica: int, rank: int) -> None:
+    def drop(self, connection: Connection, replica: int, rank: int) -> None:
+        """Free the snapshots of a rank."""
         self._free(lambda *key: key == (replica, rank))
         connection.send()
 
-    def _reserve(self, connection: Connection, replica: int, rank: int, size: int, ranks: int) -> None:
+    def reserve(self, connection: Connection, replica: int, rank: int, size: int, ranks: int) -> None:
         """Reserve ``size`` bytes for a rank, if there is room for all ``ranks`` of its replica here."""
         with self._lock:
             own = [each for key, each in self._reserved.items() if key[0] == replica and key[1] != rank]
@@ -172,7 +151,7 @@ class Store:
             self._reserved[replica, rank] = size
         connection.send()
 
-    def _write(self, connection: Connection, replica: int, rank: int, slot: int) -> None:
+    def write(self, connection: Connection, replica: int, rank: int, slot: int) -> None:
         """Empty a slot, and tell the rank which blocks it must not touch."""
         with self._writing((replica, rank), slot) as file:
             with self._lock:
@@ -184,14 +163,14 @@ class Store:
 
     # Requests of any rank --------------------------------------------------------------------------------------------
 
-    def _labels(self, connection: Connection, replica: int, rank: int) -> None:
+    def labels(self, connection: Connection, replica: int, rank: int) -> None:
         """Reply with a rank's complete snapshots, and the slots that are being read."""
         with self._lock:
             entries = list(file.slots.values()) if (file := self._files.get((replica, rank))) else []
         in_use = [entry.label.slot for entry in entries if entry.readers]
         connection.send(labels=[entry.label for entry in entries], in_use=in_use)
 
-    def _read(self, connection: Connection, replica: int, rank: int, label: list[Any], describe: bool) -> None:
+    def read(self, connection: Connection, replica: int, rank: int, label: list[Any], describe: bool) -> None:
         """Keep a snapshot unchanged and send the ranges that the rank asks for, until it closes the connection."""
         with self._lock:
             file = self._files.get((replica, rank))
@@ -212,7 +191,7 @@ class Store:
             with self._lock:
                 entry.readers -= 1
 
-    def _mirror(self, connection: Connection, replica: int, rank: int, label: list[Any], after: list[Any]) -> None:
+    def mirror(self, connection: Connection, replica: int, rank: int, label: list[Any], after: list[Any]) -> None:
         """Receive another host's copy at the same offsets: only its new blocks, if we have the one before."""
         new = Label(*label)
         with self._lock:

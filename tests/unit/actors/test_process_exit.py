@@ -15,8 +15,7 @@ from monarch_titan.actors.process_exit import DeadProcess, ProcessExits
 from monarch_titan.actors.replica import RootCause
 from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.host import processes
-from monarch_titan.host.processes import LAST_BYTES, LAST_LINES, MemoryKills, last_lines, out_of_memory_kills
-from monarch_titan.host.watchdog import HUNG
+from monarch_titan.host.processes import HUNG, LAST_BYTES, LAST_LINES, MemoryKills, last_lines, out_of_memory_kills
 
 
 def test_last_lines_are_those_that_say_something(tmp_path):

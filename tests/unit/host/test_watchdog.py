@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -10,12 +10,17 @@ import sys
 import tempfile
 import time
 
-import pytest
-
-from monarch_titan.host import watchdog
-from monarch_titan.host.watchdog import Watchdog
-
 LIMIT = 2.0
+
+HOST = f"""
+import os, subprocess, sys
+from monarch_titan.host import services, watchdog
+
+watchdog.FROZEN_SECONDS = {LIMIT}
+server = services.HostServer(os.environ["XDG_RUNTIME_DIR"], services.Store(shared=False))
+process = subprocess.Popen([sys.executable, "-c", sys.argv[1]])
+print(process.wait(), process.pid in server.watchdog.killed)
+"""
 
 PROCESS = """
 import asyncio, time
@@ -31,35 +36,30 @@ asyncio.run(main())
 """
 
 
-@pytest.fixture
-def watch(monkeypatch):
+def watch(then, scenario=lambda _: None):
     """Run a watched process beside a scenario. Return its exit code, and whether the watchdog has killed it."""
-    monkeypatch.setattr(watchdog, "FROZEN_SECONDS", LIMIT)
-
-    async def run(folder, then, scenario):
-        dog = Watchdog()
-        async with dog.watching(folder) as variables:
-            command = [sys.executable, "-c", PROCESS.format(then=then)]
-            with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.PIPE) as process:
-                try:
-                    await asyncio.to_thread(process.stdout.readline)
-                    scenario(process)
-                    return await asyncio.to_thread(process.wait, 30), process.pid in dog.killed
-                finally:
-                    process.kill()
-
+    command = [sys.executable, "-c", HOST, PROCESS.format(then=then)]
     with tempfile.TemporaryDirectory() as folder:  # the path of a socket must be short
-        yield lambda then, scenario=lambda _: None: asyncio.run(run(folder, then, scenario))
+        environment = os.environ | {"XDG_RUNTIME_DIR": folder}
+        with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, start_new_session=True) as host:
+            try:
+                host.stdout.readline()
+                scenario(host.pid)
+                code, killed = host.communicate(timeout=30)[0].split()
+                return int(code), killed == b"True"
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(host.pid, signal.SIGKILL)
 
 
-def test_stuck_event_loop_is_killed(watch):
+def test_stuck_event_loop_is_killed():
     assert watch("time.sleep(60)") == (-signal.SIGKILL, True)
 
 
-def test_suspension_of_the_whole_host_kills_nothing(watch):
-    def suspend(process):
-        process.send_signal(signal.SIGSTOP)
-        time.sleep(LIMIT + 1)  # blocks the watchdog's loop
-        process.send_signal(signal.SIGCONT)
+def test_suspension_of_the_whole_host_kills_nothing():
+    def suspend(group):
+        os.killpg(group, signal.SIGSTOP)
+        time.sleep(LIMIT + 1)
+        os.killpg(group, signal.SIGCONT)
 
     assert watch(f"await asyncio.sleep({LIMIT + 2})", suspend) == (0, False)

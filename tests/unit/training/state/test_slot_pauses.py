@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
+from monarch_titan.host.services import HostServer
 from monarch_titan.runtime import tasks
 from monarch_titan.training.state.slots import Place
 from monarch_titan.training.state.snapshot import Snapshot
@@ -23,13 +24,13 @@ LABEL = Label(1, 0, "", "writer", 0)
 
 
 @pytest.fixture
-def store() -> Iterator[Store]:
+def store() -> Iterator[HostServer]:
     interval, threads = sys.getswitchinterval(), torch.get_num_threads()
     torch.set_num_threads(1)
     sys.setswitchinterval(1e-4)  # far below the pauses, even with a small slot
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as folder,  # socket paths must be short
-        contextlib.closing(Store(folder, shared=False, available=lambda: 2**40)) as copies,
+        contextlib.closing(HostServer(folder, Store(shared=False, available=lambda: 2**40))) as copies,
     ):
         yield copies
     sys.setswitchinterval(interval)
@@ -49,7 +50,7 @@ def paused_share(work: Callable[[], object]) -> float:
     return max(later - earlier for earlier, later in itertools.pairwise(times)) / (times[-1] - times[0])
 
 
-def paused_shares(store: Store, state: torch.Tensor) -> dict[str, float]:
+def paused_shares(store: HostServer, state: torch.Tensor) -> dict[str, float]:
     held, place = [slots_in(store)], Place(store=store.path, replica=0, label=LABEL)
 
     def read() -> None:
@@ -64,7 +65,7 @@ def paused_shares(store: Store, state: torch.Tensor) -> dict[str, float]:
     }
 
 
-def test_slot_is_written_read_and_unmapped_without_a_long_pause(store: Store) -> None:
+def test_slot_is_written_read_and_unmapped_without_a_long_pause(store: HostServer) -> None:
     state, best = torch.ones(2**26), dict.fromkeys(("write", "read", "unmap"), 1.0)
     for _ in range(10):  # a busy machine adds pauses of its own
         best = {name: min(share, best[name]) for name, share in paused_shares(store, state).items()}

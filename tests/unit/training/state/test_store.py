@@ -196,7 +196,7 @@ def test_kill_during_a_copy_leaves_the_previous_one(new_store):
     assert writer.returncode == -signal.SIGKILL and stored(slots) == {2: [2]}
     with pytest.raises(Refused, match="step 1 is gone"), slots.read(Place(store=store.path, replica=0, label=label(1))):
         pass
-    until(lambda: not store._files[0, 0].writing)
+    until(lambda: not store.store._files[0, 0].writing)
     write(slots, 3)
     assert stored(slots) == {2: [2], 3: [3]}
 
@@ -252,10 +252,10 @@ def test_room_is_refused_for_the_size_of_all_ranks_and_replicas(new_store):
         slots_in(store, rank=rank).reserve(15 * MIB, ranks=2)
     with pytest.raises(Refused):
         slots_in(store, replica=1).reserve(15 * MIB, ranks=2)
-    store._available = lambda: 0
+    store.store._available = lambda: 0
     slots_in(store, replica=1).reserve(0)  # a replica can always give its room back
-    store._available = lambda: 100 * MIB
-    store.free(0)
+    store.store._available = lambda: 100 * MIB
+    store.store.free(0)
     slots_in(store, replica=1).reserve(15 * MIB, ranks=2)
 
 
