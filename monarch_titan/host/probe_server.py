@@ -1,20 +1,19 @@
 """The host agent's server for link tests, the choice of the data interface and the stacks of hung ranks.
 
-It runs on threads, so that a measurement does not delay the agent's heartbeats.
-``launch/network/probe.py`` is its client.
+It lasts for one session with a controller, and has its own key and port: see ``Probe``. It runs on threads, so that a
+measurement does not delay the agent's heartbeats. ``launch/network/probe.py`` is its client.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import hmac
 import ipaddress
-import json
 import os
 import secrets
 import socket
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,9 +21,10 @@ from monarch_titan import upstream
 from monarch_titan.control.data_interface import CHOICE_FILE, GLOO_INTERFACE, write_choice
 from monarch_titan.host.stacks import dump_stacks
 from monarch_titan.launch.network.interfaces import Interface, initial_interface, local_interfaces
-from monarch_titan.launch.network.probe import BLOCK_BYTES, GREETING_BYTES, Probe, measure
+from monarch_titan.launch.network.probe import BLOCK_BYTES, GREETING_BYTES, Link, Probe, measure
 from monarch_titan.runtime.tasks import start
 from monarch_titan.runtime.timeouts import LINK_SECONDS
+from monarch_titan.training.state.connection import Connection, Server, Verb
 
 
 class ProbeServer:
@@ -36,11 +36,10 @@ class ProbeServer:
     """
 
     def __init__(self, control_address: str, network: str | None) -> None:
-        self._address, self._network, self._key = control_address, network, secrets.token_urlsafe(16)
+        self._address, self._network = control_address, network
         self._interface = initial_interface(local_interfaces(control_address), network, control_address)
         self._file = Path(upstream.socket_folder(), f"interface-{secrets.token_hex(4)}")
         self._logged = ""
-        self._closed = False
 
     def __enter__(self) -> ProbeServer:
         self._publish(self._interface)
@@ -49,15 +48,22 @@ class ProbeServer:
         address = ipaddress.ip_address(self._address)
         family = socket.AF_INET if address.version == 4 else socket.AF_INET6
         bind = self._address if address.is_loopback else ""
-        self._listener = socket.create_server((bind, 0), family=family, backlog=socket.SOMAXCONN)
-        self.probe = Probe(self._address, self._listener.getsockname()[1], self._key)
-        start(self._accept, "probe server")
+        listener = socket.create_server((bind, 0), family=family, backlog=socket.SOMAXCONN)
+        verbs = {
+            "interfaces": _answering(lambda: local_interfaces(self._address)),
+            "data address": _answering(lambda: self._interface.address),
+            "use": _answering(self._use),
+            "links": _answering(_links),
+            "stacks": _answering(dump_stacks),
+            "echo": _echo,
+            "stream": _stream,
+        }
+        self._server = Server(listener, secrets.token_urlsafe(16), verbs, LINK_SECONDS)
+        self.probe = Probe(self._address, self._server.port, self._server.secret)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._closed = True
-        with self._listener, contextlib.suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the accepting thread
+        self._server.close()
         self._file.unlink(missing_ok=True)
 
     @property
@@ -69,47 +75,10 @@ class ProbeServer:
         unset = {name: value for name, value in defaults.items() if value and name not in os.environ}
         return {**unset, CHOICE_FILE: str(self._file)}
 
-    def _accept(self) -> None:
-        while not self._closed:
-            try:
-                start(functools.partial(self._serve, self._listener.accept()[0]), "probe request")
-            except OSError:  # closed, or out of file descriptors
-                time.sleep(0.1)
-
-    def _serve(self, connection: socket.socket) -> None:
-        with connection, connection.makefile("rb") as reader, contextlib.suppress(OSError, ValueError, TypeError):
-            connection.settimeout(LINK_SECONDS)
-            key, request, arguments = json.loads(reader.readline(BLOCK_BYTES))
-            if not hmac.compare_digest(key, self._key):
-                return
-            connection.sendall(json.dumps(self._answer(request, arguments)).encode() + b"\n")
-            if request == "echo":
-                while ping := connection.recv(1):
-                    connection.sendall(ping)
-            elif request == "stream":
-                block = bytes(BLOCK_BYTES)
-                while not self._closed:  # the client ends it by closing the connection
-                    connection.send(block)
-
-    def _answer(self, request: str, arguments: dict[str, Any]) -> Any:
-        match request, arguments:
-            case "echo", _:
-                return "." * GREETING_BYTES
-            case "interfaces", _:
-                return local_interfaces(self._address)
-            case "data address", _:
-                return self._interface.address
-            case "use", {"interface": interface, "reason": reason}:
-                if (chosen := Interface(*interface)) != self._interface:
-                    self._publish(chosen)
-                self._log(reason)
-                return True
-            case "links", {"peers": peers, "timed": timed}:
-                links = [start(functools.partial(measure, Probe(*peer), timed=timed)) for peer in peers]
-                return [link.result() for link in links]
-            case "stacks", {"pids": pids}:
-                return dump_stacks(pids)
-        return None
+    def _use(self, interface: list[Any], reason: str) -> None:
+        if (chosen := Interface(*interface)) != self._interface:
+            self._publish(chosen)
+        self._log(reason)
 
     def _publish(self, interface: Interface) -> None:
         write_choice(self._file, interface.address, os.environ.get(GLOO_INTERFACE) or interface.name)
@@ -123,3 +92,26 @@ class ProbeServer:
             self._logged = line
             with contextlib.suppress(OSError):  # the log's disk may be full
                 print(f"{time.strftime('%X')} {line}\n", end="", flush=True)  # one write: hosts share a log
+
+
+def _answering(function: Callable[..., object]) -> Verb:
+    """Return the verb that answers with a function's result."""
+    return lambda connection, **arguments: connection.send(answer=function(**arguments))
+
+
+def _links(peers: list[list[Any]], timed: bool) -> list[Link]:
+    links = [start(functools.partial(measure, Probe(*peer), timed=timed)) for peer in peers]
+    return [link.result() for link in links]
+
+
+def _echo(connection: Connection) -> None:
+    connection.send(answer="." * GREETING_BYTES)
+    while ping := connection.stream.recv(1):
+        connection.stream.sendall(ping)
+
+
+def _stream(connection: Connection) -> None:
+    connection.send(answer=None)
+    block = bytes(BLOCK_BYTES)
+    while True:  # the client ends it by closing the connection
+        connection.stream.send(block)

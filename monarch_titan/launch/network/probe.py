@@ -1,13 +1,12 @@
 """Client of a host's probe server (``host/probe_server.py``), and the measurement of a link to it.
 
-A connection starts with one line of JSON: the server's key, a request and its arguments. The server answers with one
-line. Each server has a random key, so an address that every host has, such as a container bridge's, reaches no peer.
+Requests are signed with the server's key. Each server has its own, so an address that every host has, such as a
+container bridge's, reaches no peer.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import socket
 import time
 from collections.abc import Generator
@@ -15,6 +14,7 @@ from typing import Any, NamedTuple
 
 from monarch_titan.runtime.tasks import run_in_thread, start
 from monarch_titan.runtime.timeouts import LINK_ANSWER_SECONDS, LINK_SECONDS
+from monarch_titan.training.state.connection import Connection
 
 STREAMS = 4
 """Parallel TCP connections of a throughput measurement."""
@@ -53,15 +53,15 @@ class Probe(NamedTuple):
     @contextlib.contextmanager
     def connect(self, request: str, timeout: float, **arguments: Any) -> Generator[tuple[socket.socket, Any]]:
         """Send a request, and yield the connection and the answer. Raises OSError."""
-        with socket.create_connection((self.address, self.port), LINK_SECONDS) as connection:
-            connection.settimeout(timeout)
-            connection.sendall(json.dumps([self.key, request, arguments]).encode() + b"\n")
-            with connection.makefile("rb") as reader:
-                try:
-                    answer = json.loads(reader.readline(64 * BLOCK_BYTES))
-                except ValueError:
-                    raise ConnectionError("the request was rejected") from None
-            yield connection, answer
+        with socket.create_connection((self.address, self.port), LINK_SECONDS) as stream:
+            stream.settimeout(timeout)
+            try:
+                connection = Connection(stream, self.key, serves=False)
+                connection.send(verb=request, **arguments)
+                answer = connection.receive()["answer"]
+            except ConnectionError:
+                raise ConnectionError("the request was rejected") from None
+            yield stream, answer
 
     async def ask(self, request: str, timeout: float = LINK_SECONDS, **arguments: Any) -> Any:
         """Return the server's answer, or None if there is none."""

@@ -157,18 +157,18 @@ class Server:
         self, listener: socket.socket, secret: str, verbs: Mapping[str, Verb], timeout: float | None = None
     ) -> None:
         self._listener, self.secret, self._verbs, self._timeout = listener, secret, verbs, timeout
-        self.closed = False
+        self._closed = False
         self.port = 0 if listener.family == socket.AF_UNIX else listener.getsockname()[1]
         threading.Thread(target=self._accept, name="server", daemon=True).start()
 
     def close(self) -> None:
         """Accept no more connections."""
-        self.closed = True
+        self._closed = True
         with self._listener, contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread in accept()
 
     def _accept(self) -> None:
-        while not self.closed:
+        while not self._closed:
             try:
                 threading.Thread(target=self._answer, args=self._listener.accept()[:1], daemon=True).start()
             except OSError:  # closed, or out of file descriptors

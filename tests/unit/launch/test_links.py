@@ -20,6 +20,7 @@ from monarch_titan.launch.network.data_network import Network, fastest
 from monarch_titan.launch.network.interfaces import Interface, NoInterface, initial_interface, is_network
 from monarch_titan.launch.network.links import MAX_ROUNDS, LinkReport, LinkTest, hosts_to_exclude, rounds
 from monarch_titan.launch.network.probe import Link, Probe, measure
+from monarch_titan.training.state.connection import NONCE_BYTES
 
 GOOD, SLOW, LATE = Link(latency=1e-4, rate=1e10), Link(latency=1e-4, rate=1e9), Link(latency=0.02, rate=1e10)
 BROKEN = Link(error="timed out")
@@ -188,7 +189,7 @@ def test_server_answers_only_requests_with_its_key() -> None:
     with ProbeServer("127.0.0.1", None) as server:
         with socket.create_connection(server.probe[:2], 60) as stranger:
             stranger.sendall(b"GET / HTTP/1.0\n")
-            assert stranger.recv(1) == b""
+            assert len(stranger.makefile("rb").read()) == NONCE_BYTES  # a random number, and no answer
         assert measure(server.probe._replace(key="another host's"), timed=False).error
         assert measure(server.probe, timed=False).local_address == "127.0.0.1"
 
