@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import functools
 import logging
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -24,15 +23,14 @@ from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
 from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
-from monarch_titan.host.forkserver import PRELOADED, ForkServer, ForkServerError
+from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
-from monarch_titan.host.services import HostServer
+from monarch_titan.host.services import HostServices
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, reserved_port
 from monarch_titan.runtime import sigterm
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.titan import installed
-from monarch_titan.training.state.store import Store
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Monarch
@@ -59,8 +57,7 @@ class MonarchCluster:
 
     Args:
         folder: the run's folder.
-        preload: whether the fork server of a local run imports the trainers' libraries. It runs in any case, because
-            only a parent gets exit codes.
+        preload: whether the fork server of a local run imports the trainers' libraries.
         log: receives every event, in order.
     """
 
@@ -75,11 +72,12 @@ class MonarchCluster:
     ) -> None:
         self._config, self._folder, self._launcher, self._log = config, folder, launcher, log
         self._pickled = cloudpickle.dumps(config)
-        self._modules, local = PRELOADED if preload else (), config.monarch.scheduler == "local"
-        self._fork_server: ForkServer | None = None
+        self._modules = PRELOADED if preload else ()
+        self._local: HostServices | None = None
+        """The services of a local run. On a cluster, each host's agent has its own."""
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
-        self._hosted = None if local else HostedLighthouse(launcher.address)
+        self._hosted = None if config.monarch.scheduler == "local" else HostedLighthouse(launcher.address)
         self._facts = installed.facts(config)
         replicas = (folder / f"replica_{replica}" for replica in range(config.monarch.shards))
         checkpoints = [replica / self._facts.checkpoint_folder for replica in replicas]
@@ -88,26 +86,19 @@ class MonarchCluster:
 
     async def __aenter__(self) -> MonarchCluster:
         self._cleanup.enter_context(sigterm.owning(upstream.socket_folder()))
-        monarch_section = self._config.monarch
-        if monarch_section.scheduler == "local":
-            self._fork_server = take_server(self._modules, self._folder / "forkserver.log")
-        self._server = HostServer(upstream.socket_folder(), Store(shared=True))
-        self._exits = ProcessExits(self._fork_server, self._server.watchdog.killed)
+        if self._config.monarch.scheduler == "local":
+            fork_server = take_server(self._modules, self._folder / "forkserver.log")
+            self._local = HostServices(fork_server, shared=True, warn=logger.warning)
+        self._exits = ProcessExits(self._local)
         monarch.actor.unhandled_fault_hook = self._exits.on_fault
-        self._starter = ProcessStarter(
-            self._fork_server,
-            required=bool(monarch_section.fork_server),
-            single_rank=monarch_section.shards * monarch_section.ranks_per_replica + monarch_section.spares == 1,
-        )
         self._port, self._reports = monarch.actor.Channel[Any].open()
         self._lighthouse_port, self._reserved = reserved_port()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         async with self._cleanup:
-            if self._fork_server is not None:
-                self._fork_server.stop()  # also kills the processes that Monarch would wait for
-            self._server.close()
+            if self._local is not None:
+                self._local.close()  # also kills the processes that Monarch would wait for
             await asyncio.gather(*self._stopping)
             self._reserved.close()
 
@@ -154,8 +145,21 @@ class MonarchCluster:
             hosts, per_host, self._exits, self._stop_later, self._hosted, on_order=self._grace.note_order
         )
         async with self._starting:
-            await processes.start(await self._starter.command(hosts), setup, launch, self._port)
+            await processes.start(await self._command(hosts), setup, launch, self._port)
         return processes
+
+    async def _command(self, hosts: MeshAllocation | None) -> Any:
+        """Return the command with which Monarch starts a process on ``hosts``, or beside the controller."""
+        if self._local is None:
+            assert hosts is not None and hosts.start is not None
+            return bootstrap_command(hosts.start, hosts.environment)
+        options = self._config.monarch
+        start, variables = await self._local.start_command(
+            single_rank=options.shards * options.ranks_per_replica + options.spares == 1,
+            # A server that was ready once can import its modules, so the next launch tries that again.
+            fallback=options.fork_server is None and not self._local.fork_server.was_ready,
+        )
+        return bootstrap_command(start, variables | ({} if hosts is None else hosts.environment))
 
     def _stop_later(self, mesh: Any) -> None:
         stopping = asyncio.ensure_future(stop_mesh(mesh))
@@ -163,7 +167,8 @@ class MonarchCluster:
         stopping.add_done_callback(self._stopping.discard)
 
     def free_copies(self, replica: int) -> None:
-        self._server.store.free(replica)
+        if self._local is not None:
+            self._local.server.store.free(replica)
 
     async def start_lighthouse(self, attempt: int, replicas_needed: int) -> LighthouseServer:
         launch = functools.partial(self._launch_lighthouse, attempt, replicas_needed)
@@ -175,7 +180,7 @@ class MonarchCluster:
     async def _launch_lighthouse(self, attempt: int, needed: int, hosts: MeshAllocation | None) -> LighthouseProcess:
         options = self._config.monarch.lighthouse
         options = dataclasses.replace(options, max_join_wait_ms=self._config.monarch.join_timeout_ms)
-        lighthouse = LighthouseProcess(await self._starter.command(hosts), self._exits, hosts)
+        lighthouse = LighthouseProcess(await self._command(hosts), self._exits, hosts)
         address, port = (self._launcher.address, self._lighthouse_port) if hosts is None else (upstream.LOOPBACK, 0)
         await lighthouse.start(address, port, needed, options)
         url = _url(address, lighthouse.port)
@@ -185,42 +190,3 @@ class MonarchCluster:
 
 def _url(address: str, port: int) -> str:
     return f"http://{host_port(address, port)}"
-
-
-class ProcessStarter:
-    """Chooses the command with which Monarch starts a process.
-
-    Args:
-        required: whether to fail if the fork server cannot preload the libraries, rather than start it without them.
-        single_rank: whether the run has only one rank, which may use all cores.
-    """
-
-    def __init__(
-        self,
-        fork_server: ForkServer | None,
-        *,
-        required: bool,
-        single_rank: bool,
-    ) -> None:
-        self._fork_server, self._required, self._single_rank = fork_server, required, single_rank
-
-    async def command(self, hosts: MeshAllocation | None = None) -> Any:
-        """Return the bootstrap command for ``hosts``, or for the controller's host, once the fork server is ready."""
-        if hosts is not None and hosts.start is not None:
-            command = monarch.actor.default_bootstrap_cmd().with_env(hosts.environment)
-            command.program, *command.args = hosts.start
-            return command
-        # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
-        environment = {} if self._single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
-        environment.update({} if hosts is None else hosts.environment)
-        server = self._fork_server
-        assert server is not None, "hosts without an agent belong to a local run"
-        try:
-            await server.ready()
-        except ForkServerError as error:
-            if self._required or server.has_served or not server.modules:
-                raise
-            logger.warning("%s. Each process imports its own libraries, which is slower.", error)
-            server.start_without_modules()
-            await server.ready()
-        return server.bootstrap(environment)

@@ -10,7 +10,7 @@ import contextlib
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -21,7 +21,7 @@ from monarch_titan.runtime.timeouts import REPORT_SECONDS, STOP_SECONDS
 if TYPE_CHECKING:
     from monarch.actor import MeshFailure
 
-    from monarch_titan.host.forkserver import ForkServer
+    from monarch_titan.host.services import HostServices
     from monarch_titan.launch.contracts import MeshAllocation
 
 T = TypeVar("T")
@@ -56,12 +56,11 @@ class ProcessExits:
     """Finds out, in the controller, how any process of the run died.
 
     Args:
-        fork_server: the fork server of the controller's host; None on a cluster.
-        hung: ids of the processes that the watchdog of the controller's host has killed.
+        local: the services of a local run. On a cluster, every process has an agent on its host.
     """
 
-    def __init__(self, fork_server: ForkServer | None, hung: Container[int] = ()) -> None:
-        self._fork_server, self._hung = fork_server, hung
+    def __init__(self, local: HostServices | None) -> None:
+        self._local = local
         self._loop = asyncio.get_running_loop()
         self._last_report: tuple[float, int] | None = None
         """Time and exit code of Monarch's latest report that had an exit code."""
@@ -70,7 +69,7 @@ class ProcessExits:
     async def exit_of(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> Exit:
         """Return how a process died. Without ``hosts``, it ran beside the controller."""
         if (code := await self._exit_code(process, hosts)) is None:
-            server_died = self._fork_server is not None and self._fork_server.pid is None
+            server_died = self._local is not None and self._local.fork_server.pid is None
             return Exit(
                 None, "the fork server died, and all processes with it" if server_died else "its process is gone"
             )
@@ -81,12 +80,10 @@ class ProcessExits:
         """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
         code, pid = process.exit_code, process.pid
         if code is None and pid is not None:
-            if hosts is not None and hosts.start is not None:
-                code = await hosts.exit_code(pid)  # the agent asks the fork server of its host
-            elif pid in self._hung:
-                return HUNG
-            elif self._fork_server is not None:
-                return await self._fork_server.exit_code(pid)
+            if self._local is not None:
+                return await self._local.exit_code(pid)
+            assert hosts is not None
+            code = await hosts.exit_code(pid)
         return await self._reported_code() if code is None else code
 
     async def call(
@@ -127,7 +124,10 @@ class ProcessExits:
 
     async def _has_hung(self, pid: int, hosts: MeshAllocation | None) -> bool:
         """Return whether a watchdog has killed a process. Monarch may report the death before the agent does."""
-        return pid in self._hung if hosts is None or hosts.start is None else await hosts.exit_code(pid) == HUNG
+        if self._local is not None:
+            return self._local.has_hung(pid)
+        assert hosts is not None
+        return await hosts.exit_code(pid) == HUNG
 
     def on_fault(self, failure: MeshFailure) -> None:
         """Monarch's ``unhandled_fault_hook``, called from any thread. The default hook would stop the program."""

@@ -114,8 +114,6 @@ class ReplicaProcesses:
 
     async def _forward_remote_exits(self) -> None:
         """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""
-        if self._hosts.start is None:
-            return
 
         async def forward(rank: int, pid: int) -> None:
             await self._hosts.wait_for_exit(rank // self._procs_per_host, pid)

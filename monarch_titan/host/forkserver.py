@@ -3,8 +3,7 @@
 Importing TorchTitan costs a process about 5 s of CPU time and 600 MB. A forked proc has the modules at once and shares
 most of their memory. Three kinds of processes take part, with one file each:
 
-- the owner (the controller or a host agent) holds a :class:`ForkServer`, which starts the server and builds Monarch's
-  bootstrap command;
+- the owner (the controller or a host agent) holds a :class:`ForkServer`, which starts the server;
 - the server (``forkserver_main.py``) imports the modules and forks;
 - one client (``forkserver_client.py``) per proc is the proxy that Monarch starts, watches and kills.
 
@@ -61,7 +60,9 @@ class ForkServer:
         self.modules = tuple(modules)
         self.log = log
         self._server: _ServerProcess | None = None
-        self._ready = self._was_ready = False
+        self._ready = False
+        self.was_ready = False
+        """Whether the server has ever been ready."""
         self._waiting = asyncio.Lock()
 
     def start(self) -> None:
@@ -80,11 +81,6 @@ class ForkServer:
         self.log = self._server.log = log
 
     @property
-    def has_served(self) -> bool:
-        """Whether the server has ever been ready."""
-        return self._was_ready
-
-    @property
     def pid(self) -> int | None:
         """The server's process id, or None if it is not running."""
         return self._server.pid if self._server and self._server.exit_code is None else None
@@ -96,7 +92,7 @@ class ForkServer:
             ForkServerError: an import failed, made forking unsafe or took longer than ``timeout`` seconds.
         """
         async with self._waiting:
-            if self._was_ready and self.pid is None:
+            if self.was_ready and self.pid is None:
                 logger.warning("the fork server died; restarting it")
                 self.start()
             if self._server is None:
@@ -105,22 +101,11 @@ class ForkServer:
                 try:
                     await self._server.ready(timeout)
                 except ForkServerError:
-                    if self._was_ready:
+                    if self.was_ready:
                         self.stop()  # the next call starts a new server
                     raise
-                self._ready = self._was_ready = True
+                self._ready = self.was_ready = True
             self._server.exit_codes()  # unread exit codes would fill the socket
-
-    def bootstrap(self, env: Mapping[str, str]) -> Any:
-        """Build the command for ``spawn_procs(bootstrap_command=...)``, with ``env`` for the procs.
-
-        Call it after :meth:`ready`. ``env`` does not affect variables that the modules read at import.
-        """
-        from monarch.actor import default_bootstrap_cmd
-
-        command = default_bootstrap_cmd().with_env(dict(env))
-        command.program, *command.args = self.client_command
-        return command
 
     @property
     def client_command(self) -> list[str]:
@@ -146,6 +131,18 @@ class ForkServer:
         if self._server is not None:
             self._server.stop()
             self._server = None
+
+
+def bootstrap_command(start: Sequence[str], environment: Mapping[str, str]) -> Any:
+    """Build the value of ``spawn_procs(bootstrap_command=...)`` from a client's command line.
+
+    The procs get ``environment``, which comes too late for variables that the server's modules read at import.
+    """
+    from monarch.actor import default_bootstrap_cmd
+
+    command = default_bootstrap_cmd().with_env(dict(environment))
+    command.program, *command.args = start
+    return command
 
 
 class _ServerProcess:

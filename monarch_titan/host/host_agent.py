@@ -27,12 +27,12 @@ import psutil
 
 from monarch_titan import upstream
 from monarch_titan.float8 import compiled
-from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
+from monarch_titan.host.forkserver import PRELOADED, ForkServer
 from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
-from monarch_titan.host.processes import HUNG, container_memory_kills, watched
-from monarch_titan.host.services import HostServer
+from monarch_titan.host.processes import container_memory_kills, watched
+from monarch_titan.host.services import HostServices
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.agents.agent_connection import (
     AgentConnection,
@@ -49,7 +49,6 @@ from monarch_titan.runtime import sigterm
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.files import lossy
 from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, RUN_OVER_SECONDS
-from monarch_titan.training.state.store import Store
 
 TOO_SMALL = "OOMKilled: the memory limit of its container is too small even to load the libraries"
 
@@ -119,7 +118,7 @@ def _print_once(line: str) -> None:
 
 
 class HostAgent:
-    """Runs the fork server and Monarch's worker on this host.
+    """Runs this host's services and Monarch's worker.
 
     Args:
         stop: set when the scheduler stops the job.
@@ -128,8 +127,8 @@ class HostAgent:
     def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
         self._folder, self._job, self._stop = folder, job, stop
         log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
-        self._fork_server = ForkServer(["monarch_titan.host.preload"], log)
-        self._server = HostServer(upstream.socket_folder(), Store(shared=False))
+        self._fork_server = ForkServer(PRELOADED, log)
+        self._services = HostServices(self._fork_server, shared=False, warn=functools.partial(print, flush=True))
         self._gpus = GpuCheck()
         self.faulty = False
         """Whether this host has failed its check."""
@@ -185,13 +184,13 @@ class HostAgent:
         self._session, timeout = request["session"], request["timeout"]
         address, lease = connection.local_address, Lease(self._folder, self._session)
         ranks = LocalRanks(self._folder, lease)
-        self._server.verbs["follow"] = ranks.follow
+        self._services.server.verbs["follow"] = ranks.follow
 
         async def save(reason: str) -> None:
             print(time.strftime("%X"), f"the controller: {reason}; the trainers save and stop", flush=True)
             await ranks.save()
 
-        variables = {AGENT_SOCKET: self._server.path, **monarch_timeouts(timeout)}
+        variables = {AGENT_SOCKET: self._services.server.path, **monarch_timeouts(timeout)}
         with lease.held(), _worker(address, environment | variables) as (port, worker):
             connection.send(address=address, port=port, **ready)
             session = AgentSession(connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save)
@@ -207,23 +206,12 @@ class HostAgent:
         environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
         environment.setdefault(compiled.CACHE, str(self._folder))
         upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
-        if not single_rank:
-            environment.setdefault("OMP_NUM_THREADS", "1")
-        try:
-            await self._start_fork_server(preload=preload)
-        except ForkServerError as error:
-            print(f"{error}. Each process imports its own libraries, which is slower.", flush=True)
-            await self._start_fork_server(preload=False)
-        *command, environment[SOCKET_VARIABLE] = self._fork_server.client_command
-        return environment, command
-
-    async def _start_fork_server(self, *, preload: bool) -> None:
-        """Start the server unless it runs. It is needed even without preloading: only a parent gets exit codes."""
         if not preload and self._fork_server.modules:
             self._fork_server.start_without_modules()
         if self._fork_server.pid is None:
             self._fork_server.start()
-        await self._fork_server.ready()
+        command, variables = await self._services.start_command(single_rank=single_rank, fallback=True)
+        return environment | variables, command
 
     async def _follow_orders(self, connection: AgentSession, worker: subprocess.Popen[bytes]) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
@@ -269,13 +257,11 @@ class HostAgent:
         """Wait until a process exits, and send its exit code to the controller."""
         with watched(pid) as ended:
             await ended.wait()
-        hung = pid in self._server.watchdog.killed
-        connection.send(pid=pid, code=HUNG if hung else await self._fork_server.exit_code(pid))
+        connection.send(pid=pid, code=await self._services.exit_code(pid))
 
     def close(self) -> None:
         """Stop the fork server and its processes, and free the copies."""
-        self._fork_server.stop()
-        self._server.close()
+        self._services.close()
 
 
 class _Stop:

@@ -2,13 +2,69 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
+from monarch_titan import upstream
+from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
+from monarch_titan.host.processes import HUNG
 from monarch_titan.host.watchdog import Watchdog
 from monarch_titan.training.state.connection import Connection, Server, Verb, listening_socket, socket_path
 from monarch_titan.training.state.store import Store
+
+
+class HostServices:
+    """Starts a host's processes, tells how they have ended, and keeps their snapshots.
+
+    Every process is a fork of ``fork_server``, even if that has imported nothing: only a parent gets exit codes.
+
+    Args:
+        shared: whether several replicas train on this host at once.
+        warn: shows a line to the user.
+    """
+
+    def __init__(self, fork_server: ForkServer, *, shared: bool, warn: Callable[[str], None]) -> None:
+        self.fork_server, self._warn = fork_server, warn
+        self.server = HostServer(upstream.socket_folder(), Store(shared=shared))
+
+    async def start_command(self, *, single_rank: bool, fallback: bool) -> tuple[list[str], dict[str, str]]:
+        """Wait for the fork server, and return the command that starts a process, with the variables that it needs.
+
+        Args:
+            single_rank: whether this host has only one rank, which may use all cores.
+            fallback: if the fork server cannot import its modules, start it without them.
+
+        Raises:
+            ForkServerError: the fork server cannot start.
+        """
+        try:
+            await self.fork_server.ready()
+        except ForkServerError as error:
+            if not fallback:
+                raise
+            self._warn(f"{error}. Each process imports its own libraries, which is slower.")
+            self.fork_server.start_without_modules()
+            await self.fork_server.ready()
+        *command, path = self.fork_server.client_command
+        # One thread per rank by default, as under torchrun, or the ranks would compete for the cores.
+        threads = {} if single_rank or "OMP_NUM_THREADS" in os.environ else {"OMP_NUM_THREADS": "1"}
+        return command, {SOCKET_VARIABLE: path, **threads}
+
+    async def exit_code(self, pid: int) -> int | None:
+        """Return a dead process's exit code as in ``subprocess``, or HUNG; None if the fork server does not know it."""
+        return HUNG if self.has_hung(pid) else await self.fork_server.exit_code(pid)
+
+    def has_hung(self, pid: int) -> bool:
+        """Return whether the watchdog has killed a process."""
+        return pid in self.server.watchdog.killed
+
+    def close(self) -> None:
+        """Kill all processes, and free the snapshots."""
+        self.fork_server.stop()
+        self.server.close()
 
 
 class HostServer:
@@ -33,6 +89,7 @@ class HostServer:
         """The requests of this host's processes. An agent adds ``follow`` for each of its sessions."""
         self._network: Server | None = None
         self._lock = threading.Lock()
+        Path(self.path).unlink(missing_ok=True)  # left by a run of this process that was interrupted as it started
         listener = socket.create_server(self.path, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
         self._local = Server(listener, "", self.verbs)
 

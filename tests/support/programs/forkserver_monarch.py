@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from monarch_titan.host.forkserver import ForkServer
+from monarch_titan.host.forkserver import ForkServer, bootstrap_command
 from monarch_titan.upstream import set_monarch_environment
 
 set_monarch_environment()
@@ -43,7 +43,8 @@ def clients(server: ForkServer) -> list[int]:
 async def lose(server: ForkServer, victim: str, seen: dict) -> None:
     """Kill one of two procs, or its client, in the middle of a call."""
     began = time.monotonic()
-    mesh = this_host().spawn_procs({"gpus": 2}, bootstrap_command=server.bootstrap({"VARIABLE": "given"}))
+    command = bootstrap_command(server.client_command, {"VARIABLE": "given"})
+    mesh = this_host().spawn_procs({"gpus": 2}, bootstrap_command=command)
     actors = mesh.spawn("sleeper", Sleeper)
     about = [answer for _, answer in await actors.about.call()]
     seen["seconds"] = time.monotonic() - began

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
 
-from monarch_titan.actors.cluster import ProcessStarter, concurrent_launches
-from monarch_titan.host.forkserver import ForkServer, ForkServerError
+from monarch_titan.actors import cluster
+from monarch_titan.actors.cluster import concurrent_launches
+from monarch_titan.host.forkserver import SOCKET_VARIABLE, ForkServer, ForkServerError
 from monarch_titan.host.forkserver_main import reseed
+from monarch_titan.host.services import HostServices
 from monarch_titan.options.sections import Monarch
 
 
@@ -26,30 +29,32 @@ def test_ranks_that_share_a_machine_have_a_thread_each_unless_the_user_says_some
     if exported is not None:
         monkeypatch.setenv("OMP_NUM_THREADS", exported)
 
-    async def command():
-        hosts = SimpleNamespace(environment={"A": "b"}, start=None)
-        server = SimpleNamespace(ready=AsyncMock(), bootstrap=lambda environment: environment)
-        return await ProcessStarter(server, required=False, single_rank=single_rank).command(hosts)
-
-    environment = asyncio.run(command())
-    assert (environment["A"], environment.get("OMP_NUM_THREADS")) == ("b", given)
+    server = Mock(ready=AsyncMock(), client_command=["client", "socket"])
+    with contextlib.closing(HostServices(server, shared=True, warn=print)) as services:
+        command, environment = asyncio.run(services.start_command(single_rank=single_rank, fallback=False))
+    assert (command, environment[SOCKET_VARIABLE], environment.get("OMP_NUM_THREADS")) == (["client"], "socket", given)
 
 
-@pytest.mark.parametrize("required", [False, True])
-def test_server_that_cannot_preload_starts_without_its_modules_unless_they_are_required(required, tmp_path):
-    server = ForkServer(["no_such_module"], tmp_path / "log")
-    server.bootstrap = lambda environment: server.modules
+@pytest.mark.parametrize(("option", "was_ready"), [(None, False), (True, False), (None, True)])
+def test_server_that_cannot_preload_starts_without_its_modules_unless_they_are_required(
+    option, was_ready, tmp_path, monkeypatch
+):
+    server, warnings = ForkServer(["no_such_module"], tmp_path / "log"), []
+    monkeypatch.setattr(cluster, "bootstrap_command", lambda _, environment: (server.modules, environment["A"]))
 
-    async def commands():
-        starter = ProcessStarter(server, required=required, single_rank=False)
-        return await asyncio.gather(starter.command(), starter.command(), return_exceptions=True)
+    async def commands(services):
+        run = SimpleNamespace(_local=services, _config=SimpleNamespace(monarch=Monarch(fork_server=option)))
+        calls = (cluster.MonarchCluster._command(run, SimpleNamespace(environment={"A": "b"})) for _ in range(2))
+        return await asyncio.gather(*calls, return_exceptions=True)
 
-    server.start()
-    try:
-        first, second = asyncio.run(commands())
-    finally:
-        server.stop()
-    assert isinstance(first, ForkServerError) if required else first == second == ()
+    with contextlib.closing(HostServices(server, shared=True, warn=warnings.append)) as services:
+        server.start()
+        server.was_ready = was_ready
+        first, second = asyncio.run(commands(services))
+    if option or was_ready:
+        assert isinstance(first, ForkServerError) and not warnings
+    else:
+        assert first == second == ((), "b") and len(warnings) == 1
 
 
 @pytest.mark.parametrize(("exported", "threads"), [("3", 3), ("4,2", 4), (None, len(os.sched_getaffinity(0)))])

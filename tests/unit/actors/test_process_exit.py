@@ -60,11 +60,12 @@ def test_process_that_dies_is_not_told_of_memory_that_ran_out_long_ago(monkeypat
 
 
 def fork_server(code, *, pid=1):
-    return SimpleNamespace(exit_code=AsyncMock(return_value=code), pid=pid)
+    """Return the services of a local run."""
+    return SimpleNamespace(exit_code=AsyncMock(return_value=code), fork_server=SimpleNamespace(pid=pid))
 
 
 def agent(code):
-    return SimpleNamespace(exit_code=AsyncMock(return_value=code), start=["python"])
+    return SimpleNamespace(exit_code=AsyncMock(return_value=code))
 
 
 @pytest.mark.parametrize(
@@ -124,7 +125,7 @@ def test_lighthouse_that_dies_while_it_starts_is_noticed_at_once():
 
         process = AsyncMock(return_value=(processes.pid_namespace(), child.pid))
         actor = SimpleNamespace(process=SimpleNamespace(call_one=process), start=SimpleNamespace(call_one=die))
-        hosts = Mock(start=None, lost=asyncio.Future, **{"hosts.extent.labels": []})
+        hosts = Mock(lost=asyncio.Future, **{"hosts.extent.labels": []})
         hosts.hosts.slice().spawn_procs.return_value = Mock(spawn=lambda *_: actor, stop=AsyncMock())
         lighthouse = LighthouseProcess(None, ProcessExits(fork_server(-9)), hosts)
         await asyncio.wait_for(lighthouse.start("", 0, 1, None), 20)
