@@ -66,26 +66,6 @@ class ProcessExits:
         """Time and exit code of Monarch's latest report that had an exit code."""
         self._reported = asyncio.Event()
 
-    async def exit_of(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> Exit:
-        """Return how a process died. Without ``hosts``, it ran beside the controller."""
-        if (code := await self._exit_code(process, hosts)) is None:
-            server_died = self._local is not None and self._local.fork_server.pid is None
-            return Exit(
-                None, "the fork server died, and all processes with it" if server_died else "its process is gone"
-            )
-        out_of_memory = code == -signal.SIGKILL and process.out_of_memory
-        return Exit(code, describe_exit(code) + (" when its host had run out of memory" if out_of_memory else ""))
-
-    async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
-        """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
-        code, pid = process.exit_code, process.pid
-        if code is None and pid is not None:
-            if self._local is not None:
-                return await self._local.exit_code(pid)
-            assert hosts is not None
-            code = await hosts.exit_code(pid)
-        return await self._reported_code() if code is None else code
-
     async def call(
         self,
         endpoint: Callable[[], Awaitable[T]],
@@ -129,17 +109,25 @@ class ProcessExits:
         assert hosts is not None
         return await hosts.exit_code(pid) == HUNG
 
-    def on_fault(self, failure: MeshFailure) -> None:
-        """Monarch's ``unhandled_fault_hook``, called from any thread. The default hook would stop the program."""
-        with contextlib.suppress(RuntimeError):  # the run is over and its event loop is closed
-            self._loop.call_soon_threadsafe(self._record_report, failure.report())
+    async def exit_of(self, process: DeadProcess, hosts: MeshAllocation | None = None) -> Exit:
+        """Return how a process died. Without ``hosts``, it ran beside the controller."""
+        if (code := await self._exit_code(process, hosts)) is None:
+            server_died = self._local is not None and self._local.fork_server.pid is None
+            return Exit(
+                None, "the fork server died, and all processes with it" if server_died else "its process is gone"
+            )
+        out_of_memory = code == -signal.SIGKILL and process.out_of_memory
+        return Exit(code, describe_exit(code) + (" when its host had run out of memory" if out_of_memory else ""))
 
-    def _record_report(self, report: str) -> None:
-        with contextlib.suppress(OSError):  # the log's disk may be full
-            print(report, file=sys.stderr)
-        if (code := upstream.read_process_report(report)[1]) is not None:
-            self._last_report = time.monotonic(), code
-            self._reported.set()
+    async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
+        """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
+        code, pid = process.exit_code, process.pid
+        if code is None and pid is not None:
+            if self._local is not None:
+                return await self._local.exit_code(pid)
+            assert hosts is not None
+            code = await hosts.exit_code(pid)
+        return await self._reported_code() if code is None else code
 
     async def _reported_code(self) -> int | None:
         """Return the exit code that Monarch reports around now, if any.
@@ -154,6 +142,18 @@ class ProcessExits:
                     await self._reported.wait()
                 return self._last_report[1]
         return None
+
+    def on_fault(self, failure: MeshFailure) -> None:
+        """Monarch's ``unhandled_fault_hook``, called from any thread. The default hook would stop the program."""
+        with contextlib.suppress(RuntimeError):  # the run is over and its event loop is closed
+            self._loop.call_soon_threadsafe(self._record_report, failure.report())
+
+    def _record_report(self, report: str) -> None:
+        with contextlib.suppress(OSError):  # the log's disk may be full
+            print(report, file=sys.stderr)
+        if (code := upstream.read_process_report(report)[1]) is not None:
+            self._last_report = time.monotonic(), code
+            self._reported.set()
 
 
 async def awaited(call: Awaitable[T]) -> T:

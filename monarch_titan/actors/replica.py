@@ -145,14 +145,13 @@ class ReplicaActor(Actor):
             if self.launch is None and self.setup.spare is not None:
                 self.port.send(SpareReady(spare=self.setup.spare))
 
-    @concurrent_endpoint
-    async def assign(self, launch: Launch) -> None:
-        """Turn a spare into this replica. Returns when all started trainers have the assignment."""
-        self.launch = launch
-        if self.trainers is not None:
-            await self.trainers.assign.call(launch)
-        if self.pids:
-            self._report_started()
+    async def _watch_rank(self, rank: int, ended: asyncio.Event) -> None:
+        await ended.wait()
+        self._record_exit(rank)
+
+    def _record_exit(self, rank: int) -> None:
+        self.dead_ranks.append(rank)
+        self.process_died.set()
 
     async def _train_all(self, ranks: list[int]) -> RootCause | None:
         died = asyncio.create_task(self.process_died.wait())
@@ -173,26 +172,6 @@ class ReplicaActor(Actor):
             died.cancel()
             hung.cancel()
 
-    async def _kill_hung(self, rank: int | None, cause: str) -> RootCause:
-        """Collect evidence, then kill the ranks on this host, because a frozen process ignores a request to stop."""
-        stacks = await collect_stacks(self.pids, self.setup.probes)
-        awake = [each for each, stack in stacks.items() if each != rank and stack != STOPPED]
-        folder = self.setup.folder(self.launch) / "flight_recorder" / time.strftime("%Y%m%d-%H%M%S")
-        await collect_flight_records(self.trainers, awake, folder)
-        for pid in (self.pids[local] for local in self.local_ranks):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        odd, places = compare(stacks)
-        rank = odd if rank is None else rank
-        root = self._root_cause(rank, f"{cause}; {places}")
-        # The log now ends with the stacks of idle threads.
-        return dataclasses.replace(root, hung=True, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
-
-    def _leave_quorum(self) -> None:
-        """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
-        self.leaving = asyncio.ensure_future(awaited(self.trainers.leave_quorum.call()))
-        self.leaving.add_done_callback(lambda left: left.cancelled() or left.exception())
-
     async def _train(self, rank: int) -> Cause | None:
         try:
             return await self.trainers.slice(gpus=rank).train.call_one()
@@ -200,19 +179,10 @@ class ReplicaActor(Actor):
             self._record_report(str(error))
             return Cause(text="its process died")
 
-    @concurrent_endpoint
-    async def remote_pids(self) -> dict[int, int]:
-        """Return rank -> process id for the ranks on other hosts, once all ranks have started."""
-        await self.started.wait()
-        return {rank: pid for rank, pid in self.pids.items() if rank not in self.local_ranks}
-
-    async def _watch_rank(self, rank: int, ended: asyncio.Event) -> None:
-        await ended.wait()
-        self._record_exit(rank)
-
-    def _record_exit(self, rank: int) -> None:
-        self.dead_ranks.append(rank)
-        self.process_died.set()
+    def _leave_quorum(self) -> None:
+        """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
+        self.leaving = asyncio.ensure_future(awaited(self.trainers.leave_quorum.call()))
+        self.leaving.add_done_callback(lambda left: left.cancelled() or left.exception())
 
     async def _diagnose(self, rank: int | None, error: Cause | None) -> RootCause:
         """Find the root cause: a dead process, else a frozen rank, else ``error``, the first exception of a rank."""
@@ -243,6 +213,21 @@ class ReplicaActor(Actor):
             return False
         return True
 
+    async def _kill_hung(self, rank: int | None, cause: str) -> RootCause:
+        """Collect evidence, then kill the ranks on this host, because a frozen process ignores a request to stop."""
+        stacks = await collect_stacks(self.pids, self.setup.probes)
+        awake = [each for each, stack in stacks.items() if each != rank and stack != STOPPED]
+        folder = self.setup.folder(self.launch) / "flight_recorder" / time.strftime("%Y%m%d-%H%M%S")
+        await collect_flight_records(self.trainers, awake, folder)
+        for pid in (self.pids[local] for local in self.local_ranks):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        odd, places = compare(stacks)
+        rank = odd if rank is None else rank
+        root = self._root_cause(rank, f"{cause}; {places}")
+        # The log now ends with the stacks of idle threads.
+        return dataclasses.replace(root, hung=True, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
+
     def _root_cause(self, rank: int | None, cause: str | DeadProcess) -> RootCause:
         log = log_path(self.setup.folder(self.launch), rank or 0)
         return RootCause(
@@ -252,6 +237,21 @@ class ReplicaActor(Actor):
             last_lines=last_lines(log),
             trained=self.trained.is_set(),
         )
+
+    @concurrent_endpoint
+    async def assign(self, launch: Launch) -> None:
+        """Turn a spare into this replica. Returns when all started trainers have the assignment."""
+        self.launch = launch
+        if self.trainers is not None:
+            await self.trainers.assign.call(launch)
+        if self.pids:
+            self._report_started()
+
+    @concurrent_endpoint
+    async def remote_pids(self) -> dict[int, int]:
+        """Return rank -> process id for the ranks on other hosts, once all ranks have started."""
+        await self.started.wait()
+        return {rank: pid for rank, pid in self.pids.items() if rank not in self.local_ranks}
 
     @concurrent_endpoint
     async def route(self, attempt: int, address: tuple[str, int]) -> None:

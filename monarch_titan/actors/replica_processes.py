@@ -71,20 +71,6 @@ class ReplicaProcesses:
         """Train. Return None once all ranks are released, or why the replica failed."""
         return await first_result(self._run(), self._lost_as_spare(), self._never_started())
 
-    async def _never_started(self) -> Failure:
-        """Return if a process dies or freezes before its id is known. Monarch notices that only when it polls."""
-        with contextlib.suppress(Exception):  # _run() reports the failure
-            try:
-                await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
-            except TimeoutError:
-                return Failure(cause=f"it hung: its processes did not start within {START_SECONDS:.0f} s")
-        return await asyncio.Future()
-
-    async def _lost_as_spare(self) -> Failure:
-        """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
-        cause = await self._hosts.lost()
-        return Failure(cause=cause) if self._is_spare else await asyncio.Future()
-
     async def _run(self) -> Failure | None:
         background = [asyncio.create_task(self._forward_remote_exits())]
         if self._lighthouse is not None:
@@ -99,6 +85,16 @@ class ReplicaProcesses:
             await cancel(*background)
         return None if root is None else await self._failure(root)
 
+    async def _forward_remote_exits(self) -> None:
+        """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""
+
+        async def forward(rank: int, pid: int) -> None:
+            await self._hosts.wait_for_exit(rank // self._procs_per_host, pid)
+            await self.tell(RankDied(rank))
+
+        pids = await awaited(self._actor.remote_pids.call_one())
+        await asyncio.gather(*(forward(rank, pid) for rank, pid in pids.items()))
+
     async def _failure(self, root: RootCause) -> Failure:
         """Look up the exit code of a dead rank, and test the links if they can explain a failed start."""
         if isinstance(root.cause, str):
@@ -112,15 +108,19 @@ class ReplicaProcesses:
             cause=cause, rank=root.rank, log=root.log, last_lines=root.last_lines, state_fault=root.state_fault
         )
 
-    async def _forward_remote_exits(self) -> None:
-        """Notify the ReplicaActor of ranks that die on other hosts, which it cannot watch."""
+    async def _lost_as_spare(self) -> Failure:
+        """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
+        cause = await self._hosts.lost()
+        return Failure(cause=cause) if self._is_spare else await asyncio.Future()
 
-        async def forward(rank: int, pid: int) -> None:
-            await self._hosts.wait_for_exit(rank // self._procs_per_host, pid)
-            await self.tell(RankDied(rank))
-
-        pids = await awaited(self._actor.remote_pids.call_one())
-        await asyncio.gather(*(forward(rank, pid) for rank, pid in pids.items()))
+    async def _never_started(self) -> Failure:
+        """Return if a process dies or freezes before its id is known. Monarch notices that only when it polls."""
+        with contextlib.suppress(Exception):  # _run() reports the failure
+            try:
+                await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
+            except TimeoutError:
+                return Failure(cause=f"it hung: its processes did not start within {START_SECONDS:.0f} s")
+        return await asyncio.Future()
 
     async def assign(self, launch: Launch) -> None:
         await awaited(self._actor.assign.call_one(launch))

@@ -172,6 +172,22 @@ class HostAgent:
             connection.close()
             certificate.close()
 
+    async def _prepare(
+        self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool
+    ) -> tuple[dict[str, str], list[str]]:
+        """Start the fork server; return the environment and the command for new processes."""
+        set_gpu_environment()
+        upstream.set_monarch_environment(forks=True)
+        environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
+        environment.setdefault(compiled.CACHE, str(self._folder))
+        upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
+        if not preload and self._fork_server.modules:
+            self._fork_server.start_without_modules()
+        if self._fork_server.pid is None:
+            self._fork_server.start()
+        command, variables = await self._services.start_command(single_rank=single_rank, fallback=True)
+        return environment | variables, command
+
     async def _run_session(
         self,
         connection: AgentConnection,
@@ -196,22 +212,6 @@ class HostAgent:
             session = AgentSession(connection, endpoint, name=self._session, lease=lease, timeout=timeout, save=save)
             with contextlib.closing(session):
                 return await self._follow_orders(session, worker)
-
-    async def _prepare(
-        self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool
-    ) -> tuple[dict[str, str], list[str]]:
-        """Start the fork server; return the environment and the command for new processes."""
-        set_gpu_environment()
-        upstream.set_monarch_environment(forks=True)
-        environment = {**os.environ, ADDRESS: address, **tls} | ({CHECKS_EXPERTS: "1"} if float8_experts else {})
-        environment.setdefault(compiled.CACHE, str(self._folder))
-        upstream.share_compile_caches(environment, os.path.join(environment[compiled.CACHE], "compiled"))
-        if not preload and self._fork_server.modules:
-            self._fork_server.start_without_modules()
-        if self._fork_server.pid is None:
-            self._fork_server.start()
-        command, variables = await self._services.start_command(single_rank=single_rank, fallback=True)
-        return environment | variables, command
 
     async def _follow_orders(self, connection: AgentSession, worker: subprocess.Popen[bytes]) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
