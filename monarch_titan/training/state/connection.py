@@ -171,7 +171,7 @@ class Server:
         while not self._closed:
             try:
                 threading.Thread(target=self._answer, args=self._listener.accept()[:1], daemon=True).start()
-            except OSError:  # closed, or out of file descriptors
+            except (OSError, RuntimeError):  # closed, or out of file descriptors or threads
                 time.sleep(0.1)
 
     def _answer(self, stream: socket.socket) -> None:

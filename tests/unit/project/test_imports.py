@@ -274,5 +274,9 @@ def loaded_by(names: str) -> list[str]:
     return subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split()
 
 
+def test_host_agent_loads_neither_torch_nor_monarch():
+    assert loaded_by("monarch_titan.host.host_agent") == []
+
+
 def test_importing_the_package_loads_neither_torch_nor_monarch():
     assert loaded_by("monarch_titan, monarch_titan.cli, monarch_titan.config.loader") == []
