@@ -40,16 +40,21 @@ def newest(package: Package) -> str:
         return json.load(report)["install"][0]["metadata"]["version"]
 
 
-def install(package: Package, version: str, folder: Path) -> None:
-    """Install one version with the packages that it asks for: the versions of this environment, if it takes them."""
+def install(package: Package, version: str, folder: Path) -> str:
+    """Install one version with the packages that it asks for: the versions of this environment, if it takes them.
+
+    Returns pip's last line if that is impossible, and else an empty string.
+    """
     names = {re.sub(r"[-_.]+", "-", package.name).lower(), versions.NAME}
     frozen = subprocess.run([sys.executable, "-m", "pip", "list", "--format", "json"], capture_output=True, check=True)
     others = [each for each in json.loads(frozen.stdout) if re.sub(r"[-_.]+", "-", each["name"]).lower() not in names]
     constraints = folder / "constraints.txt"
     constraints.write_text("".join(f"{each['name']}=={each['version']}\n" for each in others))
     command = [*PIP, "--target", str(folder), f"{package.name}=={version}"]
-    if subprocess.run([*command, "--constraint", str(constraints)], stderr=subprocess.DEVNULL, check=False).returncode:
-        subprocess.run([*command, "--upgrade"], check=True)
+    for options in (("--constraint", str(constraints)), ("--upgrade",)):
+        if not (done := subprocess.run([*command, *options], capture_output=True, text=True, check=False)).returncode:
+            return ""
+    return done.stderr.strip().splitlines()[-1]
 
 
 def broken(folder: Path) -> list[str]:
@@ -85,10 +90,11 @@ def main() -> int:
         if package.tried.specifier.contains(version):
             continue
         with tempfile.TemporaryDirectory() as folder:
-            install(package, version, Path(folder))
-            failures = broken(Path(folder))
+            refusal = install(package, version, Path(folder))
+            failures = [] if refusal else broken(Path(folder))
         breaks |= bool(failures)
         verdict = describe(failures) if failures else "breaks nothing"
+        verdict = f"cannot be installed: {refusal}" if refusal else verdict
         print(f"{package.name} {version} (tested: {package.range}): {verdict}", flush=True)
     return int(breaks)
 

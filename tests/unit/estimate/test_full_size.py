@@ -266,4 +266,5 @@ def test_report_without_rates_is_one_line(tmp_path, capsys, content):
     if content is not None:
         (tmp_path / "report.json").write_text(content)
     assert main(["plan", LLAMA, "--rates", str(tmp_path / "report.json")]) == 2
-    assert capsys.readouterr().err.startswith("monarch-titan: error: --rates must be a report of monarch-titan check")
+    (line,) = [line for line in capsys.readouterr().err.splitlines() if " is untested " not in line]  # test-newest
+    assert line.startswith("monarch-titan: error: --rates must be a report of monarch-titan check")

@@ -16,7 +16,7 @@ from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, sensitivity, st
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.port import Costs
 from monarch_titan.titan.v3.meta_model import MetaModel
-from monarch_titan.titan.v3.model_size import costs
+from monarch_titan.titan.model_size import costs
 from monarch_titan.training.trainer import as_monarch
 
 

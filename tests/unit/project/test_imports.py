@@ -117,6 +117,8 @@ def test_no_module_imports_itself_by_way_of_others():
     for module in modules():
         homes = ({name, name.rpartition(".")[0]} & known for name in module.imports())
         graph[f"monarch_titan.{module.name.removesuffix('.__init__')}"] = {max(home, key=len) for home in homes if home}
+    # A version's modules may use the installed version, whose functions import them only when they are called.
+    graph["monarch_titan.titan.installed"] -= {name for name in known if re.match(r"monarch_titan\.titan\.v\d", name)}
     assert len(graph) > 100
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names them
 
