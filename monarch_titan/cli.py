@@ -234,7 +234,7 @@ def demo(options: argparse.Namespace) -> int:
         config = load(path, *options.overrides)
         replica = min(1, config.monarch.num_replicas - 1)
         rank = min(1, config.monarch.ranks_per_replica - 1)
-        step = installed.facts(config).steps // 2
+        step = installed.titan_options(config).steps // 2
         config.monarch.faults.schedule = [f"SIGKILL replica {replica} rank {rank} at step {step}"]
         return _run_and_report(config)
 
@@ -262,8 +262,8 @@ def chaos(options: argparse.Namespace) -> int:
             timer.start()
 
     with _loaded_config(options, notes=False, trains=True) as config:
-        facts = installed.facts(config)
-        if facts.checkpoints and (step := saved_step(Path(config.dump_folder))):
+        titan_options = installed.titan_options(config)
+        if titan_options.checkpoints and (step := saved_step(Path(config.dump_folder))):
             value = f"{config.dump_folder!r} with one of step {step}"
             raise ConfigError.must("dump_folder", "have no checkpoints, from which chaos would continue", value)
         if not config.monarch.faults.seed:
@@ -271,7 +271,7 @@ def chaos(options: argparse.Namespace) -> int:
             print(
                 f"{PROGRAM}: to repeat these faults: monarch.faults.seed={config.monarch.faults.seed}", file=sys.stderr
             )
-        facts.steps, facts.schedule_steps = CHAOS_STEPS, None
+        titan_options.steps, titan_options.schedule_steps = CHAOS_STEPS, None
         config.monarch.compare_replicas = "outer_step"
         config.monarch.faults.mtbf_seconds = options.mtbf
         try:

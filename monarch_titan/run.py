@@ -100,9 +100,9 @@ def train(
 
 
 def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], None]]) -> RunSummary:
-    facts = installed.facts(config)
-    if facts.seed is None:
-        facts.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
+    options = installed.titan_options(config)
+    if options.seed is None:
+        options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
     kept = keep_defaults(config)
     resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
     if config.monarch.scheduler == "local":
@@ -181,19 +181,19 @@ def _write_config(text: str, path: Path) -> None:
 
 
 def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
-    facts, ranks = installed.facts(config), config.monarch.ranks_per_replica
+    options, ranks = installed.titan_options(config), config.monarch.ranks_per_replica
     return RunStarted(
         dump_folder=str(folder),
         num_replicas=config.monarch.num_replicas,
         min_replicas=config.monarch.live_replicas_needed,
         ranks_per_replica=ranks,
-        steps=facts.steps,
+        steps=options.steps,
         method=config.fault_tolerance.semi_sync_method if config.fault_tolerance.enable else "none",
         sync_steps=config.fault_tolerance.sync_steps,
         device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
         versions=_versions(),
         spares=config.monarch.spares,
-        rank_tokens=facts.step_batch * facts.seq_len // ranks if facts.is_language_model else 0,
+        rank_tokens=options.step_batch * options.seq_len // ranks if options.is_language_model else 0,
         notes=[*data.lines, *notes(config)],
         exportable=exportable,
     )
@@ -251,7 +251,7 @@ async def _run(
     config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, data: RunData, events: EventLog
 ) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
-    monarch, checkpoints = config.monarch, installed.facts(config).checkpoints
+    monarch, checkpoints = config.monarch, installed.titan_options(config).checkpoints
     if monarch.scheduler != "local":
         os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
     upstream.set_monarch_environment(forks=True, here=monarch.scheduler == "local")
@@ -296,9 +296,9 @@ def build_controller(
     cluster: Cluster, config: MonarchTrainer.Config, checkpoints: RunCheckpoints, log: Callable[[Event], None]
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
-    monarch, facts, first = config.monarch, installed.facts(config), checkpoints.first
+    monarch, options, first = config.monarch, installed.titan_options(config), checkpoints.first
     # Several replicas that save nothing would repeat the whole run without being asked to.
-    restarts = facts.checkpoints and (monarch.num_replicas == 1 or not facts.load_only)
+    restarts = options.checkpoints and (monarch.num_replicas == 1 or not options.load_only)
     return Controller(
         cluster,
         num_replicas=monarch.num_replicas,
@@ -309,10 +309,10 @@ def build_controller(
         outer_steps=config.fault_tolerance.enable,
         load_step=first.step or None,
         checkpoints=checkpoints if restarts else None,
-        without_state=set(range(monarch.shards)) - set(first.replicas) if first.step else (),
+        without_state=set(range(monarch.data_shards)) - set(first.replicas) if first.step else (),
         spares=monarch.spares,
         hosted_lighthouse=monarch.scheduler != "local",
-        max_replicas=monarch.shards,
+        max_replicas=monarch.data_shards,
         ledger=checkpoints.ledger(first.step),
     )
 
@@ -320,7 +320,7 @@ def build_controller(
 async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Controller) -> bool:
     """End the run with a checkpoint before the controller's own job ends. Return whether the run is ending."""
     return (
-        installed.facts(config).checkpoints
+        installed.titan_options(config).checkpoints
         and await time_to_save(own_job.seconds_left, config.monarch.recovery.stall_timeout_seconds)
         and controller.end(TIME_LIMIT)
     )
@@ -328,13 +328,13 @@ async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Cont
 
 def _host_requirements(config: MonarchTrainer.Config, data: RunData) -> dict[str, Any]:
     """Return the files, package versions and kernels that remote hosts need."""
-    facts = installed.facts(config)
-    other = facts.data.path if facts.data.name != "local_text" and os.path.exists(facts.data.path or "") else None
-    paths = [*data.first_files, other, facts.tokenizer_folder, titan.first_weights(config)]
+    options = installed.titan_options(config)
+    other = options.data.path if options.data.name != "local_text" and os.path.exists(options.data.path or "") else None
+    paths = [*data.first_files, other, options.tokenizer_folder, titan.first_weights(config)]
     return {
         "files": [str(Path(path).absolute()) for path in paths if path],
-        "versions": _versions(*(["torchao"] if facts.quantized else [])),
-        "float8_experts": facts.float8_experts,
+        "versions": _versions(*(["torchao"] if options.quantized else [])),
+        "float8_experts": options.float8_experts,
     }
 
 

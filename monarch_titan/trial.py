@@ -40,12 +40,12 @@ class _StepEvents:
 
 
 def _train_alone(config: MonarchTrainer.Config) -> None:
-    facts, folder = installed.facts(config), Path(config.dump_folder)
+    options, folder = installed.titan_options(config), Path(config.dump_folder)
     installed.trainer().prepare(config)
     trainer = plain_trainer(config)
     if os.environ["RANK"] == "0":
         folder.mkdir(parents=True, exist_ok=True)
-        trainer.metrics_processor.logger = _StepEvents(folder / "events.jsonl", facts.step_batch * facts.seq_len)
+        trainer.metrics_processor.logger = _StepEvents(folder / "events.jsonl", options.step_batch * options.seq_len)
     trainer.train()
     trainer.close()
 

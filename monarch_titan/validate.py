@@ -143,7 +143,7 @@ def _check_and_measure(
         with located(rows, source):
             check(config, files=False)
             data += list_data(config).lines
-            if not installed.facts(config).is_language_model:
+            if not installed.titan_options(config).is_language_model:
                 return None, None
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
             estimate = measure(config)
@@ -172,7 +172,7 @@ def _host_error(config: MonarchTrainer.Config) -> str:
 def print_validation(result: Validation, source: str, console: Console, *, all_keys: bool = False) -> None:
     """Print the answer, the keys that need attention or ``all_keys``, the estimate and the notes."""
     model = ""
-    if result.config is not None and (name := installed.facts(result.config).model_name):
+    if result.config is not None and (name := installed.titan_options(result.config).model_name):
         model = f", {name}"
     answer = "is not valid" if result.errors else "is valid"
     answer += f", but cannot be trained here: {result.host_error}" if result.host_error else ""

@@ -16,7 +16,7 @@ from monarch_titan.config.loader import base_config
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import paths
 from monarch_titan.options.sections import SECTIONS, Base
-from monarch_titan.titan import known_names
+from monarch_titan.titan import installed, known_names
 from monarch_titan.titan.names import RENAMED
 from monarch_titan.titan.registry import makes_config
 
@@ -51,7 +51,7 @@ def _bases() -> Iterator[Base]:
 def _without_code(config: Any) -> Any:
     """Return a configuration without its model, and with the sections that are None while they are off."""
     config = copy.copy(config)
-    setattr(config, titan.facts(config).model_option, None)
+    setattr(config, installed.titan_options(config).model_option, None)
     if titan.version() == "v4":
         from monarch_titan.titan.v4.components import CheckpointManager, Validator
 

@@ -82,7 +82,7 @@ def options() -> str:
     return "\n".join(lines)
 
 
-def rooms() -> str:
+def folders() -> str:
     """A table of the package's folders, from the top down."""
     lines = ["| folder | purpose |", "|---|---|"]
     for room in (room for layer in LAYERS for room in layer):
@@ -93,10 +93,10 @@ def rooms() -> str:
 
 
 def architecture() -> str:
-    """``docs/architecture.md``, with the current rooms."""
+    """``docs/architecture.md``, with the current folders."""
     text = (ROOT / "docs" / "architecture.md").read_text()
     before, mark, rest = text.partition("python -m tests.pages -->\n")
-    return f"{before}{mark}{rooms()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+    return f"{before}{mark}{folders()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
 
 
 def timeout_page() -> str:

@@ -78,9 +78,9 @@ class MonarchCluster:
         self._starting = asyncio.Semaphore(concurrent_launches(config.monarch))
         self._stopping: set[asyncio.Future[None]] = set()
         self._hosted = None if config.monarch.scheduler == "local" else HostedLighthouse(launcher.address)
-        self._facts = installed.facts(config)
-        replicas = (folder / f"replica_{replica}" for replica in range(config.monarch.shards))
-        checkpoints = [replica / self._facts.checkpoint_folder for replica in replicas]
+        self._options = installed.titan_options(config)
+        replicas = (folder / f"replica_{replica}" for replica in range(config.monarch.data_shards))
+        checkpoints = [replica / self._options.checkpoint_folder for replica in replicas]
         self._grace = GraceTime(checkpoints, config.monarch.recovery.stall_timeout_seconds)
         self._cleanup = contextlib.AsyncExitStack()
 
@@ -116,7 +116,7 @@ class MonarchCluster:
         hosts = await self._launcher.allocate(name)
         if self._hosted is not None:
             self._hosted.offer(hosts)
-            if self._facts.checkpoints:
+            if self._options.checkpoints:
                 self._grace.keep(hosts)
         return hosts
 
@@ -155,7 +155,7 @@ class MonarchCluster:
             return bootstrap_command(hosts.start, hosts.environment)
         options = self._config.monarch
         start, variables = await self._local.start_command(
-            single_rank=options.shards * options.ranks_per_replica + options.spares == 1,
+            single_rank=options.data_shards * options.ranks_per_replica + options.spares == 1,
             # A server that was ready once can import its modules, so the next launch tries that again.
             fallback=options.fork_server is None and not self._local.fork_server.was_ready,
         )

@@ -15,7 +15,7 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from monarch.actor import Actor, Channel, MeshFailure, ProcMesh, concurrent_endpoint, endpoint
+from monarch.actor import Actor, MeshFailure, Port, ProcMesh, concurrent_endpoint, endpoint
 from monarch.spmd import SPMDActor
 from setproctitle import setproctitle
 
@@ -62,7 +62,7 @@ class ReplicaActor(Actor):
         port: channel for reports to the controller.
     """
 
-    def __init__(self, mesh: ProcMesh, setup: Setup, launch: Launch | None, port: Channel) -> None:
+    def __init__(self, mesh: ProcMesh, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
         self.mesh, self.setup, self.launch, self.port = mesh, setup, launch, port
         self.trainers: Any = None
         self.pids: dict[int, int] = {}

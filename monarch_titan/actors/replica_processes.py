@@ -9,7 +9,7 @@ import signal
 from collections.abc import Callable
 from typing import Any
 
-from monarch.actor import Channel
+from monarch.actor import Port
 
 from monarch_titan.actors.lighthouse_hosts import HostedLighthouse
 from monarch_titan.actors.process_exit import ActorDied, ProcessExits, awaited, stop_mesh
@@ -52,7 +52,7 @@ class ReplicaProcesses:
         self._actor: Any = None
         self._stopped = asyncio.Event()
 
-    async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Channel) -> None:
+    async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
         """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
         mesh, per_host = self._hosts.hosts, {"gpus": self._procs_per_host}
         name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"

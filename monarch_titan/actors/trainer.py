@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from monarch.actor import Actor, Channel, concurrent_endpoint, current_rank
+from monarch.actor import Actor, Port, concurrent_endpoint, current_rank
 from setproctitle import setproctitle
 
 from monarch_titan import upstream
@@ -88,7 +88,7 @@ def log_path(folder: Path, rank: int) -> Path:
 class TrainerActor(Actor):
     """Runs a MonarchTrainer on a separate thread and answers the controller meanwhile."""
 
-    def __init__(self, setup: Setup, launch: Launch | None, port: Channel) -> None:
+    def __init__(self, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
         self.setup, self.launch, self.port = setup, launch, port
         self.rank = current_rank().rank
         self.lighthouse_attempt = 0 if launch is None else launch.lighthouse_attempt
@@ -161,7 +161,7 @@ class TrainerActor(Actor):
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
         config = pickle.loads(self.setup.config)
         config.dump_folder = str(folder)
-        self.will_save = self.will_save and installed.facts(config).checkpoints
+        self.will_save = self.will_save and installed.titan_options(config).checkpoints
         installed.compat().start_logging(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:

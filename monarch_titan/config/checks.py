@@ -167,7 +167,7 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
         require(1 <= monarch.min_replicas <= monarch.num_replicas, "monarch.min_replicas", rule, monarch.min_replicas)
     at_least(0, monarch, "monarch", "spares")
     rule = f"be at least monarch.num_replicas ({monarch.num_replicas})"
-    require(monarch.shards >= monarch.num_replicas, "monarch.max_replicas", rule, monarch.max_replicas)
+    require(monarch.data_shards >= monarch.num_replicas, "monarch.max_replicas", rule, monarch.max_replicas)
     rule = 'be 1 with monarch.scheduler "local", which has one host'
     local = monarch.scheduler == "local"
     require(not local or monarch.hosts_per_replica == 1, "monarch.hosts_per_replica", rule, monarch.hosts_per_replica)
@@ -276,7 +276,7 @@ def _check_faults(config: MonarchTrainer.Config) -> None:
 
 
 def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
-    section, replicas, max_replicas = config.fault_tolerance, config.monarch.num_replicas, config.monarch.shards
+    section, replicas, max_replicas = config.fault_tolerance, config.monarch.num_replicas, config.monarch.data_shards
     path, method = "fault_tolerance", config.fault_tolerance.semi_sync_method
     rule = f"be true when monarch.num_replicas is greater than 1 (it is {replicas})"
     require(section.enable or replicas == 1, f"{path}.enable", rule, section.enable)
@@ -299,10 +299,12 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     rule = f"be divisible by {path}.num_fragments ({section.num_fragments})"
     require(section.sync_steps % section.num_fragments == 0, f"{path}.sync_steps", rule, section.sync_steps)
     _check_delay(section)
-    facts = installed.facts(config)
-    if config.monarch.shard_validation and facts.validates:
+    options = installed.titan_options(config)
+    if config.monarch.shard_validation and options.validates:
         rule = f"be a multiple of {path}.sync_steps ({section.sync_steps}) with monarch.shard_validation"
-        require(facts.validation_interval % section.sync_steps == 0, "validator.freq", rule, facts.validation_interval)
+        require(
+            options.validation_interval % section.sync_steps == 0, "validator.freq", rule, options.validation_interval
+        )
 
 
 def _check_delay(section: FaultTolerance) -> None:
@@ -334,7 +336,7 @@ def check_float8_comm(config: MonarchTrainer.Config) -> None:
 
 def _float8_paths(config: MonarchTrainer.Config) -> list[str]:
     """Return the options of ``[float8_comm]`` that are enabled and have tensors to send."""
-    unused = installed.facts(config).unused_float8_paths
+    unused = installed.titan_options(config).unused_float8_paths
     paths = ("all_gather", "reduce_scatter", "expert_dispatch", "between_replicas")
     return [path for path in paths if getattr(config.float8_comm, path) and path not in unused]
 

@@ -15,8 +15,8 @@ from monarch_titan.data.manifest import FOLDER, ListedSource, read_manifest, wri
 from monarch_titan.data.sources import Configured
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
+from monarch_titan.titan.contract import Dataset
 from monarch_titan.titan.local_text import MANIFEST, saved_fingerprints, sources_of
-from monarch_titan.titan.port import Dataset
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -49,9 +49,13 @@ class RunData:
 
 def local_sources(config: MonarchTrainer.Config) -> list[tuple[Dataset, list[Configured]]]:
     """Return the sources of each dataloader of ``local_text``. Raises ConfigError. No file is read."""
-    facts = installed.facts(config)
-    options = {"vocab_size": getattr(facts.model, "vocab_size", None), "run_folder": config.dump_folder}
-    local = (each for each in (facts.data, facts.validation_data) if each is not None and each.name == "local_text")
+    titan_options = installed.titan_options(config)
+    options = {"vocab_size": getattr(titan_options.model, "vocab_size", None), "run_folder": config.dump_folder}
+    local = (
+        each
+        for each in (titan_options.data, titan_options.validation_data)
+        if each is not None and each.name == "local_text"
+    )
     ours = (each for each in local if isinstance(each.loader, titan.LocalTextDataLoader.Config))
     return [(each, sources_of(each.loader, each.section, **options)) for each in ours]
 
@@ -63,9 +67,9 @@ def list_data(config: MonarchTrainer.Config, step: int | None = None, listed: Ru
         step: that of the checkpoint to continue from, or 0 for none. By default the one that a start would try first.
         listed: an earlier result, which is returned if it continues the same data.
     """
-    facts, run = installed.facts(config), Path(config.dump_folder)
-    step = facts.load_step if step is None else step
-    continues = step and facts.checkpoints and facts.loads_data_position
+    options, run = installed.titan_options(config), Path(config.dump_folder)
+    step = options.load_step if step is None else step
+    continues = step and options.checkpoints and options.loads_data_position
     previous = saved_options(run, None if step == -1 else step) if continues else None
     record = previous is not None and (previous.get(MANIFEST), saved_fingerprints(previous))
     if listed is not None and listed.record == record:

@@ -34,12 +34,12 @@ def tokenization_of(options: Mapping[str, Any]) -> Any:
 
 def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
     """Give the options that are not set, and whose default has changed, the values of the run. Returns notes."""
-    run, facts, notes = Path(config.dump_folder), installed.facts(config), []
-    previous = saved_options(run) if facts.checkpoints else None
+    run, options, notes = Path(config.dump_folder), installed.titan_options(config), []
+    previous = saved_options(run) if options.checkpoints else None
     if config.torchtitan.tokenization is None:
         kept = "transformers" if previous is None else tokenization_of(previous)
         config.torchtitan = dataclasses.replace(config.torchtitan, tokenization=kept)
-        if kept == "torchtitan" and facts.tokenizer_folder:
+        if kept == "torchtitan" and options.tokenizer_folder:
             notes.append(
                 'torchtitan.tokenization stays "torchtitan", as when the run began; new runs use "transformers"'
             )
@@ -60,7 +60,7 @@ def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
 
 def _has_used_gloo_on_gpus(config: MonarchTrainer.Config, last: Mapping[str, Any]) -> bool:
     """Return whether the run's last start did so. In version 0.1.0, ``auto`` meant gloo from torch 2.15 on."""
-    if not installed.facts(config).may_use_gpus:
+    if not installed.titan_options(config).may_use_gpus:
         return False
     before = last.get("fault_tolerance", {}).get("process_group")
     is_old = "state_transport" not in last.get("monarch", {})
@@ -95,7 +95,7 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
     if not base.model or base.train_from_scratch:
         return
     folder = installed.checkpoint_format(config).options.initial_load_path
-    now = _identity(base.model, base.revision, folder, installed.facts(config).tokenizer_folder)
+    now = _identity(base.model, base.revision, folder, installed.titan_options(config).tokenizer_folder)
     first = _first_model(run, step) if step else now
     if None not in (first["weights"], now["weights"]):
         same = first["weights"] == now["weights"]

@@ -205,7 +205,7 @@ def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bo
     chosen = any(
         key in ("checkpoint.enable", "checkpointer.enable", "checkpoint", "checkpointer") for key, _ in leaves(given)
     )
-    return config.monarch.scheduler != "local" and not chosen and not installed.facts(config).checkpoints
+    return config.monarch.scheduler != "local" and not chosen and not installed.titan_options(config).checkpoints
 
 
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
@@ -243,10 +243,10 @@ def _with_ranks(config: MonarchTrainer.Config, given: SourcedValue) -> MonarchTr
     section = given.value.get("monarch")
     if (section is not None and "procs_per_host" in section.value) or config.monarch.ranks_per_replica > 1:
         return config
-    facts = installed.facts(config)
-    ranks = max(facts.dp_replicate * facts.tp * facts.pp * facts.cp, 1) * max(facts.dp_shard, 1)
-    if facts.dp_shard == -1:  # expert parallelism reuses the ranks of the other axes, so there must be enough
-        ranks *= max(1, facts.ep // ranks)
+    options = installed.titan_options(config)
+    ranks = max(options.dp_replicate * options.tp * options.pp * options.cp, 1) * max(options.dp_shard, 1)
+    if options.dp_shard == -1:  # expert parallelism reuses the ranks of the other axes, so there must be enough
+        ranks *= max(1, options.ep // ranks)
     config.monarch = dataclasses.replace(config.monarch, procs_per_host=ranks)
     return config
 
@@ -302,11 +302,11 @@ def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None
     ):
         interval = max(-(-fault_tolerance.sync_steps // fragments), delay + 1)  # steps between two fragments
         fault_tolerance.sync_steps = interval * fragments
-    facts = installed.facts(config)
-    shared = config.monarch.shard_validation and facts.validates and fault_tolerance.sync_steps > 0
+    options = installed.titan_options(config)
+    shared = config.monarch.shard_validation and options.validates and fault_tolerance.sync_steps > 0
     if shared and lookup(given, "validator.freq") is None:
-        facts.validation_interval = (
-            -(-facts.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
+        options.validation_interval = (
+            -(-options.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
         )
 
 

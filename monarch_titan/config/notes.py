@@ -29,7 +29,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
     """Return all notes on a configuration."""
     unused = [
         f"float8_comm.{path} has no effect here: {reason}"
-        for path, reason in installed.facts(config).unused_float8_paths.items()
+        for path, reason in installed.titan_options(config).unused_float8_paths.items()
     ]
     return [
         *unused,
@@ -52,10 +52,10 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
 
 def loss_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note for each setting that raised the loss in ``make bench-loss``."""
-    section, facts = config.fault_tolerance, installed.facts(config)
-    if not section.enable or section.semi_sync_method == "none" or config.monarch.shards == 1:
+    section, options = config.fault_tolerance, installed.titan_options(config)
+    if not section.enable or section.semi_sync_method == "none" or config.monarch.data_shards == 1:
         return []
-    outer, windows = section.outer_optimizer, (facts.schedule_steps or facts.steps) / max(1, section.sync_steps)
+    outer, windows = section.outer_optimizer, (options.schedule_steps or options.steps) / max(1, section.sync_steps)
     remedies = {}
     if section.semi_sync_method == "local_sgd":
         remedies['semi_sync_method = "local_sgd"'] = 'use "diloco"'
@@ -97,16 +97,16 @@ def trace_protocol_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def validation_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if a run on local files would download its validation data."""
-    facts = installed.facts(config)
-    held_out = facts.validation_data
-    if held_out is None or facts.data.name != "local_text" or held_out.name != "c4_validation" or held_out.path:
+    options = installed.titan_options(config)
+    held_out = options.validation_data
+    if held_out is None or options.data.name != "local_text" or held_out.name != "c4_validation" or held_out.path:
         return []
     return ["the validation downloads C4; to validate on your own files, set validator.dataloader.dataset_path"]
 
 
 def mixture_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note with each source's share of the tokens, if the data is an endless mixture."""
-    data = installed.facts(config).data
+    data = installed.titan_options(config).data
     if len(data.sources) < 2 or not data.infinite or not (total := sum(source.weight for source in data.sources)):
         return []
     return [f"data: {', '.join(f'{source.weight / total:.1%} from {source.path}' for source in data.sources)}"]
@@ -117,10 +117,10 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     from monarch_titan.estimate import overheads
     from monarch_titan.estimate.rates import Rates
 
-    section, facts = config.fault_tolerance, installed.facts(config)
-    if not (section.enable and config.monarch.num_replicas > 1 and facts.may_use_gpus and facts.is_language_model):
+    section, options = config.fault_tolerance, installed.titan_options(config)
+    if not (section.enable and config.monarch.num_replicas > 1 and options.may_use_gpus and options.is_language_model):
         return []
-    if facts.offloads or section.replicas_per_region or overheads.exchange(config, 0).backend != "gloo":
+    if options.offloads or section.replicas_per_region or overheads.exchange(config, 0).backend != "gloo":
         return []
     try:
         parameters, _ = titan.parameter_counts(installed.meta_model(config).whole)
@@ -138,20 +138,20 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def no_checkpoint_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if the run saves nothing, naming the responsible option."""
-    facts = installed.facts(config)
-    if facts.checkpoints and not facts.load_only:
+    options = installed.titan_options(config)
+    if options.checkpoints and not options.load_only:
         return []
-    option = "checkpoint.load_only = true" if facts.checkpoints else "checkpoint.enable = false"
-    if facts.exports:
+    option = "checkpoint.load_only = true" if options.checkpoints else "checkpoint.enable = false"
+    if options.exports:
         return [f"checkpoint.last_save_in_hf: no model is saved with {option}"]
     return [f"{option}: nothing is saved, and an interrupted run restarts from step 0"]
 
 
 def checkpoint_delay_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if checkpoints are delayed to the next outer step after each ``checkpoint.interval``."""
-    section, facts = config.fault_tolerance, installed.facts(config)
-    outer, interval = section.interval, facts.checkpoint_interval
-    if not (facts.checkpoints and section.enable) or interval % outer == 0:
+    section, options = config.fault_tolerance, installed.titan_options(config)
+    outer, interval = section.interval, options.checkpoint_interval
+    if not (options.checkpoints and section.enable) or interval % outer == 0:
         return []
     due = (step for step in itertools.count(outer, outer) if step // interval > (step - outer) // interval)
     steps = ", ".join(str(step) for step in itertools.islice(due, 3))
@@ -173,7 +173,7 @@ def oversubscription_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def dataset_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if one of TorchTitan's C4 datasets is pointed at a folder of plain text."""
-    data = installed.facts(config).data
+    data = installed.titan_options(config).data
     if not (data.name.startswith("c4") and data.path and any(Path(data.path).glob("*.txt"))):
         return []
     return [f'dataloader.dataset = "{data.name}" expects the files of C4; for your text, set it to "local_text"']
@@ -184,11 +184,11 @@ def download_notes(config: MonarchTrainer.Config) -> list[str]:
 
     The ``datasets`` library shards by file only if the number of readers divides the number of files.
     """
-    facts = installed.facts(config)
-    files, readers = DATASET_FILES.get(facts.data.name), config.monarch.shards * facts.dp_ranks
+    options = installed.titan_options(config)
+    files, readers = DATASET_FILES.get(options.data.name), config.monarch.data_shards * options.dp_ranks
     if files is None or files % readers == 0:
         return []
-    fitting = [shards for shards in range(1, 1025) if files % (facts.dp_ranks * shards) == 0]
-    suggested = next((shards for shards in fitting if shards >= config.monarch.shards), None)
+    fitting = [shards for shards in range(1, 1025) if files % (options.dp_ranks * shards) == 0]
+    suggested = next((shards for shards in fitting if shards >= config.monarch.data_shards), None)
     hint = f"; monarch.max_replicas = {suggested} would divide them" if suggested is not None else ""
-    return [f"each of {readers} ranks downloads all {files} files of {facts.data.name}{hint}"]
+    return [f"each of {readers} ranks downloads all {files} files of {options.data.name}{hint}"]

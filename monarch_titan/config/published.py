@@ -103,23 +103,23 @@ def _dump_folder(base: Base) -> str:
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
-    facts, file = installed.facts(config), Architecture(hub.model_folder(config.torchtitan))
+    options, file = installed.titan_options(config), Architecture(hub.model_folder(config.torchtitan))
     device, longest, tokens = ("a CPU", 256, 256) if cpu else ("a GPU", 4096, 8192)
-    steps = facts.steps if _is_set(given, "training.steps") else STEPS
-    length = max(1, facts.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
+    steps = options.steps if _is_set(given, "training.steps") else STEPS
+    length = max(1, options.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
     batch, scratch = max(1, tokens // length), config.torchtitan.train_from_scratch
     yield "training.steps", steps, "steps of each replica"
     yield "training.seq_len", length, f"for {device}; the model allows {file.context:,}"
-    if facts.pp == 1:  # a pipeline needs TorchTitan's larger batch
+    if options.pp == 1:  # a pipeline needs TorchTitan's larger batch
         yield "training.local_batch_size", batch, f"{batch * length:,} tokens per rank and step"
     rate = min(MAX_LR, float(f"{(SCRATCH_LR if scratch else CONTINUED_LR) / file.dim:.2g}"))
     yield LR, rate, f"for a {'new' if scratch else 'trained'} model of width {file.dim}"
     limit = 2000 if scratch else 100
-    warmup = min(limit, (facts.schedule_steps or steps) // 10)
+    warmup = min(limit, (options.schedule_steps or steps) // 10)
     yield "lr_scheduler.warmup_steps", warmup, f"a tenth of the steps, at most {limit}"
     if cpu:
         yield "metrics.log_freq", 1, "a step takes seconds on a CPU"
-    if cpu and length * (facts.local_batch if _is_set(given, "training.local_batch_size") else batch) <= file.dim:
+    if cpu and length * (options.local_batch if _is_set(given, "training.local_batch_size") else batch) <= file.dim:
         yield "loss.num_chunks", 1, "the logits are smaller than the gradient that each chunk computes"
     if not any(_is_set(given, option) for option in ("dataloader.dataset_path", "dataloader.sources", "data")):
         yield "dataloader.dataset", "local_text", "the sources of Python's standard library; --data selects your text"
@@ -135,7 +135,7 @@ def _saving(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
 
 def _replicas(config: MonarchTrainer.Config, *, cpu: bool) -> Iterator[Setting]:
     section, outer = config.fault_tolerance, "fault_tolerance.outer_optimizer"
-    if not cpu and installed.facts(config).dp_shard == -1:
+    if not cpu and installed.titan_options(config).dp_shard == -1:
         yield "monarch.procs_per_host", *_gpus_per_host(config.monarch)
     if not section.enable:
         yield "fault_tolerance.enable", False, "a single replica; monarch.num_replicas adds more"

@@ -66,11 +66,11 @@ def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
     """Yield the options of ``EDIT_FIRST`` that a recipe usually leaves to TorchTitan's configuration function."""
     from monarch_titan.titan.checks.checkpoint_checks import recorded
 
-    facts, groups = installed.facts(config), recorded(config)["optimizer"].get("param_groups", [])
-    yield "hf_assets_path", facts.tokenizer_folder or BYTE_TOKENIZER
-    yield "training.steps", facts.steps
-    if facts.is_language_model and facts.microbatch * facts.seq_len == facts.microbatch_tokens:
-        yield "training.local_batch_size", facts.local_batch
-        yield "training.seq_len", facts.seq_len
+    options, groups = installed.titan_options(config), recorded(config)["optimizer"].get("param_groups", [])
+    yield "hf_assets_path", options.tokenizer_folder or BYTE_TOKENIZER
+    yield "training.steps", options.steps
+    if options.is_language_model and options.microbatch * options.seq_len == options.microbatch_tokens:
+        yield "training.local_batch_size", options.local_batch
+        yield "training.seq_len", options.seq_len
     if len(groups) == 1 and "lr" in groups[0].get("optimizer_kwargs", {}):
         yield RATE, groups[0]["optimizer_kwargs"]["lr"]

@@ -34,16 +34,16 @@ def resume_point(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:
     Raises ConfigError in the cases of ``checkpoint_to_resume``, and if the run would start from step 0 and overwrite a
     checkpoint that is worth keeping.
     """
-    facts, max_replicas = installed.facts(config), config.monarch.max_replicas
+    options, max_replicas = installed.titan_options(config), config.monarch.max_replicas
     point = checkpoint_to_resume(config, folder)
-    steps, folders = facts.steps, checkpoint_folders(config, folder)
+    steps, folders = options.steps, checkpoint_folders(config, folder)
     if point.step > steps:
         raise ConfigError(
             f"training.steps must be at least {point.step}, which the run in {folder} has trained, got {steps}: "
             "raise it to continue, or use another dump_folder to start a new run.",
             option="training.steps",
         )
-    if not point.step and facts.checkpoints and (kept := newest_worth_keeping(folders)):
+    if not point.step and options.checkpoints and (kept := newest_worth_keeping(folders)):
         reason = f": {point.ignored[0]}" if point.ignored else ""
         raise ConfigError(
             f"dump_folder must hold no checkpoints or one to continue from, got {str(folder)!r}, where a new run "
@@ -53,7 +53,7 @@ def resume_point(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:
     if point.step:
         point = _with_changes(point, config, folder, max_replicas)
         # Model-only checkpoints are results. Checkpoints that are incomplete, or lack some replicas, are not.
-        explicit = facts.load_step != -1
+        explicit = options.load_step != -1
         point.ignored.extend(set_aside(folders, point.step) if explicit else set_aside(folders, point.step, is_model))
     return point
 
@@ -86,18 +86,18 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumeP
     Raises ConfigError if ``checkpoint.load_step`` cannot be loaded, or if the data positions were saved by a different
     number of replicas or ranks.
     """
-    facts, monarch = installed.facts(config), config.monarch
-    if not facts.checkpoints:
+    options, monarch = installed.titan_options(config), config.monarch
+    if not options.checkpoints:
         return ResumePoint()
-    step = None if facts.load_step == -1 else facts.load_step
+    step = None if options.load_step == -1 else options.load_step
     folders = checkpoint_folders(config, folder)[: monarch.num_replicas]
     point = newest(folders, step)
     if step is not None and not point.step:
         raise ConfigError.must("checkpoint.load_step", "be a step with a complete checkpoint", step)
-    if point.saved_ranks == monarch.ranks_per_replica and point.saved_replicas > monarch.shards:
+    if point.saved_ranks == monarch.ranks_per_replica and point.saved_replicas > monarch.data_shards:
         monarch.max_replicas = point.saved_replicas  # keep the number of data shards
-    same = (point.saved_replicas, point.saved_ranks) == (monarch.shards, monarch.ranks_per_replica)
-    if point.step and not same and facts.loads_data_position:
+    same = (point.saved_replicas, point.saved_ranks) == (monarch.data_shards, monarch.ranks_per_replica)
+    if point.step and not same and options.loads_data_position:
         raise ConfigError(
             f"the checkpoint of step {point.step} in {folder} was written by {point.saved_replicas} replicas of "
             f"{point.saved_ranks} ranks, whose data positions fit no other layout: set monarch.num_replicas and "
@@ -110,8 +110,8 @@ def checkpoint_to_resume(config: MonarchTrainer.Config, folder: Path) -> ResumeP
 
 def checkpoint_folders(config: MonarchTrainer.Config, folder: Path) -> list[Path]:
     """Return the checkpoint folder of every possible replica."""
-    name = installed.facts(config).checkpoint_folder
-    return [folder / f"replica_{replica}" / name for replica in range(config.monarch.shards)]
+    name = installed.titan_options(config).checkpoint_folder
+    return [folder / f"replica_{replica}" / name for replica in range(config.monarch.data_shards)]
 
 
 class RunCheckpoints:
@@ -148,6 +148,6 @@ class RunCheckpoints:
         own = step != self.first.step
         return (
             ledger(self._folders, step)
-            if step and (own or installed.facts(self._config).loads_data_position)
+            if step and (own or installed.titan_options(self._config).loads_data_position)
             else DataLedger()
         )

@@ -18,16 +18,16 @@ COLLECTIVE_TIMEOUTS = {
     "comm.train_timeout_seconds": "collective_timeout",
     "comm.init_timeout_seconds": "first_collective_timeout",
 }
-"""TorchTitan's option -> its name in ``installed.facts``."""
+"""TorchTitan's option -> its name in ``installed.titan_options``."""
 
 
 def extend_collective_timeouts(config: MonarchTrainer.Config, is_set: Callable[[str], bool]) -> None:
     """Make the collectives inside a replica outlast the waits of a single rank, unless their timeouts are set."""
-    facts, exchange = installed.facts(config), config.fault_tolerance.process_group_timeout_ms / 1000
+    options, exchange = installed.titan_options(config), config.fault_tolerance.process_group_timeout_ms / 1000
     longest = min(max(config.monarch.recovery.stall_timeout_seconds, exchange), DAY)
-    for option, fact in COLLECTIVE_TIMEOUTS.items():
-        if not is_set(option) and getattr(facts, fact) <= longest:
-            setattr(facts, fact, math.ceil(longest) + timeouts.COLLECTIVE_MARGIN_SECONDS)
+    for option, name in COLLECTIVE_TIMEOUTS.items():
+        if not is_set(option) and getattr(options, name) <= longest:
+            setattr(options, name, math.ceil(longest) + timeouts.COLLECTIVE_MARGIN_SECONDS)
 
 
 def contradictions(config: MonarchTrainer.Config) -> list[str]:
@@ -48,6 +48,6 @@ def _seconds(config: MonarchTrainer.Config, name: str) -> float | None:
     if name.isupper():
         return getattr(timeouts, name)
     if name in COLLECTIVE_TIMEOUTS:
-        return getattr(installed.facts(config), COLLECTIVE_TIMEOUTS[name])
+        return getattr(installed.titan_options(config), COLLECTIVE_TIMEOUTS[name])
     value = attrgetter(name)(config)
     return value / 1000 if value is not None and name.endswith("_ms") else value

@@ -42,10 +42,13 @@ def to_toml(config: Any) -> str:
     replaced: list[str] = []
     if base is not None:
         installed.options().match_components(base, config)
-        if installed.facts(config).model_name != installed.facts(base).model_name:
-            replaced.append(installed.facts(config).model_option)
+        if installed.titan_options(config).model_name != installed.titan_options(base).model_name:
+            replaced.append(installed.titan_options(config).model_option)
     content = _with_keys(_table(config, base, "", replaced), installed.options().extra_keys(config))
-    if chosen.model and installed.facts(config).tokenizer_folder == installed.facts(base).tokenizer_folder:
+    if (
+        chosen.model
+        and installed.titan_options(config).tokenizer_folder == installed.titan_options(base).tokenizer_folder
+    ):
         del content["hf_assets_path"]  # it follows the model, whose folder differs between hosts
     return as_toml(content, [NO_BASE] if base is None else [f"{option} {REPLACED}" for option in replaced])
 
@@ -68,7 +71,7 @@ def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str
     for f in dataclasses.fields(config):
         if f.name.startswith("_") or not expressible(hints[f.name]):
             continue
-        if not option and f.name == installed.facts(config).model_option:
+        if not option and f.name == installed.titan_options(config).model_option:
             continue
         path = f"{option}.{f.name}" if option else f.name
         value, old = getattr(config, f.name), getattr(base, f.name, None)

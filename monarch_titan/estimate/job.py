@@ -135,8 +135,8 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     Raises ConfigError if the degrees do not fit the model, or if TorchTitan rejects the configuration.
     """
     installed.parallelism().check_parallelism(config)
-    if not (facts := installed.facts(config)).is_language_model:
-        raise ConfigError.must("torchtitan.config", "give a language model to be measured", facts.model_name)
+    if not (options := installed.titan_options(config)).is_language_model:
+        raise ConfigError.must("torchtitan.config", "give a language model to be measured", options.model_name)
     if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
 
@@ -159,7 +159,7 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
         model=model.whole,
         gpu=gpu,
         host_copies=0 if recovery.copy_interval == 0 else 1 + recovery.copies,
-        snapshots=config.monarch.num_replicas > 1 or facts.checkpoints,
+        snapshots=config.monarch.num_replicas > 1 or options.checkpoints,
         notes=[*_idle_notes(config), *notes, *_attention_notes(model.whole)],
         advice=_advice(config, active != parameters),
     )
@@ -172,17 +172,17 @@ def check_memory(config: MonarchTrainer.Config) -> None:
     """
     from monarch_titan.estimate.memory import state_memory
 
-    monarch, facts = config.monarch, installed.facts(config)
-    if monarch.scheduler != "local" or upstream.accelerator() is not None or not facts.is_language_model:
+    monarch, options = config.monarch, installed.titan_options(config)
+    if monarch.scheduler != "local" or upstream.accelerator() is not None or not options.is_language_model:
         return
     model = installed.meta_model(config)
     replica = state_memory(model.config, list(model.whole.named_parameters()))
     healing = replica.snapshot if monarch.num_replicas > 1 else 0
-    needed = (monarch.num_replicas * replica.total + healing) * facts.dp_replicate
+    needed = (monarch.num_replicas * replica.total + healing) * options.dp_replicate
     memory = psutil.virtual_memory().total + psutil.swap_memory().total
     if needed > memory:
         raise ConfigError(
-            f"{facts.model_name} must fit into the memory of this host, which has no GPU: "
+            f"{options.model_name} must fit into the memory of this host, which has no GPU: "
             f"{monarch.num_replicas} replicas (monarch.num_replicas) need at least {needed / 2**30:,.0f} GiB, got "
             f"{memory / 2**30:,.0f} GiB.",
             related=["monarch.num_replicas"],
@@ -205,12 +205,12 @@ def _rank_group(model: BaseMetaModel, part: titan.Part) -> RankGroup:
 
 def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if there are too few micro-batches to fill the pipeline."""
-    facts = installed.facts(config)
-    microbatches, pp = facts.local_batch // facts.microbatch, facts.pp
+    options = installed.titan_options(config)
+    microbatches, pp = options.local_batch // options.microbatch, options.pp
     if microbatches >= pp:
         return []
     return [
-        f"{facts.pipeline_batch_option} gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."
+        f"{options.pipeline_batch_option} gives {microbatches} micro-batches to {pp} pipeline ranks: some always wait."
     ]
 
 
@@ -235,18 +235,18 @@ def _padding_notes(part: titan.Part) -> list[str]:
 def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[str]]:
     """Return the options that reduce each memory item, the most direct one first."""
 
-    facts, fault_tolerance = installed.facts(config), config.fault_tolerance
+    options, fault_tolerance = installed.titan_options(config), config.fault_tolerance
     shards = ["more monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1"]
-    if facts.dp_replicate > 1:
+    if options.dp_replicate > 1:
         shards.insert(0, "parallelism.data_parallel_replicate_degree = 1")
-    offload = [] if facts.offloads else ["training.enable_cpu_offload = true"]
-    bf16 = [] if facts.bf16_optimizer_states else ['optimizer.implementation = "fused_opt_states_bf16"']
+    offload = [] if options.offloads else ["training.enable_cpu_offload = true"]
+    bf16 = [] if options.bf16_optimizer_states else ['optimizer.implementation = "fused_opt_states_bf16"']
     experts = ["more parallelism.expert_parallel_degree"] if has_experts else []
     gathered = [*experts, "more parallelism.tensor_parallel_degree"]
-    if facts.pp == 1 and facts.reshard_policy == "never":
+    if options.pp == 1 and options.reshard_policy == "never":
         gathered.insert(0, 'parallelism.fsdp_reshard_after_forward = "default"')
-    full = facts.recomputed == 1
-    tokens = [f"smaller {facts.batch_option}"] if facts.local_batch > 1 else []
+    full = options.recomputed == 1
+    tokens = [f"smaller {options.batch_option}"] if options.local_batch > 1 else []
     tokens += ["more parallelism.context_parallel_degree", f"smaller {installed.option_name('training.seq_len')}"]
     fragments = [] if fault_tolerance.semi_sync_method != "diloco" else ["more fault_tolerance.num_fragments"]
     return {

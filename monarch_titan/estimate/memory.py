@@ -90,7 +90,7 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
     lasting, (_, exchange) = state_memory(config, parameters), _between_replicas(config, parameters)
-    sharded, facts, sizes = lasting.state, installed.facts(config), installed.model_size()
+    sharded, options, sizes = lasting.state, installed.titan_options(config), installed.model_size()
     saved, recomputed = sizes.activation_bytes(config, part)
     training = {
         **_fsdp_buffers(config, part),
@@ -98,13 +98,15 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
         "logits": sizes.logit_bytes(config, part),
     }
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
-    if facts.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := sizes.saving_bytes(part)):
+    if options.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := sizes.saving_bytes(part)):
         lasting = replace(lasting, saving={"gathered for a checkpoint": gathered})
-    if facts.pp == 1:
-        accumulates = facts.step_batch > facts.local_batch * facts.dp_ranks or config.monarch.global_batch == "fixed"
-        late = 0 if accumulates or facts.cuda_graphs or facts.offloads else sharded["gradients"]
+    if options.pp == 1:
+        accumulates = (
+            options.step_batch > options.local_batch * options.dp_ranks or config.monarch.global_batch == "fixed"
+        )
+        late = 0 if accumulates or options.cuda_graphs or options.offloads else sharded["gradients"]
         lasting = replace(lasting, apart=min(late + recomputed, training["logits"] + min(late, saved)))
-    if facts.offloads:
+    if options.offloads:
         host = sharded | {"exchange between replicas": exchange}
         return replace(lasting, state=kept, training=training, host=host)
     exchanged = {"exchange between replicas": exchange}
@@ -183,11 +185,13 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
     reduces until its last micro-batch, so it holds the parameters and gradients of all units. So does gradient
     accumulation with a deferred reduction.
     """
-    facts, units = installed.facts(config), part.gathered_units()
-    holds_all = facts.pp > 1 or (facts.defers_reduction and facts.step_batch > facts.local_batch * facts.dp_ranks)
-    policy, size, reduced = facts.reshard_policy, facts.param_bytes, facts.reduce_bytes
+    options, units = installed.titan_options(config), part.gathered_units()
+    holds_all = options.pp > 1 or (
+        options.defers_reduction and options.step_batch > options.local_batch * options.dp_ranks
+    )
+    policy, size, reduced = options.reshard_policy, options.param_bytes, options.reduce_bytes
     numels = sorted((numel for _, numel in units), reverse=True)
-    if holds_all or not facts.reshards:
+    if holds_all or not options.reshards:
         gathered = sum(numels)
     else:
         resident = [(name, numel) for name, numel in units if policy != "always" and name in ("", "norm", "lm_head")]
@@ -205,4 +209,4 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
 def _float8_copies(config: MonarchTrainer.Config) -> int:
     """Return FP8's extra bytes per parameter of a unit: cast weights, all-gather output and reduce-scatter buffers."""
     comm = config.float8_comm
-    return installed.facts(config).quantized + comm.all_gather + 2 * comm.reduce_scatter
+    return installed.titan_options(config).quantized + comm.all_gather + 2 * comm.reduce_scatter

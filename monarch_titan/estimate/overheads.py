@@ -60,7 +60,7 @@ class Exchange:
 def exchange(config: MonarchTrainer.Config, parameters: int) -> Exchange:
     """Count the exchanges of a job's rank that has this many parameters."""
     section, float8 = config.fault_tolerance, config.float8_comm.between_replicas
-    backend = backend_of(section, on_gpus=not installed.facts(config).offloads)
+    backend = backend_of(section, on_gpus=not installed.titan_options(config).offloads)
     fragments = section.num_fragments if section.semi_sync_method == "diloco" else 1
     return count_exchange(backend, parameters, replicas=config.monarch.num_replicas, float8=float8, fragments=fragments)
 
@@ -114,10 +114,10 @@ def checkpoint_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float
 
 def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> tuple[Pause, float]:
     """Return the cost of checkpoints, and the seconds for which each is written in the background."""
-    facts, rank = installed.facts(config), estimate.worst
-    if not facts.checkpoints or facts.load_only:
+    options, rank = installed.titan_options(config), estimate.worst
+    if not options.checkpoints or options.load_only:
         return Pause(), 0.0
-    interval = max(facts.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)
+    interval = max(options.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)
     writing = estimate.procs_per_host * checkpoint_bytes(config, estimate) / rates.disk
     seconds = rank.tensors * CHECKPOINT_SECONDS + max(0.0, rank.memory.snapshot / rates.pinned - OVERLAP * step)
     return Pause(interval=interval, seconds=seconds + max(0.0, writing - interval * step)), writing

@@ -16,7 +16,7 @@ from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import NETWORK_EFFICIENCY, Gpu, Layout, find_gpu, sensitivity, step
 from monarch_titan.options.given import require
 from monarch_titan.titan import installed
-from monarch_titan.titan.port import Costs
+from monarch_titan.titan.contract import Costs
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import FaultTolerance
@@ -234,8 +234,8 @@ def _exposed_seconds(seconds: float, section: FaultTolerance, step_seconds: floa
 def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
     """Return the throughput model's description of a replica."""
 
-    facts, degrees, float8 = installed.facts(config), estimate.degrees, config.float8_comm
-    seq_len = min(facts.seq_len, facts.microbatch_tokens)
+    options, degrees, float8 = installed.titan_options(config), estimate.degrees, config.float8_comm
+    seq_len = min(options.seq_len, options.microbatch_tokens)
     return Layout(
         ranks=estimate.hosts_per_replica * estimate.procs_per_host,
         tensor=degrees["tp"],
@@ -243,17 +243,17 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         pipeline=degrees["pp"],
         stages=estimate.worst.stages,
         expert=degrees["ep"],
-        sequences=facts.microbatch_tokens / seq_len,
+        sequences=options.microbatch_tokens / seq_len,
         seq_len=seq_len,
-        passes=max(1, facts.step_batch // (facts.microbatch * facts.dp_ranks)),
-        recomputed=facts.recomputed,
-        float8=facts.quantized,
-        compiled=facts.compiled,
-        async_tp=facts.async_tp,
-        resharded=facts.reshards,
-        dispatches_per_host=facts.dispatches_per_host,
-        gathered_bytes=1 if float8.all_gather else facts.param_bytes,
-        reduced_bytes=1 if float8.reduce_scatter else facts.reduce_bytes,
+        passes=max(1, options.step_batch // (options.microbatch * options.dp_ranks)),
+        recomputed=options.recomputed,
+        float8=options.quantized,
+        compiled=options.compiled,
+        async_tp=options.async_tp,
+        resharded=options.reshards,
+        dispatches_per_host=options.dispatches_per_host,
+        gathered_bytes=1 if float8.all_gather else options.param_bytes,
+        reduced_bytes=1 if float8.reduce_scatter else options.reduce_bytes,
         dispatched_bytes=1.5 if float8.expert_dispatch else 2,  # tokens come back in bf16
         muon=config.torchtitan.optimizer == "muon",
     )

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.port import Costs
+from monarch_titan.titan.contract import Costs
 
 MATMUL_EFFICIENCY = 0.75
 """The share of the best measured matmul rate that training reaches, with its less favorable shapes and clocks."""

@@ -51,13 +51,13 @@ class Job:
 
     def config(self, *options: str) -> MonarchTrainer.Config:
         config = load(self.recipe, *self.options, *options)
-        model = installed.facts(config).model
+        model = installed.titan_options(config).model
         model.layers = model.layers[: self.layers]
         return config
 
     @property
     def name(self) -> str:
-        return f"{installed.facts(self.config()).model_name} with {self.layers} layers"
+        return f"{installed.titan_options(self.config()).model_name} with {self.layers} layers"
 
     def fits(self, memory: int) -> bool:
         return measure(self.config()).worst.memory.total < USABLE_MEMORY * memory

@@ -140,7 +140,7 @@ def bootstrap_command(start: Sequence[str], environment: Mapping[str, str]) -> A
     """
     from monarch.actor import default_bootstrap_cmd
 
-    command = default_bootstrap_cmd().with_env(dict(environment))
+    command: Any = default_bootstrap_cmd().with_env(dict(environment))  # Monarch's types lack its attributes
     command.program, *command.args = start
     return command
 

@@ -20,7 +20,7 @@ CONTROLLER_HOOKS = ("on_failure", "on_replicas")
 def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
     """Build the observers of a run that writes to ``folder``. Raises ConfigError if one cannot start."""
     observers: list[Callable[[Event], None]] = []
-    telemetry, facts = config.monarch.telemetry, installed.facts(config)
+    telemetry, options = config.monarch.telemetry, installed.titan_options(config)
     if telemetry.prometheus:
         from monarch_titan.monitor.prometheus import Prometheus
 
@@ -29,7 +29,7 @@ def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callabl
         from monarch_titan.monitor.opentelemetry import Spans
 
         observers.append(Spans())
-    if facts.tensorboard or facts.wandb:
+    if options.tensorboard or options.wandb:
         from monarch_titan.monitor.trackers import Tracker
 
         observers.append(Tracker(config, folder))

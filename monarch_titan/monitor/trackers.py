@@ -134,13 +134,13 @@ class Tracker:
 
     def _open(self) -> list[_TensorBoard | _WandB]:
         """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
-        summary, facts, writers = self._summary, installed.facts(self._config), []
+        summary, options, writers = self._summary, installed.titan_options(self._config), []
         summary.read_earlier_parts(self._folder / "events.jsonl")
         committed_before = summary.all_committed_tokens - summary.committed_tokens
         self._since = summary.started.time if summary.started else self._now, committed_before
-        if facts.tensorboard:
-            writers.append(_TensorBoard(self._folder / facts.tensorboard_folder, summary.resumed + 1))
-        if facts.wandb:
+        if options.tensorboard:
+            writers.append(_TensorBoard(self._folder / options.tensorboard_folder, summary.resumed + 1))
+        if options.wandb:
             first = summary.parts[0].started
             began = round(first.time, 3) if first else 0.0  # as in the file, where later parts read it
             writers.append(_WandB(self._config, self._folder, began))

@@ -378,9 +378,11 @@ class Monarch(metaclass=OldNames):
         return self.max_quorum_wait_seconds
 
     @property
-    def shards(self) -> int:
+    def data_shards(self) -> int:
         """Number of data shards: one per possible replica."""
         return self.num_replicas if self.max_replicas is None else self.max_replicas
+
+    shards = data_shards  # its released name
 
 
 SECTIONS = {"torchtitan": Base, "fault_tolerance": FaultTolerance, "float8_comm": Float8Comm, "monarch": Monarch}

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from monarch_titan.options.given import OptionStatus, SourcedValue
     from monarch_titan.options.sections import Base
+    from monarch_titan.titan.contract import TitanOptions, TrainerConfig
     from monarch_titan.titan.model_parts import BaseMetaModel, Part
-    from monarch_titan.titan.port import Facts, TrainerConfig
 
 
 @functools.cache
@@ -34,13 +34,13 @@ def option_name(option: str) -> str:
     return option if version() == "v3" else name_in_0_4(option)
 
 
-def facts(config: Any) -> Facts:
+def titan_options(config: Any) -> TitanOptions:
     """Return a view of TorchTitan's options in a ``MonarchTrainer.Config``."""
     if version() == "v3":
-        from monarch_titan.titan.v3.facts import facts
+        from monarch_titan.titan.v3.titan_options import titan_options
     else:
-        from monarch_titan.titan.v4.facts import facts
-    return facts(config)
+        from monarch_titan.titan.v4.titan_options import titan_options
+    return titan_options(config)
 
 
 def meta_model(config: TrainerConfig) -> BaseMetaModel:

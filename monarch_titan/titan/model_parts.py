@@ -26,7 +26,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from monarch_titan.errors import ConfigError, options_in
-from monarch_titan.titan.port import TrainerConfig
+from monarch_titan.titan.contract import TrainerConfig
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

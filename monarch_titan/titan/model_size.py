@@ -28,8 +28,8 @@ import torch
 from torch import nn
 
 from monarch_titan.titan import muon
+from monarch_titan.titan.contract import Costs
 from monarch_titan.titan.model_parts import Part, axis_size, sharded_dim
-from monarch_titan.titan.port import Costs
 
 OPTIMIZER_STATES = {"Adam": 2, "AdamW": 2, "DistMuon": 1}
 """The number of parameter-sized state tensors of each optimizer."""

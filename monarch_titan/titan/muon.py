@@ -23,8 +23,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import require
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import compat, installed
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model_parts import axis_size, sharded_dim
-from monarch_titan.titan.port import TrainerConfig
 
 WITH_MUON = 'with torchtitan.optimizer = "muon"'
 
@@ -155,10 +155,10 @@ def allocate_state(optimizer: torch.optim.Optimizer) -> None:
 
 def check_muon(config: TrainerConfig) -> None:
     """Raise ConfigError for options with which TorchTitan's Muon cannot run."""
-    facts, groups = installed.facts(config), installed.muon_config().optimizer_groups(config)
-    require(facts.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", facts.tp)
-    require(not facts.offloads, "training.enable_cpu_offload", f"be false {WITH_MUON}", True)
-    captured = facts.cuda_graphs and getattr(getattr(config, "optim", None), "enable_cuda_graph", False)
+    options, groups = installed.titan_options(config), installed.muon_config().optimizer_groups(config)
+    require(options.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", options.tp)
+    require(not options.offloads, "training.enable_cpu_offload", f"be false {WITH_MUON}", True)
+    captured = options.cuda_graphs and getattr(getattr(config, "optim", None), "enable_cuda_graph", False)
     require(not captured, "optim.enable_cuda_graph", f"be false {WITH_MUON}", True)
     names = [group["optimizer_name"] for group in titan.recorded(config)["optimizer"]["param_groups"]]
     rule = 'be "adamw" for a configuration that has its own DistMuon'

@@ -18,7 +18,7 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.titan import compat, installed
-from monarch_titan.titan.port import TrainerConfig
+from monarch_titan.titan.contract import TrainerConfig
 
 logger = logging.getLogger(__name__)
 
@@ -42,18 +42,18 @@ def fsdp_if_needed(trainer: Any, config: TrainerConfig) -> contextlib.AbstractCo
 
 def _need_for_fsdp(trainer: Any, config: TrainerConfig) -> str | None:
     """Return the first reason to keep FSDP on one CPU rank, if there is one."""
-    facts, groups = installed.facts(config), trainer.recorded_options["optimizer"]["param_groups"]
+    options, groups = installed.titan_options(config), trainer.recorded_options["optimizer"]["param_groups"]
     overrides = [entry if isinstance(entry, str) else entry[0] for entry in config.override.imports]
     modules = {*_modules(trainer), *_modules(config), *overrides}
     foreign = sorted(name for name in modules if name.partition(".")[0] not in PACKAGES)
     reasons = {
-        "its model": not type(facts.model).__module__.startswith(MODELS),
+        "its model": not type(options.model).__module__.startswith(MODELS),
         "training.dtype": config.training.dtype != "float32",  # FSDP casts to float32 for the computation
         "training.mixed_precision_reduce": config.training.mixed_precision_reduce != "float32",
-        "gradient accumulation": facts.step_batch > facts.local_batch,  # FSDP adds gradients in another order
-        "parallelism.fsdp_defer_gradient_reduction": facts.defers_reduction,
+        "gradient accumulation": options.step_batch > options.local_batch,  # FSDP adds gradients in another order
+        "parallelism.fsdp_defer_gradient_reduction": options.defers_reduction,
         "parallelism.spmd_backend": getattr(config.parallelism, "spmd_backend", "") == "full_dtensor",
-        "quantized layers": facts.quantized,
+        "quantized layers": options.quantized,
         "its optimizer": any(group["optimizer_name"] not in ("Adam", "AdamW") for group in groups),
         "torchtitan.optimizer": config.torchtitan.optimizer == "muon",  # it takes only DTensors
         "monarch.callbacks": config.monarch.callbacks,

@@ -76,7 +76,7 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
     with tempfile.TemporaryDirectory() as folder:
         write_json(Path(folder, "config.json"), dict(config))
         try:
-            stock = installed.facts(installed.base_configs().base_config(Base(model=folder))).model
+            stock = installed.titan_options(installed.base_configs().base_config(Base(model=folder))).model
         except ConfigError:  # transformers has models that TorchTitan cannot continue
             return
     expected = {name: (part, kind) for name, part, kind in _modules(stock)}

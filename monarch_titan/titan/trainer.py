@@ -12,8 +12,8 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import compat, cpu, installed
+from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.optimizers import follow_schedules
-from monarch_titan.titan.port import BuildShard
 
 
 class BaseTrainer:
@@ -135,7 +135,7 @@ def install_collectives(model: torch.nn.Module, config: Any, **options: Any) -> 
 
 def adapt_float8_comm(config: Any) -> None:
     """Disable unused paths of ``[float8_comm]`` and replace the token dispatchers. A second call changes nothing."""
-    for path in installed.facts(config).unused_float8_paths:
+    for path in installed.titan_options(config).unused_float8_paths:
         setattr(config.float8_comm, path, False)
     if config.float8_comm.expert_dispatch:
         entry = (installed.float8_dispatch().OVERRIDE, {"element": config.float8_comm.format})

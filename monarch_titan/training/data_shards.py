@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from monarch_titan.titan.port import BuildShard
+from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.tensors import on_all_ranks

@@ -62,16 +62,16 @@ class Membership:
         healing.register(manager, trainer)
         config = trainer.config
         self._every_step = config.fault_tolerance.semi_sync_method == "none"
-        self._facts = installed.facts(config)
-        self._schedule_steps = self._facts.schedule_steps or self._facts.steps  # before a stop lowers the steps
-        shards = config.monarch.shards
-        finite = shards > 1 and not self._facts.data.infinite
+        self._options = installed.titan_options(config)
+        self._schedule_steps = self._options.schedule_steps or self._options.steps  # before a stop lowers the steps
+        shards = config.monarch.data_shards
+        finite = shards > 1 and not self._options.data.infinite
         self.finite_data = FiniteData(self) if finite else None
         self.seen = CommittedBatches(shards, context.replica, patience(config.fault_tolerance.interval), finite=finite)
         self.seen.request = self._request
         self._steps_cut = 0
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
-        manager.register_state_dict_fn("end", self._load_end, lambda: (self._facts.steps, trainer.interrupted))
+        manager.register_state_dict_fn("end", self._load_end, lambda: (self._options.steps, trainer.interrupted))
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
         self._micro_batches = trainer.gradient_accumulation_steps
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
@@ -132,7 +132,7 @@ class Membership:
         return batches
 
     def _at_end(self) -> bool:
-        return self.seen.at_end or self.trainer.step >= self._facts.steps
+        return self.seen.at_end or self.trainer.step >= self._options.steps
 
     def _schedule_position(self) -> tuple[int, int]:
         return self.trainer.step, self._schedule_steps
@@ -151,7 +151,7 @@ class Membership:
     def _skip_to_furthest_peer(self) -> None:
         """After a window that ended early, advance step and schedule so that all replicas are at the same step."""
         trainer = self.trainer
-        for _ in range(min(self._steps_cut - self.seen.agreed.steps_cut, self._facts.steps - trainer.step)):
+        for _ in range(min(self._steps_cut - self.seen.agreed.steps_cut, self._options.steps - trainer.step)):
             trainer.step += 1
             healing.advance_schedule(trainer)
 
@@ -170,7 +170,7 @@ class Membership:
         self.rejoin.publish()
         if (self.committed or self.trainer.interrupted) and self.trainer.checkpointer is not None:  # as its peers do
             step = self.trainer.step
-            self.trainer.checkpointer.save(step, last_step=step == self._facts.steps)
+            self.trainer.checkpointer.save(step, last_step=step == self._options.steps)
 
     @contextlib.contextmanager
     def until_peers_finished(self) -> Generator[None]:

@@ -88,7 +88,7 @@ class Single(Standalone):
         super().__init__(trainer)
         self.context, self._writer, self._contents = context, writer, Contents(trainer)
         self._copies = Copies(trainer, context, writer, self._contents)
-        saves = installed.facts(trainer.config).checkpoints
+        saves = installed.titan_options(trainer.config).checkpoints
         self._save_vote = StepVote(upstream.replica_store(), dist.get_rank()) if saves else None
 
     def join(self) -> None:

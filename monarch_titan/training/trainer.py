@@ -22,7 +22,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
 from monarch_titan.titan import installed
-from monarch_titan.titan.port import BuildShard
+from monarch_titan.titan.contract import BuildShard
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
@@ -94,8 +94,8 @@ class MonarchTrainer(titan.Trainer):
         self.interrupted = False
         """Whether an order or a lack of replicas has ended training before its last step."""
         self._role = Standalone(self)
-        self._facts = facts = installed.facts(config)
-        self._joined, self._stepped, wandb = False, False, facts.wandb
+        self._options = options = installed.titan_options(config)
+        self._joined, self._stepped, wandb = False, False, options.wandb
         if place is not None:
             self.replica_checkpointer = ReplicaCheckpoints
             if config.fault_tolerance.enable:
@@ -107,9 +107,9 @@ class MonarchTrainer(titan.Trainer):
         """The checkpointer, unless it is TorchTitan's or a user's."""
         if self.replica_checkpoints is not None:
             self.replica_checkpoints.trainer = self
-        if facts.validates and config.monarch.shard_validation and self.manager is not None:
+        if options.validates and config.monarch.shard_validation and self.manager is not None:
             self.validator.dl_config = QuorumShardedConfig(self.validator.dl_config, self.manager)
-        if facts.validates and facts.validation_steps == -1:
+        if options.validates and options.validation_steps == -1:
             self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
         self.callbacks = Callbacks(self)
         metrics = self.metrics_processor
@@ -136,7 +136,7 @@ class MonarchTrainer(titan.Trainer):
             config, context = self.config, self.place.wait()
             config.dump_folder = context.dump_folder
             if config.fault_tolerance.enable:
-                offloaded = self._facts.offloads
+                offloaded = self._options.offloads
                 self.manager = ReplicaManager(config.fault_tolerance, config.monarch, context, offloaded=offloaded)
                 context.leave_quorum = functools.partial(self.manager.shutdown, wait=False)
             self.context = context
@@ -155,7 +155,7 @@ class MonarchTrainer(titan.Trainer):
         A subclass is not built yet at this point, so its first step stays slow.
         """
         assert self.place is not None
-        compiles = upstream.accelerator() is not None or self._facts.compiled
+        compiles = upstream.accelerator() is not None or self._options.compiled
         if not (compiles and self.config.fault_tolerance.enable and type(self) is MonarchTrainer):
             return
         if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
@@ -200,7 +200,7 @@ class MonarchTrainer(titan.Trainer):
         method = type(self).should_continue_training
         wanted, overridden = method(self), method is not MonarchTrainer.should_continue_training
         continues = self._role.continues(
-            wanted, steps_remain=self.step < self._facts.steps, ranks_may_differ=overridden
+            wanted, steps_remain=self.step < self._options.steps, ranks_may_differ=overridden
         )
         if continues and self._stepped:
             self._role.between_steps()
@@ -230,7 +230,7 @@ class MonarchTrainer(titan.Trainer):
         """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
         if self.replica_checkpoints is not None:
             data_iterable = self.replica_checkpoints.preserving_random_state(data_iterable)
-        if not self._facts.data.infinite and (self.manager is None or self.config.monarch.shards == 1):
+        if not self._options.data.infinite and (self.manager is None or self.config.monarch.data_shards == 1):
             data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
         return batches if self.context is None else self.context.progress.loading(batches)
@@ -257,7 +257,7 @@ class MonarchTrainer(titan.Trainer):
     @property
     def has_user_code(self) -> bool:
         """Whether a subclass, a callback or a validator of the user's may read or change the state after a step."""
-        validator = self._facts.validates and not type(self.validator).__module__.startswith("torchtitan.")
+        validator = self._options.validates and not type(self.validator).__module__.startswith("torchtitan.")
         return type(self) is not MonarchTrainer or bool(self.config.monarch.callbacks) or validator
 
     def must_save_now(self) -> bool:
@@ -266,11 +266,11 @@ class MonarchTrainer(titan.Trainer):
 
     def end_here(self, *, interrupted: bool) -> None:
         """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
-        self.end_at(self.step, interrupted=self.interrupted or (interrupted and self.step < self._facts.steps))
+        self.end_at(self.step, interrupted=self.interrupted or (interrupted and self.step < self._options.steps))
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
-        self._facts.steps, self.interrupted = step, interrupted
+        self._options.steps, self.interrupted = step, interrupted
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the run's events and trackers.

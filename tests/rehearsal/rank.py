@@ -25,7 +25,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.estimate import overheads
 from monarch_titan.estimate.job import measure
 from monarch_titan.host.services import HostServer
-from monarch_titan.titan import compat
+from monarch_titan.titan import compat, installed
 from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment
 from monarch_titan.training.state.copies import Copies
@@ -127,7 +127,7 @@ def estimated(config):
 
 def main(recipe, options, plain, layers):
     config, parts, written = load(recipe, *OPTIONS, *options), Parts(), []
-    model, monarch = titan.facts(config).model, config.monarch
+    model, monarch = installed.titan_options(config).model, config.monarch
     model.layers = model.layers[: layers or None]
     keep_defaults(config)
     counts = {} if plain else {"estimate": estimated(config)}

@@ -57,7 +57,7 @@ class Audit(mt.Callback):
 
     def _reference(self):
         """Return the batches of each shard as a reader without failures gets them."""
-        context, shards = self.trainer.context, range(self.trainer.config.monarch.shards)
+        context, shards = self.trainer.context, range(self.trainer.config.monarch.data_shards)
         path = self._folder / f"batches_{context.rank}.json"
         if not path.exists():
             loaders = (itertools.islice(context.load_shard(shard), KNOWN_BATCHES) for shard in shards)

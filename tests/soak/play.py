@@ -178,7 +178,7 @@ class Player:
                 self._cluster.lighthouse.died.set()
             case Kind.SCALE:
                 with contextlib.suppress(Refused):
-                    self._controller.scale(1 + fault.number % self.story.config.monarch.shards, "the schedule")
+                    self._controller.scale(1 + fault.number % self.story.config.monarch.data_shards, "the schedule")
             case Kind.STOP:
                 self._stopped |= self._controller.end("the schedule")
             case _:

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.launch.contracts import reserved_port
+from monarch_titan.titan import installed
 from tests.support.runs.ranks import Notes, _wait
 
 OPTIONS = """
@@ -52,7 +53,7 @@ def configured(folder: Path, module: str, flavor: str, *overrides: str) -> Any:
     config = load(
         folder / "run.toml", f"dump_folder={folder}", f"dataloader.dataset_path={folder}/text.txt", *overrides
     )
-    model = titan.facts(config).model
+    model = installed.titan_options(config).model
     model.layers = model.layers[:2]
     _narrow([model, config.loss], "", set())
     return config

@@ -12,6 +12,7 @@ import torch
 from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.job import measure
+from monarch_titan.titan import installed
 
 LINEAR = "torchtitan.converters.float8_linear"
 MODES = {
@@ -96,7 +97,7 @@ def converted(*options, recipe="deepseek_v3_debug_float8"):
     ours = importlib.import_module(f"monarch_titan.titan.{folder}.quantization")
     with mock.patch(CAPABILITY[titan.version()], return_value=True):
         ours.convert_model(config)
-    return titan.facts(config).model
+    return installed.titan_options(config).model
 
 
 def float8_layers(model):

@@ -20,6 +20,7 @@ from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.estimate.job import measure
 from monarch_titan.estimate.plan import layout
+from monarch_titan.titan import installed
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 TOKENS = 16
@@ -169,7 +170,7 @@ def test_bfloat16_moments_and_moving_averages_are_counted():
 
 def test_default_remat_repeats_only_the_first_product_of_experts():
     def share(recipe, mode):
-        return titan.facts(load(recipe, f"activation_checkpoint.mode={mode}")).recomputed
+        return installed.titan_options(load(recipe, f"activation_checkpoint.mode={mode}")).recomputed
 
     assert [share("llama3_debug", mode) for mode in ("none", "selective", "full")] == [0, 0.01, 1]
     matrices = titan.costs(titan.MetaModel(load("deepseek_v3_debug")).whole).matrices

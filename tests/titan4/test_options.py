@@ -15,7 +15,6 @@ from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.models import deepseek_v3, llama3
 from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 
-from monarch_titan import titan
 from monarch_titan.config import recipes
 from monarch_titan.config.checks import check
 from monarch_titan.config.convert import convert
@@ -23,8 +22,8 @@ from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
+from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
-from monarch_titan.titan.port import Facts
 from monarch_titan.titan.v4 import models
 from monarch_titan.validate import validate_options
 
@@ -75,18 +74,28 @@ def test_recipes_pass_the_checks(name):
 
 
 def test_every_fact_has_its_declared_type(file):
-    facts, declared = titan.facts(load(file(EXPERTS))), typing.get_type_hints(Facts)
+    options, declared = installed.titan_options(load(file(EXPERTS))), typing.get_type_hints(TitanOptions)
     assert [
-        name for name, kind in declared.items() if kind is not typing.Any and not isinstance(getattr(facts, name), kind)
+        name
+        for name, kind in declared.items()
+        if kind is not typing.Any and not isinstance(getattr(options, name), kind)
     ] == []
 
 
 def test_each_way_to_name_a_model_keeps_its_numbers(file):
     text = '[torchtitan]\nconfig = "llama3_8b"\nmodule = "{}"'
     old, new = (load(file(text.format(module))) for module in ("llama3", "torchtitan_recipes.models.llama3"))
-    assert (batch(old), old.dataloader.shuffle, titan.facts(old).compiled) == ((8192, 8192, 1, -1), False, False)
-    assert (batch(new), new.dataloader.shuffle, titan.facts(new).compiled) == ((131072, 131072, 1, -1), True, True)
-    assert titan.facts(old).model_name == titan.facts(new).model_name == "llama3 8B"
+    assert (batch(old), old.dataloader.shuffle, installed.titan_options(old).compiled) == (
+        (8192, 8192, 1, -1),
+        False,
+        False,
+    )
+    assert (batch(new), new.dataloader.shuffle, installed.titan_options(new).compiled) == (
+        (131072, 131072, 1, -1),
+        True,
+        True,
+    )
+    assert installed.titan_options(old).model_name == installed.titan_options(new).model_name == "llama3 8B"
 
 
 def test_a_recipe_of_0_4_is_built_for_the_options(file):
@@ -343,7 +352,7 @@ def test_refusals_take_one_line(file, arguments, message):
 def test_data_sources_select_local_text_and_are_written_back(file, base):
     tables = '[[data.sources]]\npath = "a"\nweight = 3\n[[data.sources]]\npath = "b"\ndtype = "uint16"\n'
     config = load(file(base + tables), "data.sources.1.weight=2")
-    data = titan.facts(config).data
+    data = installed.titan_options(config).data
     assert (data.name, data.path, [source.weight for source in data.sources]) == ("local_text", None, [3, 2])
     assert load(file(to_toml(config))).dataloader == config.dataloader
 

@@ -106,9 +106,10 @@ def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> in
     fcntl.flock(lock, fcntl.LOCK_EX)
     import monarch.actor
 
-    monarch.actor.unhandled_fault_hook = lambda fault: ends.put(
-        End(f"a host has failed: {' '.join(str(fault).split())}")
-    )
+    def end_on_fault(failure: object) -> None:
+        ends.put(End(f"a host has failed: {' '.join(str(failure).split())}"))
+
+    monarch.actor.unhandled_fault_hook = end_on_fault
     with contextlib.ExitStack() as stack:
         try:
             job = _made(factory, record.name, hosts)

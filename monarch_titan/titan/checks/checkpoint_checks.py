@@ -25,9 +25,9 @@ from monarch_titan.options.given import lookup
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
 from monarch_titan.titan.local_text import continue_data
-from monarch_titan.titan.port import TrainerConfig
 
 if TYPE_CHECKING:
     from monarch_titan.control.folder.checkpoints import ResumePoint
@@ -176,7 +176,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     excluded, option = view.options.exclude_from_loading, option_name(EXCLUDED)
     notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
     if "lr_scheduler" in excluded:
-        left = installed.facts(config).steps - resume_point.step
+        left = installed.titan_options(config).steps - resume_point.step
         notes.append(
             f"the learning-rate schedule starts again, and the {left} steps that remain cover only its beginning; to "
             f"end with its decay, remove lr_scheduler from {option}"

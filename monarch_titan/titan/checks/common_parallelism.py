@@ -7,19 +7,19 @@ from typing import Any
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan import installed
-from monarch_titan.titan.port import Facts
+from monarch_titan.titan.contract import TitanOptions
 
 
-def check_degrees(facts: Facts) -> None:
+def check_degrees(options: TitanOptions) -> None:
     """Check the degrees against the ranks of one replica."""
-    degrees, monarch = facts.config.parallelism, facts.config.monarch
+    degrees, monarch = options.config.parallelism, options.config.monarch
     path, world = "parallelism", monarch.ranks_per_replica
     names = ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel", "expert_parallel")
     at_least(1, degrees, path, *(f"{name}_degree" for name in names))
     shard = degrees.data_parallel_shard_degree
     rule = "be at least 1, or -1 for the remaining ranks"
     require(shard == -1 or shard >= 1, f"{path}.data_parallel_shard_degree", rule, shard)
-    others = facts.dp_replicate * facts.cp * facts.tp * facts.pp
+    others = options.dp_replicate * options.cp * options.tp * options.pp
     shards = world // others if shard == -1 else shard
     if others * shards != world:
         hosts, procs = monarch.hosts_per_replica, monarch.procs_per_host
@@ -37,18 +37,18 @@ def check_degrees(facts: Facts) -> None:
                 "monarch.procs_per_host",
             ],
         )
-    inner = shards * facts.cp * facts.tp
+    inner = shards * options.cp * options.tp
     rule = f"divide the ranks that share a pipeline stage's weights, dp_shard * cp * tp = {inner}"
-    require(inner % facts.ep == 0, f"{path}.expert_parallel_degree", rule, facts.ep)
+    require(inner % options.ep == 0, f"{path}.expert_parallel_degree", rule, options.ep)
 
 
-def module_configs(facts: Facts, *kinds: Any) -> list[Any]:
+def module_configs(options: TitanOptions, *kinds: Any) -> list[Any]:
     """Return the configurations of all modules of these classes, or of their subclasses, in the model."""
-    return [part for kind in kinds for _, part, *_ in facts.model.traverse(kind.Config)]
+    return [part for kind in kinds for _, part, *_ in options.model.traverse(kind.Config)]
 
 
-def check_heads(facts: Facts) -> None:
-    layers, degree = getattr(facts.model, "layers", []), facts.tp
+def check_heads(options: TitanOptions) -> None:
+    layers, degree = getattr(options.model, "layers", []), options.tp
     attentions = [layer.attention for layer in layers if getattr(layer, "attention", None) is not None]
     heads = {attention.n_heads for attention in attentions}
     kv_heads = {getattr(attention, "n_kv_heads", None) or attention.n_heads for attention in attentions}
@@ -62,25 +62,25 @@ def flat_message(error: Exception) -> str:
     return " ".join(str(error).split())
 
 
-def check_expert_count(facts: Facts, kind: type) -> None:
+def check_expert_count(options: TitanOptions, kind: type) -> None:
     """Check a degree of expert parallelism above 1. ``kind`` is a class of modules that have ``num_experts``."""
     option = "parallelism.expert_parallel_degree"
-    experts = {part.num_experts for part in module_configs(facts, kind)}
-    require(bool(experts), option, f"be 1 for {facts.model_name}, which has no experts", facts.ep)
+    experts = {part.num_experts for part in module_configs(options, kind)}
+    require(bool(experts), option, f"be 1 for {options.model_name}, which has no experts", options.ep)
     for number in experts:
-        require(number % facts.ep == 0, option, f"divide the {number} experts of the model", facts.ep)
+        require(number % options.ep == 0, option, f"divide the {number} experts of the model", options.ep)
 
 
-def check_stage_count(facts: Facts, parts: list[list[str]] | None) -> None:
+def check_stage_count(options: TitanOptions, parts: list[list[str]] | None) -> None:
     """Check the number of pipeline stages. ``parts`` lists the modules of each stage, if the user chose them."""
     from torch.distributed.pipelining.schedules import PipelineScheduleSingle, get_schedule_class
 
-    degrees, pp = facts.config.parallelism, facts.pp
+    degrees, pp = options.config.parallelism, options.pp
     if parts is not None:
         rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
         require(len(parts) % pp == 0, installed.option_name("parallelism.module_fqns_per_model_part"), rule, len(parts))
     elif degrees.pipeline_parallel_layers_per_stage is None:
-        layers, schedule = len(facts.model.layers), degrees.pipeline_parallel_schedule
+        layers, schedule = len(options.model.layers), degrees.pipeline_parallel_schedule
         stages = pp if issubclass(get_schedule_class(schedule), PipelineScheduleSingle) else 2 * pp
         rule = f'make at most as many stages as the model has layers ({layers}); with "{schedule}" it makes {stages}'
         require(stages <= layers, "parallelism.pipeline_parallel_degree", rule, pp)
@@ -101,12 +101,12 @@ def check_chunked_loss(config: Any) -> None:
         require_whole_backward(config.parallelism.pipeline_parallel_schedule, reason)
 
 
-def check_on_cpu(facts: Facts, checkpointer: Any, gpu_modules: list[Any]) -> None:
+def check_on_cpu(options: TitanOptions, checkpointer: Any, gpu_modules: list[Any]) -> None:
     """Refuse options that need a GPU, and models with one of the classes ``gpu_modules``."""
-    require(not facts.offloads, "training.enable_cpu_offload", "be false without a GPU to offload from", True)
+    require(not options.offloads, "training.enable_cpu_offload", "be false without a GPU to offload from", True)
     mode, rule = getattr(checkpointer, "async_mode", None), 'be "async" or "disabled" without a GPU'
     require(mode != "async_with_pinned_mem", installed.option_name("checkpoint.async_mode"), rule, mode)
-    for part in module_configs(facts, *gpu_modules):
+    for part in module_configs(options, *gpu_modules):
         kind = type(part).__qualname__.removesuffix(".Config")
         rule = f"give a model without {kind}, which needs a GPU"
-        require(False, "torchtitan.config", rule, facts.config.torchtitan.config)
+        require(False, "torchtitan.config", rule, options.config.torchtitan.config)

@@ -17,7 +17,7 @@ from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan import installed
-from monarch_titan.titan.port import Facts, TrainerConfig
+from monarch_titan.titan.contract import TitanOptions, TrainerConfig
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
 FLOAT8_BLOCK = 128
@@ -26,11 +26,11 @@ FLOAT8_BLOCK = 128
 NO_GRAPHS = "CUDA graphs are off unless fault_tolerance.enable is false, because they are untested with replicas"
 
 
-def check_intervals(facts: Facts) -> None:
+def check_intervals(options: TitanOptions) -> None:
     """Check the logging interval, the learning-rate schedule and the timeouts."""
-    config = facts.config
+    config = options.config
     at_least(1, config.metrics, "metrics", "log_freq")
-    schedule, path = facts.schedule, installed.option_name("lr_scheduler")
+    schedule, path = options.schedule, installed.option_name("lr_scheduler")
     at_least(0, schedule, path, "warmup_steps")
     rule = f"be at least training.steps ({config.training.steps}), or the learning rate falls below zero"
     enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps
@@ -41,19 +41,19 @@ def check_intervals(facts: Facts) -> None:
     positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
 
 
-def check_checkpointer(facts: Facts, checkpointer: Any, *, seed: bool) -> None:
+def check_checkpointer(options: TitanOptions, checkpointer: Any, *, seed: bool) -> None:
     """Check the class and the folder of a checkpointer's configuration. ``seed`` is ``create_seed_checkpoint``."""
     rule = "be false: a seed checkpoint is made by python -m torchtitan.train in one process"
     require(not seed, installed.option_name("checkpoint.create_seed_checkpoint"), rule, seed)
     kind = type(checkpointer).__qualname__
-    supported = not facts.checkpoints or kind == "CheckpointManager.Config"
+    supported = not options.checkpoints or kind == "CheckpointManager.Config"
     require(
         supported,
         installed.option_name("checkpoint"),
         "be TorchTitan's CheckpointManager, which replicas can be resumed from",
         kind,
     )
-    folder = facts.checkpoint_folder
+    folder = options.checkpoint_folder
     below = not (os.path.isabs(folder) or "://" in folder or ".." in Path(folder).parts)
     require(below, installed.option_name("checkpoint.folder"), "be a path below the folder of each replica", folder)
     distinct = os.path.normpath(folder) != MODELS
@@ -85,28 +85,28 @@ def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
         raise ConfigError.about("torchtitan.converters", f"this host cannot convert the model: {error}") from error
 
 
-def check_dispatch(facts: Facts, kinds: ModuleType) -> None:
+def check_dispatch(options: TitanOptions, kinds: ModuleType) -> None:
     """Check ``float8_comm.expert_dispatch``. ``kinds`` is TorchTitan's module of token dispatchers."""
-    config, path = facts.config, "float8_comm.expert_dispatch"
-    dispatchers = [part for _, part, *_ in facts.model.traverse(kinds.LocalTokenDispatcher.Config)]
-    require(bool(dispatchers), path, f"be false for {facts.model_name}, which has no experts", True)
+    config, path = options.config, "float8_comm.expert_dispatch"
+    dispatchers = [part for _, part, *_ in options.model.traverse(kinds.LocalTokenDispatcher.Config)]
+    require(bool(dispatchers), path, f"be false for {options.model_name}, which has no experts", True)
     for dispatcher in dispatchers:
         supported = type(dispatcher) in (kinds.AllToAllTokenDispatcher.Config, kinds.TorchAOTokenDispatcher.Config)
         name = type(dispatcher).__qualname__.removesuffix(".Config")
         require(supported, path, f'be false with {name}: it needs torchtitan.moe_comm_backend "standard"', True)
-    columns = getattr(facts.model, "dim", FLOAT8_BLOCK)
-    rule = f"be false for {facts.model_name}, whose width {columns} is not a multiple of {FLOAT8_BLOCK}"
+    columns = getattr(options.model, "dim", FLOAT8_BLOCK)
+    rule = f"be false for {options.model_name}, whose width {columns} is not a multiple of {FLOAT8_BLOCK}"
     require(columns % FLOAT8_BLOCK == 0, path, rule, True)
     checked = config.debug.spmd_typechecking
     require(not checked, "debug.spmd_typechecking", f"be false with {path}, which has no SPMD types", checked)
 
 
-def check_vocabulary(facts: Facts) -> None:
+def check_vocabulary(options: TitanOptions) -> None:
     """Check that the tokenizer exists and fits the model's vocabulary."""
-    config = facts.config
+    config = options.config
     if (tokenizer := _tokenizer(config)) is None:
         return
-    ids, vocab_size = max(tokenizer.get_vocab().values()) + 1, getattr(facts.model, "vocab_size", None)
+    ids, vocab_size = max(tokenizer.get_vocab().values()) + 1, getattr(options.model, "vocab_size", None)
     rule = f"hold a tokenizer with at most the {vocab_size} tokens of the model's vocabulary"
     if vocab_size is not None and ids > vocab_size:
         raise ConfigError.must("hf_assets_path", rule, f"{config.hf_assets_path!r} with {ids}")
@@ -149,9 +149,9 @@ def _tokenizer(config: TrainerConfig) -> Any:
         raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason) from error
 
 
-def schedule_notes(facts: Facts) -> list[str]:
+def schedule_notes(options: TitanOptions) -> list[str]:
     """Return a note if the warm-up takes the whole run or shortens the decay."""
-    schedule, steps = facts.schedule, facts.steps
+    schedule, steps = options.schedule, options.steps
     total, warmup = schedule.total_steps or steps, schedule.warmup_steps
     if warmup >= steps:
         return [

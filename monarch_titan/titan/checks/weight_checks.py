@@ -13,11 +13,11 @@ from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.titan import installed
 from monarch_titan.titan.checkpoint_reader import Reader, written_by
 from monarch_titan.titan.checks.checkpoint_checks import recorded
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import read_json
 from monarch_titan.titan.hf.safetensors_folder import SINGLE, Stored, indexed_names, stored_tensors
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.trained_model import RECORD, changed_fields, model_record
 
 FLOATS = ("F16", "BF16", "F32", "F64")
@@ -33,7 +33,7 @@ def first_weights(config: TrainerConfig) -> str | None:
 
     Returns None if the weights are random, come from the run's checkpoint, or are at a URL that TorchTitan fetches.
     """
-    if not installed.facts(config).checkpoints:
+    if not installed.titan_options(config).checkpoints:
         return None
     checkpoint = installed.checkpoint_format(config).options
     folder = checkpoint.initial_load_path or (config.hf_assets_path if checkpoint.initial_load_in_hf else None)
@@ -58,7 +58,7 @@ def check_weights(config: TrainerConfig) -> None:
         raise
     except Exception as error:  # a truncated file can raise any type of error
         raise ConfigError.must(option, "be readable", repr(folder), cause=one_line(error)) from error
-    model = installed.facts(config).model_name
+    model = installed.titan_options(config).model_name
     if difference := _difference(config, folder, in_hf=in_hf):
         if ".lora_a." in difference:
             difference += (
@@ -81,14 +81,14 @@ def check_continued(config: TrainerConfig, step: Path) -> None:
         remedy = "use another dump_folder to start a new run"
         if same:
             remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
-        raise ConfigError(f"the model must {rule}, got {installed.facts(config).model_name}: {remedy}.")
+        raise ConfigError(f"the model must {rule}, got {installed.titan_options(config).model_name}: {remedy}.")
 
 
 def model_notes(config: TrainerConfig, step: Path) -> list[str]:
     """Return a note for each change since a checkpoint with which its weights compute something else."""
-    if (before := read_options(step).get(RECORD)) is None or not installed.facts(config).is_language_model:
+    if (before := read_options(step).get(RECORD)) is None or not installed.titan_options(config).is_language_model:
         return []
-    now = model_record(installed.facts(config).model)[RECORD]
+    now = model_record(installed.titan_options(config).model)[RECORD]
     changes = changed_fields(before["config"], now["config"])
     scales = [sorted({*record["adapters"].values()}) for record in (before, now)]
     changes += [("LoRA's alpha / rank", *scales)] * (scales[0] != scales[1])
@@ -97,7 +97,7 @@ def model_notes(config: TrainerConfig, step: Path) -> list[str]:
 
 def _difference(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
     """Describe the first parameter that is missing from ``folder`` or has a different shape; empty if all match."""
-    if not installed.facts(config).is_language_model:
+    if not installed.titan_options(config).is_language_model:
         return ""  # MetaModel can only build language models
     view, model = installed.checkpoint_format(config), installed.meta_model(config).whole
     expected = view.published(model.state_dict()) if in_hf else model.state_dict()

@@ -357,20 +357,20 @@ def _convert_independently(
 def require_exportable(config: Any) -> None:
     """Raise ConfigError for a model or a tokenizer that cannot be written for ``transformers``."""
     if not installed.checkpoint_format(config).has_adapter:
-        name = installed.facts(config).model_name
+        name = installed.titan_options(config).model_name
         raise ConfigError(f"the model must be one that TorchTitan has a Hugging Face adapter for, got {name}.")
     installed.rules().check_tokenizer(config)
 
 
 def is_exportable(config: Any) -> bool:
     """Return whether a run's model can be exported. If not, a new run that is to export it raises ConfigError."""
-    facts, run = installed.facts(config), Path(config.dump_folder)
-    if not (facts.checkpoints and installed.checkpoint_format(config).has_adapter):
+    options, run = installed.titan_options(config), Path(config.dump_folder)
+    if not (options.checkpoints and installed.checkpoint_format(config).has_adapter):
         return False
-    if not facts.is_language_model:
+    if not options.is_language_model:
         return True
     export = Export.of(installed.meta_model(config).config, run, run, tokenizer=object(), record={})
-    if (obstacle := export.obstacle(saved=False)) and facts.exports and not saved_step(run):
+    if (obstacle := export.obstacle(saved=False)) and options.exports and not saved_step(run):
         option = installed.option_name("checkpoint.last_save_in_hf")
         raise ConfigError(f"{option} must be false for this model, got true: {obstacle}. {INSTEAD}", option=option)
     return not obstacle and try_describe(export.model) is not None

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from monarch_titan.options.given import require
 from monarch_titan.titan import installed
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.transformers_config import moe_of
-from monarch_titan.titan.port import TrainerConfig
 
 SHARED_FOLDER = "published_model"
 """The folder in ``dump_folder`` that holds the download for a cluster."""
@@ -20,22 +20,22 @@ SHARED_FOLDER = "published_model"
 
 def check_published(config: TrainerConfig) -> None:
     """Raise ConfigError for an option that contradicts ``torchtitan.model``."""
-    base, facts = config.torchtitan, installed.facts(config)
+    base, options = config.torchtitan, installed.titan_options(config)
     if not base.model:
         return
     file = Architecture(hub.model_folder(base))
     rule = f"be at most {file.context}, the max_position_embeddings of {base.model}"
-    require(facts.seq_len <= file.context, installed.option_name("training.seq_len"), rule, facts.seq_len)
+    require(options.seq_len <= file.context, installed.option_name("training.seq_len"), rule, options.seq_len)
     if not base.train_from_scratch:
         file.is_quantized()
         load_only = installed.option_name("checkpoint.load_only")
         rule = f"be true to load the model's weights (to save nothing, set {load_only})"
-        require(facts.checkpoints, installed.option_name("checkpoint.enable"), rule, False)
+        require(options.checkpoints, installed.option_name("checkpoint.enable"), rule, False)
 
 
 def published_notes(config: TrainerConfig) -> list[str]:
     """Return a note if nothing balances the load of a published model's experts."""
-    layers = installed.facts(config).model.layers if config.torchtitan.model else ()
+    layers = installed.titan_options(config).model.layers if config.torchtitan.model else ()
     experts = [moe for moe in map(moe_of, layers) if moe is not None]
     if all(moe.load_balance_coeff or getattr(moe.router, "aux_loss", None) for moe in experts):
         return []

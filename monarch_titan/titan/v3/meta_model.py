@@ -14,8 +14,8 @@ from torchtitan.config.override import apply_overrides
 from torchtitan.distributed import ParallelDims
 from torchtitan.tools.utils import set_default_dtype
 
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3 import compat
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model_parts import Part, local
 from monarch_titan.titan.model_size import (
     OPTIMIZER_STATES,
@@ -22,8 +23,7 @@ from monarch_titan.titan.model_size import (
     peak_elements,
 )
 from monarch_titan.titan.muon import is_matrix
-from monarch_titan.titan.port import TrainerConfig
-from monarch_titan.titan.v3.facts import facts
+from monarch_titan.titan.v3.titan_options import titan_options
 
 
 def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
@@ -52,7 +52,7 @@ def saving_bytes(part: Part) -> int:
 
 def tokens_per_microbatch(config: TrainerConfig) -> int:
     """Return the number of tokens that pass through a rank's blocks at once."""
-    options = facts(config)
+    options = titan_options(config)
     return options.microbatch * options.seq_len // options.cp
 
 

@@ -10,7 +10,7 @@ import torch
 from torchtitan.components.optimizer import ParamGroupConfig
 
 from monarch_titan.titan import muon
-from monarch_titan.titan.port import TrainerConfig
+from monarch_titan.titan.contract import TrainerConfig
 
 
 def optimizer_groups(config: TrainerConfig) -> list[Any]:

@@ -22,9 +22,9 @@ from monarch_titan.titan.checks.common_parallelism import (
     module_configs,
     require_whole_backward,
 )
-from monarch_titan.titan.port import TrainerConfig
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.v3 import compat
-from monarch_titan.titan.v3.facts import facts
+from monarch_titan.titan.v3.titan_options import titan_options
 
 if TYPE_CHECKING:
     from torchtitan.distributed import ParallelDims
@@ -34,7 +34,7 @@ def check_parallelism(config: TrainerConfig) -> None:
     """Raise ConfigError for invalid parallelism. The world size is the number of ranks of one replica."""
     from torchtitan.distributed import ParallelDims
 
-    view = facts(config)
+    view = titan_options(config)
     check_degrees(view)
     dims = ParallelDims.from_config(config.parallelism, config.monarch.ranks_per_replica)
     _check_shapes(config, dims)
@@ -83,7 +83,7 @@ def _check_experts(config: TrainerConfig) -> None:
     degrees, path = config.parallelism, "parallelism"
     if degrees.expert_parallel_degree == 1:
         return
-    check_expert_count(facts(config), LocalTokenDispatcher)
+    check_expert_count(titan_options(config), LocalTokenDispatcher)
     works = degrees.enable_sequence_parallel or degrees.spmd_backend != "partial_dtensor"
     rule = (
         f"be true with both tensor_parallel_degree ({degrees.tensor_parallel_degree}) and expert_parallel_degree "
@@ -98,7 +98,7 @@ def _check_context_parallel(config: TrainerConfig) -> None:
 
     degrees, path, spec = config.parallelism, "parallelism", config.model_spec
     degree, balancer = degrees.context_parallel_degree, degrees.context_parallel_load_balancer
-    unsupported = spec.name in ("kimi_k2_5", "qwen3_5") or bool(module_configs(facts(config), VarlenAttention))
+    unsupported = spec.name in ("kimi_k2_5", "qwen3_5") or bool(module_configs(titan_options(config), VarlenAttention))
     rule = f"be 1 for {spec.name} {spec.flavor}, whose attention TorchTitan cannot divide along the sequence"
     require(not unsupported, f"{path}.context_parallel_degree", rule, degree)
     rule = 'be "headtail", "ptrr" or null'
@@ -109,7 +109,7 @@ def _check_context_parallel(config: TrainerConfig) -> None:
     require(valid, f"{path}.context_parallel_ptrr_mask_key", rule, key)
     block = degree * upstream.CONTEXT_PARALLEL_BLOCK
     rule = f"be divisible by {block} for context_parallel_degree ({degree}) with flex attention, which masks by blocks"
-    fits = config.training.seq_len % block == 0 or not module_configs(facts(config), FlexAttention)
+    fits = config.training.seq_len % block == 0 or not module_configs(titan_options(config), FlexAttention)
     require(fits, "training.seq_len", rule, config.training.seq_len)
 
 
@@ -153,7 +153,7 @@ def _check_stages(config: TrainerConfig, pp: int) -> None:
     size = f"micro-batches of {path}.pipeline_parallel_microbatch_size ({micro})"
     rule = f'make at least {pp} {size} for {pp} stages with "{schedule}"'
     require(kind is not Schedule1F1B or batch // micro >= pp, "training.local_batch_size", rule, batch)
-    check_stage_count(facts(config), degrees.module_fqns_per_model_part)
+    check_stage_count(titan_options(config), degrees.module_fqns_per_model_part)
 
 
 def check_without_accelerator(config: TrainerConfig) -> None:
@@ -161,4 +161,4 @@ def check_without_accelerator(config: TrainerConfig) -> None:
 
     dispatchers = [getattr(token_dispatcher, f"{name}EPTokenDispatcher") for name in ("Deep", "Hybrid", "MinimalAsync")]
     gemms = [dist_gemm.AllGatherFusedFeedForward, dist_gemm.AllGatherFusedQKVLinear, dist_gemm.RowParallelLinear]
-    check_on_cpu(facts(config), config.checkpoint, [*dispatchers, *gemms])
+    check_on_cpu(titan_options(config), config.checkpoint, [*dispatchers, *gemms])

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from monarch_titan.options.given import SourcedValue
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v3 import compat
 
 CONVERTERS = {

@@ -21,9 +21,9 @@ from monarch_titan.titan.checks.common_rules import (
     schedule_notes,
     tokenizer_notes,
 )
-from monarch_titan.titan.port import TrainerConfig
-from monarch_titan.titan.v3.facts import facts
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.v3.quantization import enabled_converters, unmatched_filter_notes
+from monarch_titan.titan.v3.titan_options import titan_options
 
 OPTIMIZERS = ("Adam", "AdamW", "DistMuon")
 """The optimizer names that TorchTitan 0.3 accepts."""
@@ -33,10 +33,10 @@ def check_training(config: TrainerConfig) -> None:
     """Raise ConfigError for an option of training, schedule, checkpoints or optimizer that is out of range."""
     at_least(1, config.training, "training", "steps", "seq_len", "local_batch_size", "gc_freq")
     positive(config.training, "training", "max_norm")
-    check_intervals(facts(config))
+    check_intervals(titan_options(config))
     real = config.comm.mode in ("default", "torchcomms")
     require(real, "comm.mode", "be a real backend that can connect replicas", config.comm.mode)
-    check_checkpointer(facts(config), config.checkpoint, seed=config.checkpoint.create_seed_checkpoint)
+    check_checkpointer(titan_options(config), config.checkpoint, seed=config.checkpoint.create_seed_checkpoint)
     _check_optimizer(config)
 
 
@@ -75,17 +75,17 @@ def check_float8_comm(config: TrainerConfig, paths: Iterable[str]) -> None:
             rule = f"be false with float8_comm.{path}, which uses its own buffers"
             require(not symmetric, "parallelism.enable_fsdp_symm_mem", rule, symmetric)
         elif path == "expert_dispatch":
-            check_dispatch(facts(config), token_dispatcher)
+            check_dispatch(titan_options(config), token_dispatcher)
 
 
 def check_tokenizer(config: TrainerConfig) -> None:
     """Raise ConfigError if the tokenizer is missing or has more tokens than the model's vocabulary."""
-    check_vocabulary(facts(config))
+    check_vocabulary(titan_options(config))
 
 
 def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    view = facts(config)
+    view = titan_options(config)
     loses_graphs = view.may_use_gpus and config.fault_tolerance.enable and not config.training.disable_cuda_graphs
     graphs = [f"training.disable_cuda_graphs = true: {NO_GRAPHS}"] if loses_graphs else []
     return [*graphs, *unmatched_filter_notes(config), *schedule_notes(view), *tokenizer_notes(config)]

@@ -33,11 +33,11 @@ from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import model_record
 from monarch_titan.titan.trainer import BaseTrainer, adapt_float8_comm, install_collectives, sharded_loader
 from monarch_titan.titan.v3 import compat, cpu
-from monarch_titan.titan.v3.facts import facts
 from monarch_titan.titan.v3.muon_config import use_muon
 from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
 from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
+from monarch_titan.titan.v3.titan_options import titan_options
 from monarch_titan.titan.warm_up import replaced, run_pass
 
 __all__ = ["Checkpointer", "Trainer", "canonical_fqn", "init_optim_state", "prepare"]
@@ -96,7 +96,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         # TorchTitan calls no method between applying the user's overrides and building the dataloader.
         if self.replica_checkpointer is not None and not self._sharded_data:
             self._sharded_data = True  # a pipeline comes here once per stage
-            config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, self._open_data)
+            config.dataloader = sharded_loader(config.dataloader, config.monarch.data_shards, self._open_data)
             if type(config.checkpoint) is CheckpointManager.Config:
                 config.checkpoint = derive(config.checkpoint, self.replica_checkpointer.Config)
                 config.checkpoint.last_save_model_only |= config.checkpoint.last_save_in_hf
@@ -126,7 +126,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         ).logger
 
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
-        seconds = metrics["time_metrics/end_to_end(s)"] * facts(self.config).log_interval
+        seconds = metrics["time_metrics/end_to_end(s)"] * titan_options(self.config).log_interval
         return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
 
     def diverged(self, error: BaseException) -> bool:

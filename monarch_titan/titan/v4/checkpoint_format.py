@@ -15,8 +15,8 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, VERSION, written_by
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.v4 import compat
-from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.from_v3.migration import LOST_POSITION, new_in_0_4
+from monarch_titan.titan.v4.titan_options import titan_options
 
 
 class CheckpointFormat:
@@ -54,7 +54,7 @@ class CheckpointFormat:
             ) from error
 
     def to_record(self) -> object:
-        config, data = self._config, facts(self._config).data
+        config, data = self._config, titan_options(self._config).data
         workers = getattr(config.dataloader, "num_workers", None)
         return {name: getattr(config, name) for name in ("torchtitan", "training", "fault_tolerance", "debug")} | {
             "optimizer": {"param_groups": [_param_group(each) for each in config.optim.optimizer.optimizers]},

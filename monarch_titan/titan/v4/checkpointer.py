@@ -1,4 +1,4 @@
-"""The port's checkpointer over that of TorchTitan 0.4. It also loads checkpoints of 0.3, and never deletes them."""
+"""The checkpointer for TorchTitan 0.4. It also loads checkpoints of 0.3, and never deletes them."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ from torchtitan.config.override import apply_overrides
 from torchtitan.distributed.parallelism_context import DistributedTopology, ParallelismContext
 from torchtitan.tools.utils import set_default_dtype
 
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}

@@ -8,10 +8,10 @@ import re
 import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.model_parts import Part, local
 from monarch_titan.titan.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
 from monarch_titan.titan.muon import is_matrix
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 

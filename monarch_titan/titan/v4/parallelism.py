@@ -14,19 +14,19 @@ from monarch_titan import upstream
 from monarch_titan.errors import ConfigError, options_in
 from monarch_titan.options.given import at_least, require
 from monarch_titan.titan.checks import common_parallelism as common
+from monarch_titan.titan.contract import TitanOptions, TrainerConfig
 from monarch_titan.titan.names import ASYNC_TP, MICROBATCH, MICROBATCHES, STEP_BATCH
-from monarch_titan.titan.port import Facts, TrainerConfig
 from monarch_titan.titan.v4 import compat, models
 from monarch_titan.titan.v4.base_config import disable_cuda_graphs
 from monarch_titan.titan.v4.components import BALANCER, selecting_keys
-from monarch_titan.titan.v4.facts import facts
+from monarch_titan.titan.v4.titan_options import titan_options
 
 EXPERTS = "parallelism.expert_parallel_degree"
 
 
 def check_parallelism(config: TrainerConfig) -> None:
     """Raise ConfigError for invalid parallelism. The world size is the number of ranks of one replica."""
-    view = facts(config)
+    view = titan_options(config)
     common.check_degrees(view)
     _check_batch(view)
     if view.tp > 1 and all(
@@ -50,7 +50,7 @@ def check_parallelism(config: TrainerConfig) -> None:
         _check_pipeline_parallel(view)
 
 
-def _check_batch(view: Facts) -> None:
+def _check_batch(view: TitanOptions) -> None:
     training, degrees = view.config.training, view.config.parallelism
     at_least(1, degrees, "parallelism", "num_pp_microbatches")
     tokens, step = training.num_tokens_per_microbatch_per_dp_rank, training.num_tokens_per_train_step
@@ -66,14 +66,14 @@ def _check_batch(view: Facts) -> None:
     require(step < 0 or step % (local * view.dp_ranks) == 0, STEP_BATCH, rule, step)
 
 
-def _check_experts(view: Facts) -> None:
+def _check_experts(view: TitanOptions) -> None:
     if view.ep > 1:
         common.check_expert_count(view, models.MoE)
     rule = f"be at least parallelism.tensor_parallel_degree ({view.tp}) for a model with experts on TorchTitan 0.4"
     require(view.ep >= view.tp or not models.parts(view.model, models.MoE), EXPERTS, rule, view.ep)
 
 
-def _check_sharding(view: Facts) -> None:
+def _check_sharding(view: TitanOptions) -> None:
     """Refuse a model that was built for another parallelism. TorchTitan does not notice that."""
     rule = (
         "be as it was when the model was built: pass it to load(), and let a configuration function that makes "
@@ -90,7 +90,7 @@ def _check_sharding(view: Facts) -> None:
         require(sharding != wrong, "parallelism.enable_sequence_parallel", rule, enabled)
 
 
-def _check_context_parallel(view: Facts) -> None:
+def _check_context_parallel(view: TitanOptions) -> None:
     kinds = {compat.owner(type(part)) for part in common.module_configs(view, InnerAttention)}
     if any(issubclass(kind, AllGatherKVFlex) for kind in kinds):
         tokens, block = (
@@ -104,7 +104,7 @@ def _check_context_parallel(view: Facts) -> None:
             require(name is None, BALANCER, "be null with this attention, which divides heads among ranks", name)
 
 
-def _check_pipeline_parallel(view: Facts) -> None:
+def _check_pipeline_parallel(view: TitanOptions) -> None:
     degrees = view.config.parallelism
     schedule, count = degrees.pipeline_parallel_schedule, degrees.num_pp_microbatches
     rule = f"be 1 for {view.model_name}, which TorchTitan cannot cut into stages"
@@ -129,4 +129,4 @@ def _check_pipeline_parallel(view: Facts) -> None:
 def check_without_accelerator(config: TrainerConfig) -> None:
     """Raise ConfigError for an option or a part of the model that needs a GPU."""
     require(not models.has_async_tp(config.model), ASYNC_TP, "be false without a GPU", True)
-    common.check_on_cpu(facts(config), config.checkpointer, list(models.BUFFERED))
+    common.check_on_cpu(titan_options(config), config.checkpointer, list(models.BUFFERED))

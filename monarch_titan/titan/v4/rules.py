@@ -8,15 +8,15 @@ from torchtitan.models.common.moe import token_dispatcher
 
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan.checks import common_rules
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.names import MICROBATCHES, OPTIMIZERS, REGIONS
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.registry import LOCAL_TEXT
 from monarch_titan.titan.v4 import compat, datasets
-from monarch_titan.titan.v4.facts import facts
 from monarch_titan.titan.v4.float8.quantization import check_convertible, enabled_converters, unmatched_filter_notes
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.translation import PIPELINE_BATCH
 from monarch_titan.titan.v4.text_loader import samples_per_microbatch
+from monarch_titan.titan.v4.titan_options import titan_options
 
 
 def check_training(config: TrainerConfig) -> None:
@@ -24,10 +24,10 @@ def check_training(config: TrainerConfig) -> None:
     at_least(1, config.training, "training", "steps", "max_context_length", "num_tokens_per_microbatch_per_dp_rank")
     at_least(1, config.garbage_collector, "garbage_collector", "gc_freq")
     positive(config.optim, "optim", "max_norm")
-    common_rules.check_intervals(facts(config))
+    common_rules.check_intervals(titan_options(config))
     backend = config.comm.backend
     require(backend == "default", "comm.backend", "be a real backend that can connect replicas", backend)
-    common_rules.check_checkpointer(facts(config), config.checkpointer, seed=config.create_seed_checkpoint)
+    common_rules.check_checkpointer(titan_options(config), config.checkpointer, seed=config.create_seed_checkpoint)
     _check_optimizers(config)
     _check_data(config)
     check_convertible(config)
@@ -52,15 +52,15 @@ def _check_optimizers(config: TrainerConfig) -> None:
 
 
 def _check_data(config: TrainerConfig) -> None:
-    view, tokens = facts(config), config.training.num_tokens_per_microbatch_per_dp_rank
+    view, tokens = titan_options(config), config.training.num_tokens_per_microbatch_per_dp_rank
     if any(each is not None and each.name == LOCAL_TEXT for each in (view.data, view.validation_data)):
         samples_per_microbatch(tokens, view.seq_len)
     reason = "with several data-parallel ranks, which TorchTitan 0.4 does not let read to the end of its datasets"
     if isinstance(config.dataloader, datasets.GrainDataLoader.Config):
-        readers = view.dp_ranks * config.monarch.shards
+        readers = view.dp_ranks * config.monarch.data_shards
         require(view.data.infinite or readers == 1, "dataloader.repeat", f"be true {reason}", False)
     if isinstance(getattr(config.validator, "dataloader", None), datasets.GrainDataLoader.Config):
-        readers = view.dp_ranks * (config.monarch.shards if config.monarch.shard_validation else 1)
+        readers = view.dp_ranks * (config.monarch.data_shards if config.monarch.shard_validation else 1)
         require(view.validation_steps > 0 or readers == 1, "validator.steps", f"be at least 1 {reason}", -1)
 
 
@@ -74,7 +74,7 @@ def check_float8_comm(config: TrainerConfig, paths: Iterable[str]) -> None:
     scope = config.parallelism.fsdp_symm_mem_scope
     for path in paths:
         if path == "expert_dispatch":
-            common_rules.check_dispatch(facts(config), token_dispatcher)
+            common_rules.check_dispatch(titan_options(config), token_dispatcher)
         elif path != "between_replicas":
             rule = f"be null with float8_comm.{path}, which uses its own buffers"
             require(scope is None, "parallelism.fsdp_symm_mem_scope", rule, scope)
@@ -82,12 +82,12 @@ def check_float8_comm(config: TrainerConfig, paths: Iterable[str]) -> None:
 
 def check_tokenizer(config: TrainerConfig) -> None:
     """Raise ConfigError if the tokenizer is missing or has more tokens than the model's vocabulary."""
-    common_rules.check_vocabulary(facts(config))
+    common_rules.check_vocabulary(titan_options(config))
 
 
 def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    lines, view = [], facts(config)
+    lines, view = [], titan_options(config)
     if config.fault_tolerance.enable:
         lines.append(f"training.disable_cuda_graphs = true: {common_rules.NO_GRAPHS}")
     if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:

@@ -134,7 +134,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         if self.replica_checkpointer is not None:
             self._on_process_group()
             # TorchTitan builds the dataloader before the model. It gets a BuildShard, which is called after the model.
-            config.dataloader = sharded_loader(config.dataloader, config.monarch.shards, lambda build: build)
+            config.dataloader = sharded_loader(config.dataloader, config.monarch.data_shards, lambda build: build)
         return engine
 
     def _after_optimizers(self) -> dict[str, Any]:

@@ -230,7 +230,7 @@ class BackgroundSaves:
                 names += [".metadata", write_options(folder, trainer.recorded_options)]
             _sync_folder(folder)
             hashed = {file.name: (file.size, file.sha256) for file in files}
-            place = {"rank": rank, "ranks": dist.get_world_size(), "replicas": trainer.config.monarch.shards}
+            place = {"rank": rank, "ranks": dist.get_world_size(), "replicas": trainer.config.monarch.data_shards}
             RankManifest.of(folder, names, files=hashed, **place, **values).write(folder)
 
         known = {"replica": self._context.replica, "outer_step": values["outer_step"], "members": values["members"]}

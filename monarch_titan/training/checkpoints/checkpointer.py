@@ -86,7 +86,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
             self._load_from(step_folder(Path(self.folder), step), extra)
         self.states[REPLICA] = extra
         self._saves = BackgroundSaves(self.trainer, self._context, copies, contents, self._retire)
-        if step and step == installed.facts(self.trainer.config).steps and not self.load_only:
+        if step and step == installed.titan_options(self.trainer.config).steps and not self.load_only:
             self._save_model(step)  # the run that trained this step may not have saved the model
         forget_model_state(self)
 
@@ -229,7 +229,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         folder = step_folder(Path(context.dump_folder) / MODELS, step)
         write = functools.partial(self._write_model, step, folder)
         with context.progress.waiting():  # no time limit: the model may be large
-            if membership is None or self.trainer.config.monarch.shards == 1:
+            if membership is None or self.trainer.config.monarch.data_shards == 1:
                 write()
             else:
                 save_once(folder, context, context.signed(f"model {membership.sync.checksum()}"), write)

@@ -96,7 +96,7 @@ class ExtraState:
         """Return a text that changes when sources or files are added."""
         texts = getattr(self._trainer.dataloader, "texts", None)
         grown = [each.fingerprint for each in (texts.corpora if texts else ()) if each is not None and each.has_grown]
-        return repr(installed.facts(self._trainer.config).data.sources) + "".join(grown)
+        return repr(installed.titan_options(self._trainer.config).data.sources) + "".join(grown)
 
 
 def random_state() -> bytes:

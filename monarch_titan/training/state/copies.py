@@ -123,7 +123,7 @@ class Copies:
             return passed
         if self._monarch.recovery.copy_interval is not None:
             return passed
-        if self._interval > sync.interval and self._monarch.shards > 1:
+        if self._interval > sync.interval and self._monarch.data_shards > 1:
             return passed and membership.committed
         return passed or (membership.committed and self._interval <= sync.interval)
 

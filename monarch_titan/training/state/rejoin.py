@@ -75,7 +75,7 @@ class Rejoin:
         self._board.publish(status)
 
     def _quorum_step(self) -> int:
-        return min(self._trainer.step + self._sync.steps_to_quorum, installed.facts(self._trainer.config).steps)
+        return min(self._trainer.step + self._sync.steps_to_quorum, installed.titan_options(self._trainer.config).steps)
 
     def begin_window(self) -> None:
         """Stop following the peers after a committed outer step."""

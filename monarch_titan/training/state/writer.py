@@ -39,7 +39,7 @@ def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
             context.report(TransportLimited(replica=context.replica, reason=reason))
 
     rdma, transport = None, monarch.state_transport
-    if context.actor is not None and transport != "tcp" and monarch.shards > 1:
+    if context.actor is not None and transport != "tcp" and monarch.data_shards > 1:
         rdma = Rdma(transport, context.actor, limited)
     store = socket_path(os.environ.get("XDG_RUNTIME_DIR", ""))
     access = {"hostname": context.hostname, "secret": context.secret, "transport": transport}

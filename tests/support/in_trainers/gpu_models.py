@@ -12,6 +12,7 @@ from unittest import mock
 import torch
 
 from monarch_titan import config_registry, titan
+from monarch_titan.titan import installed
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
 _patches = contextlib.ExitStack()
@@ -36,7 +37,7 @@ def _patched(text, patch):
 
 def _config(config, name, patch):
     config.torchtitan.module, config.torchtitan.config = __name__, name
-    model = titan.facts(config).model
+    model = installed.titan_options(config).model
     model.layers = model.layers[:2]
     config.hf_assets_path = _patched(config.hf_assets_path, patch)
     return config

@@ -10,7 +10,7 @@ import pytest
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 
-from monarch_titan import titan, upstream
+from monarch_titan import upstream
 from monarch_titan.config.checks import check, check_float8_comm, check_here
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import (
@@ -22,6 +22,7 @@ from monarch_titan.config.notes import (
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
+from monarch_titan.titan import installed
 from monarch_titan.titan.checks.common_rules import schedule_notes
 from monarch_titan.titan.v3 import compat
 from monarch_titan.titan.v3.cpu import adapt_to_device
@@ -581,10 +582,10 @@ def test_float8_communication_that_cannot_be(resolve, base, overrides, message):
 def test_float8_communication_without_anything_to_carry_is_told_and_off(resolve, overrides, paths):
     config = resolve(*overrides.split(), base=DEEPSEEK)
     check(config)
-    assert list(titan.facts(config).unused_float8_paths) == paths
+    assert list(installed.titan_options(config).unused_float8_paths) == paths
     adapt_float8_comm(config)
     assert not any(getattr(config.float8_comm, path) for path in paths)
-    assert not titan.facts(config).unused_float8_paths
+    assert not installed.titan_options(config).unused_float8_paths
 
 
 @pytest.mark.parametrize(
@@ -626,7 +627,7 @@ def test_run_that_saves_nothing_is_told(resolve, options, told):
 )
 def test_schedule_that_does_not_fit_the_run_is_told(resolve, warmup, decay, told):
     options = ("training.steps=60", f"lr_scheduler.warmup_steps={warmup}", f"lr_scheduler.decay_ratio={decay}")
-    lines = schedule_notes(titan.facts(resolve(*options)))
+    lines = schedule_notes(installed.titan_options(resolve(*options)))
     assert len(lines) == bool(told)
     assert all(line.startswith(told) for line in lines)
 

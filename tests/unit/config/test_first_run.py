@@ -14,6 +14,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.notes import mixture_notes
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.throughput import local_gpu
+from monarch_titan.titan import installed
 
 NATIVE = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
 LEGACY = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
@@ -26,7 +27,7 @@ LEGACY = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
 )
 def test_cluster_saves_checkpoints_unless_they_are_turned_off(tmp_path, text, options, saves):
     (tmp_path / "run.toml").write_text(text)
-    assert titan.facts(load(tmp_path / "run.toml", *options.split())).checkpoints == saves
+    assert installed.titan_options(load(tmp_path / "run.toml", *options.split())).checkpoints == saves
 
 
 def test_missing_tokenizer_names_the_download_command():

@@ -15,6 +15,7 @@ from monarch_titan.config.writer import to_toml
 from monarch_titan.control.folder.checkpoints import manifest_path
 from monarch_titan.estimate import job, throughput
 from monarch_titan.launch import local
+from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from tests.support.published import edit_config, save_model
 
@@ -55,8 +56,13 @@ def test_options_of_the_user_take_precedence(tiny):
         options = ["optim.optimizer.optimizers.0.lr=0.5", "training.max_context_length=32"]
         options += ["training.num_tokens_per_microbatch_per_dp_rank=96", "activation_remat.mode=full"]
     result = loaded(*options)
-    facts = titan.facts(result.config)
-    assert (learning_rate(result.config), facts.seq_len, facts.local_batch, facts.recomputed) == (0.5, 32, 3, 1)
+    titan_options = installed.titan_options(result.config)
+    assert (
+        learning_rate(result.config),
+        titan_options.seq_len,
+        titan_options.local_batch,
+        titan_options.recomputed,
+    ) == (0.5, 32, 3, 1)
     assert not {LR, REMAT, "training.seq_len", "training.local_batch_size"} & {row.new for row in result.settings}
 
 
@@ -121,7 +127,7 @@ def test_training_from_scratch_gets_a_higher_rate_and_outer_momentum(tiny):
 )
 def test_fsdp_spans_the_gpus_of_a_host(tiny, scheduler, option, ranks):
     config = loaded(f"monarch.scheduler={scheduler}", option).config
-    assert (config.monarch.procs_per_host, titan.facts(config).seq_len) == (ranks, 512)
+    assert (config.monarch.procs_per_host, installed.titan_options(config).seq_len) == (ranks, 512)
 
 
 @pytest.mark.parametrize("command", [["plan", "--gpu", "H200"], ["manifests", "monarch.kubernetes.image=ours"]])
@@ -152,7 +158,7 @@ def test_copied_file_holds_all_settings(tiny, recipe):
     assert main(["recipes", "copy", *recipe, "--model", "tiny", "my.toml", *data, "monarch.num_replicas=3"]) == 0
     assert "keep_latest_k = 2 # per replica" in Path("my.toml").read_text(encoding="utf-8")
     copied = load_given(find("my.toml"))
-    assert copied.settings == [] and titan.facts(copied.config).data.path == data[1]
+    assert copied.settings == [] and installed.titan_options(copied.config).data.path == data[1]
     check(copied.config)
 
 

@@ -13,6 +13,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.data import Source
+from monarch_titan.titan import installed
 from monarch_titan.titan.checks.checkpoint_checks import check_changes, recorded
 from tests.support.text_files import write_jsonl, write_parquet
 from tests.support.text_loaders import TOKENIZER, lists, loader
@@ -99,7 +100,7 @@ def file(tmp_path):
 
 def test_sources_select_local_text_and_can_be_changed_in_a_written_config(file):
     config = load(file)
-    assert titan.facts(config).data.name == "local_text"
+    assert installed.titan_options(config).data.name == "local_text"
     file.write_text(to_toml(config))
     assert load(file).dataloader == config.dataloader
     assert [source.weight for source in load(file, "data.sources.1.weight=5").dataloader.sources] == [2, 5]

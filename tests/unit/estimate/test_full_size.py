@@ -18,6 +18,7 @@ from monarch_titan.config.recipes import available, compose
 from monarch_titan.config.writer import to_toml
 from monarch_titan.estimate.plan import Assumptions, plan
 from monarch_titan.gpu_check import devices
+from monarch_titan.titan import installed
 from tests.support import ROOT
 from tests.titan4.float8_numbers import converted, scaled_grouped_mm
 
@@ -45,7 +46,7 @@ def test_no_recipe_profiles(recipe):
 
 @pytest.mark.parametrize("recipe", [*RUNS, "deepseek_v3_16b_float8", "llama3_405b"])
 def test_recipes_compile_where_torchtitans_figures_do(recipe):
-    assert titan.facts(load(recipe)).compiled
+    assert installed.titan_options(load(recipe)).compiled
 
 
 def earlier_run(folder, config, *, without=()):
@@ -61,12 +62,12 @@ def test_run_that_began_uncompiled_stays_so_until_it_is_told(tmp_path, recipe, c
     before = f"compile.enable={bool(components)}", "compile.components=[loss]"
     earlier_run(tmp_path, load(recipe, folder := f"dump_folder={tmp_path}", *before))
     loaded = load_given(find(recipe, [folder]))
-    assert not titan.facts(loaded.config).compiled and loaded.config.compile.enable == bool(components)
+    assert not installed.titan_options(loaded.config).compiled and loaded.config.compile.enable == bool(components)
     assert main(["recipes", "copy", recipe, str(copy := tmp_path / "copy.toml"), folder]) == 0
     assert to_toml(load(copy)) == to_toml(loaded.config)
     (note,) = (each for each in loaded.notes if "stays uncompiled" in each)
     earlier_run(tmp_path, load(recipe, folder, *note.split()[-2:]))
-    assert titan.facts(load(recipe, folder)).compiled
+    assert installed.titan_options(load(recipe, folder)).compiled
 
 
 @pytest.mark.parametrize("recipe", [*RUNS, "llama3_debug", "gpt_oss_20b_diloco"])
@@ -104,7 +105,7 @@ def test_images_have_the_extra_that_the_recipes_need(image):
     extras = re.search(r"'\.\[(.*)\]'", (ROOT / f"docs/{image}.Dockerfile").read_text())[1].split(",")
     known = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     packages = {re.match(r"\w+", each)[0] for extra in extras for each in known[extra]}
-    assert titan.facts(load(DEEPSEEK)).quantized and "torchao" in packages and "triton" not in packages
+    assert installed.titan_options(load(DEEPSEEK)).quantized and "torchao" in packages and "triton" not in packages
 
 
 def test_make_does_not_install_a_torch_for_nvidia_on_an_amd_machine(tmp_path):

@@ -14,9 +14,9 @@ from monarch_titan.estimate.overheads import count_exchange
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, sensitivity, step
 from monarch_titan.options.sections import Base
-from monarch_titan.titan.port import Costs
-from monarch_titan.titan.v3.meta_model import MetaModel
+from monarch_titan.titan.contract import Costs
 from monarch_titan.titan.model_size import costs
+from monarch_titan.titan.v3.meta_model import MetaModel
 from monarch_titan.training.trainer import as_monarch
 
 

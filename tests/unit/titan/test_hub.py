@@ -15,6 +15,7 @@ from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf import hub
 from tests.support.published import save_model
 
@@ -108,7 +109,7 @@ def test_cluster_reads_one_download_from_the_dump_folder(server, monkeypatch, fi
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     config = started("monarch.scheduler=slurm")
     folder = Path("outputs/tiny/published_model", FIRST).absolute()
-    assert titan.first_weights(config) == titan.facts(config).tokenizer_folder == str(folder)
+    assert titan.first_weights(config) == installed.titan_options(config).tokenizer_folder == str(folder)
     assert server.sent.count(WEIGHTS) == 1 and not any(path.is_symlink() for path in folder.rglob("*"))
     monkeypatch.delattr(hub, "model_folder")  # a trainer has neither the cache nor the Hub
     titan.prepare(config)

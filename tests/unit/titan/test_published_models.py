@@ -13,6 +13,7 @@ from monarch_titan import titan
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.hf.hub import INDEX
 from tests.support import published
@@ -105,7 +106,7 @@ def test_training_from_scratch_initializes_every_weight_and_loads_none(tmp_path,
     (save_model(tmp_path, name) / "model.safetensors").unlink()
     titan.prepare(config := configured(tmp_path, "torchtitan.train_from_scratch=true"))
     assert titan.first_weights(config) is None
-    model = titan.facts(config).model.build().requires_grad_(False)
+    model = installed.titan_options(config).model.build().requires_grad_(False)
     for weight in model.parameters():
         weight.fill_(torch.nan)
     model.init_states()

@@ -7,7 +7,8 @@ from pathlib import Path
 from monarch_titan import titan
 from monarch_titan.config.loader import load
 from monarch_titan.released import TITAN_NAMES
-from monarch_titan.titan.port import Facts
+from monarch_titan.titan import installed
+from monarch_titan.titan.contract import TitanOptions
 
 
 def test_type_checker_sees_the_names_that_exist():
@@ -25,15 +26,15 @@ def test_former_attributes_of_the_folder_exist():
     assert all(callable(getattr(titan, name)) for names in TITAN_NAMES.values() for name in names.split())
 
 
-def test_every_fact_has_its_declared_type():
-    facts = titan.facts(load("deepseek_v3_debug"))
-    for name, kind in typing.get_type_hints(Facts).items():
-        assert isinstance(getattr(facts, name), object if kind is typing.Any else kind), name
+def test_every_option_has_its_declared_type():
+    options = installed.titan_options(load("deepseek_v3_debug"))
+    for name, kind in typing.get_type_hints(TitanOptions).items():
+        assert isinstance(getattr(options, name), object if kind is typing.Any else kind), name
 
 
-def test_facts_are_a_view():
+def test_options_are_a_view():
     config = load("llama3_debug", "training.steps=7")
-    facts = titan.facts(config)
+    options = installed.titan_options(config)
     config.training.steps += 1
-    facts.seed = 5
-    assert (facts.steps, config.debug.seed) == (8, 5)
+    options.seed = 5
+    assert (options.steps, config.debug.seed) == (8, 5)

@@ -12,6 +12,7 @@ from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
 from monarch_titan.data import long_documents
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import complete
 from monarch_titan.titan.tokenizer import tokenizer_config
 
@@ -120,7 +121,7 @@ def test_folder_whose_ids_are_not_sure_is_refused(tmp_path):
 def test_export_begins_a_text_as_training_did(tmp_path, tokenization):
     config = configured(saved(tmp_path / "source"), f"torchtitan.tokenization={tokenization}")
     ours = tokenizer_config(config).build(tokenizer_path=config.hf_assets_path)
-    complete(tmp_path, titan.facts(config).model, ours, config.hf_assets_path)
+    complete(tmp_path, installed.titan_options(config).model, ours, config.hf_assets_path)
     ids = transformers.AutoTokenizer.from_pretrained(tmp_path)("Two words")["input_ids"]
     assert ids == ours.encode("Two words", add_bos=True, add_eos=False)
     assert (ids[0] == ours.bos_id) == (tokenization == "torchtitan")
@@ -132,7 +133,7 @@ def test_rule_for_digits_that_the_class_of_gpt_2_drops_holds_in_training_and_in_
     file.pre_tokenizer = pre_tokenizers.Sequence([pre_tokenizers.Digits(individual_digits=True), file.pre_tokenizer])
     file.save(str(source / "tokenizer.json"))
     ours = tokenizer_config(config := configured(source)).build(tokenizer_path=str(source))
-    complete(tmp_path, titan.facts(config).model, ours, str(source))
+    complete(tmp_path, installed.titan_options(config).model, ours, str(source))
     text = "a  12345"
     assert transformers.AutoTokenizer.from_pretrained(source)(text)["input_ids"] != ours.encode(text)
     assert (

@@ -14,6 +14,7 @@ from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.control.folder.checkpoint_files import write_options
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf.export import Export, is_exportable
 from monarch_titan.titan.hf.transformers_config import moe_of
 from monarch_titan.titan.trained_model import model_record
@@ -133,7 +134,7 @@ def test_adapters_are_added_to_the_weights_although_config_toml_does_not_know_th
 
 
 def with_own_block(config, *, extra=False):
-    layers = titan.facts(config).model.layers
+    layers = installed.titan_options(config).model.layers
     stock = type(layers[1])
 
     class Block(stock._owner):
@@ -173,13 +174,13 @@ def test_model_that_was_changed_in_python_is_not_exported_as_that_of_config_toml
 
 
 def layer(config, number=1):
-    return titan.facts(config).model.layers[number]
+    return installed.titan_options(config).model.layers[number]
 
 
 def with_layer_norm(config):
     from torchtitan.models.common import LayerNorm
 
-    titan.facts(config).model.norm = LayerNorm.Config(normalized_shape=64, eps=1e-3)
+    installed.titan_options(config).model.norm = LayerNorm.Config(normalized_shape=64, eps=1e-3)
 
 
 def with_option(part, name, **options):
@@ -208,7 +209,7 @@ def test_stock_modules_that_config_json_cannot_describe_are_refused(tmp_path, na
 def test_continued_run_is_told_of_a_changed_constant(tmp_path):
     exported(config := configured(save_model(tmp_path / "model", "llama_tied")), tmp_path)
     assert titan.model_notes(config, tmp_path / "step-1") == []
-    titan.facts(config).model.norm.eps = 0.5
+    installed.titan_options(config).model.norm.eps = 0.5
     assert "rms_norm_eps was 0.001 and is now 0.5" in titan.model_notes(config, tmp_path / "step-1")[0]
 
 

@@ -25,8 +25,8 @@ from torchtitan.tools.utils import has_cuda_capability, has_rocm_capability
 from monarch_titan import upstream
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import SourcedValue, require
+from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.converters import AUTO_FILTER, OPTION, check_tables, enabled_tables
-from monarch_titan.titan.port import TrainerConfig
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.from_v3.migration import names_in_0_3
 

@@ -175,7 +175,7 @@ def member(monkeypatch, new_store):
     """
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-    monkeypatch.setattr(rejoin, "installed", SimpleNamespace(facts=lambda config: config))
+    monkeypatch.setattr(rejoin, "installed", SimpleNamespace(titan_options=lambda config: config))
     monkeypatch.setattr(board, "statistics", SimpleNamespace(median=lambda _: 1000.0))
     monkeypatch.setattr(server, "PEER_STATUS_SECONDS", SECONDS)
     numbers = itertools.count(1)

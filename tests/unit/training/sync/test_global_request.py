@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from monarch_titan import titan
 from monarch_titan.control.events import ReplicaFailed, Scaled, Step
 from monarch_titan.monitor.observers import callback_observer
 from monarch_titan.options.sections import Monarch
+from monarch_titan.titan import installed
 from monarch_titan.training.callbacks import Callback, CallbackFailed
 from monarch_titan.training.roles import Standalone
 from monarch_titan.training.sync.global_request import GlobalRequest
@@ -79,7 +79,7 @@ def test_ranks_without_peers_end_together_when_one_has_had_enough(monkeypatch):
     trainer._role, trainer._joined, trainer.interrupted = Standalone(trainer), True, False
     trainer.step, trainer.device, trainer.checkpointer = 3, "cpu", Mock()
     trainer.config = SimpleNamespace(training=SimpleNamespace(steps=9))
-    trainer._facts = titan.facts(trainer.config)
+    trainer._options = installed.titan_options(trainer.config)
     assert not trainer._continues()
     assert trainer.config.training.steps == 3
     trainer.checkpointer.save.assert_called_once_with(3, last_step=True)

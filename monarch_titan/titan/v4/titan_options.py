@@ -1,12 +1,12 @@
-"""The port's ``Facts``, read from the options of TorchTitan 0.4."""
+"""``TitanOptions``, read from the options of TorchTitan 0.4."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
-from monarch_titan.titan.common_facts import CommonFacts, derived, option
-from monarch_titan.titan.port import Dataset, Facts
+from monarch_titan.titan.common_options import CommonOptions, derived, option
+from monarch_titan.titan.contract import Dataset, TitanOptions
 from monarch_titan.titan.v4 import datasets, models
 from monarch_titan.titan.v4.float8.quantization import compiles_model, enabled_converters
 from monarch_titan.titan.v4.remat import recomputed_share
@@ -49,7 +49,7 @@ def _model_name(config: Any) -> str:
     return models.model_name(config.model)
 
 
-class _Facts(CommonFacts):
+class _Options(CommonOptions):
     model = derived(lambda config: config.model)
     model_option = "model"
     model_name = derived(_model_name)
@@ -91,6 +91,10 @@ class _Facts(CommonFacts):
     exports = _optional("checkpointer.last_save_in_hf", False)
 
 
-def facts(config: Any) -> Facts:
+def titan_options(config: Any) -> TitanOptions:
     """Return a view of a ``MonarchTrainer.Config``."""
-    return _Facts(config)
+    return _Options(config)
+
+
+facts = titan_options
+"""Its released name."""

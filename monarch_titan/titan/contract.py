@@ -1,4 +1,4 @@
-"""The contract between this package and any version of TorchTitan: its trainer, its options and its models' costs."""
+"""The types in the contract with any version of TorchTitan: its configuration, its options and its models' costs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 
 BuildShard: TypeAlias = Callable[[int], Any]
-"""Builds this rank's dataloader for one of the ``monarch.shards`` shards of the data."""
+"""Builds this rank's dataloader for one of the ``monarch.data_shards`` shards of the data."""
 
 
 class TrainerConfig(Protocol):
@@ -43,8 +43,8 @@ class Dataset:
     """For ``local_text``, the parts of a mixture."""
 
 
-class Facts:
-    """TorchTitan's options that other folders need: ``installed.facts(config)``.
+class TitanOptions:
+    """TorchTitan's options that other folders need: ``installed.titan_options(config)``.
 
     This is a view of the configuration, not a copy. ``config.dump_folder`` and this package's sections are read
     directly.

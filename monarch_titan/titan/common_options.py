@@ -1,4 +1,4 @@
-"""The port's ``Facts`` whose options have the same names in every version of TorchTitan."""
+"""The members of ``TitanOptions`` whose options have the same names in every version of TorchTitan."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan.config import TORCH_DTYPE_MAP
 from torchtitan.distributed.fsdp import get_fsdp_reshard_after_forward_policy
 
-from monarch_titan.titan.port import Facts
+from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
 
@@ -34,8 +34,8 @@ def _float8_experts(config: Any) -> bool:
     return table is not None and table.get("enable", True) and not table.get("emulate", False)
 
 
-class CommonFacts(Facts):
-    """The base class of each version's facts."""
+class CommonOptions(TitanOptions):
+    """The base class of each version's ``TitanOptions``."""
 
     steps = option("training.steps")
     seed = option("debug.seed")

@@ -1,4 +1,4 @@
-"""The port's ``Facts``, read from the options of TorchTitan 0.3."""
+"""``TitanOptions``, read from the options of TorchTitan 0.3."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 from torchtitan.models.common.token_dispatcher import DeepEPTokenDispatcher, HybridEPTokenDispatcher
 
-from monarch_titan.titan.common_facts import CommonFacts, derived, option
-from monarch_titan.titan.port import Dataset, Facts
+from monarch_titan.titan.common_options import CommonOptions, derived, option
+from monarch_titan.titan.contract import Dataset, TitanOptions
 from monarch_titan.titan.v3.quantization import compiles_model, enabled_converters
 
 
@@ -51,7 +51,7 @@ def _dispatches_per_host(config: Any) -> bool:
     return any(any(config.model_spec.model.traverse(kind)) for kind in kinds)
 
 
-class _Facts(CommonFacts):
+class _Options(CommonOptions):
     model = derived(lambda config: config.model_spec.model)
     model_option = "model_spec"
     schedule = derived(lambda config: config.lr_scheduler)
@@ -85,6 +85,10 @@ class _Facts(CommonFacts):
     exports = option("checkpoint.last_save_in_hf")
 
 
-def facts(config: Any) -> Facts:
+def titan_options(config: Any) -> TitanOptions:
     """Return a view of a ``MonarchTrainer.Config``."""
-    return _Facts(config)
+    return _Options(config)
+
+
+facts = titan_options
+"""Its released name."""
