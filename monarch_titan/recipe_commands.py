@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from typing import Any
 
-from monarch_titan.arguments import add, choices, completed, model_options, recipe_names, write_new
+from monarch_titan.arguments import PROGRAM, add, choices, completed, model_options, recipe_names, write_new
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
 
@@ -56,6 +57,7 @@ def recipes_copy(options: argparse.Namespace) -> int:
     from monarch_titan.config.recipe_copy import copy_of
 
     write_new(options.file, _for_published_model(options) or copy_of(options.name, options.overrides, options.file))
+    print(f"{PROGRAM}: wrote {options.file}", file=sys.stderr)
     return 0
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from rich.text import Text
 
-from monarch_titan import titan
+from monarch_titan import titan, versions
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, build, check_keys, chosen_base, load_given
 from monarch_titan.errors import ConfigError
@@ -171,13 +171,16 @@ def _host_error(config: MonarchTrainer.Config) -> str:
 
 def print_validation(result: Validation, source: str, console: Console, *, all_keys: bool = False) -> None:
     """Print the answer, the keys that need attention or ``all_keys``, the estimate and the notes."""
-    model = ""
-    if result.config is not None and (name := installed.titan_options(result.config).model_name):
-        model = f", {name}"
+    options = None if result.config is None else installed.titan_options(result.config)
+    model = f", {options.model_name}" if options is not None and options.model_name else ""
     answer = "is not valid" if result.errors else "is valid"
     answer += f", but cannot be trained here: {result.host_error}" if result.host_error else ""
     console.print(Text(f"{source} {answer}", style="bold red" if result.errors else "bold"), soft_wrap=True)
     console.print(Text(f"written for {result.dialect}{model}"), soft_wrap=True)
+    if options is not None:
+        batch = f": {options.step_batch} sequences of {options.seq_len:,} tokens per step and replica"
+        line = f"runs on TorchTitan {versions.running('torchtitan')}{batch if options.is_language_model else ''}"
+        console.print(Text(line), soft_wrap=True)
     shown = [row for row in result.rows if all_keys or row.status != "applied" or row.reason]
     for row in sorted(shown, key=lambda row: row.status in ("not applied", "refused")):
         console.print(_format_row(row), soft_wrap=True)

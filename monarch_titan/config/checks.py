@@ -92,6 +92,8 @@ def check_here(config: MonarchTrainer.Config, *, create: bool = True) -> None:
         installed.rules().check_converters_here(config)
     installed.rules().check_tokenizer(config)
     titan.check_ids(config)
+    if scheduler == "local":
+        titan.check_test_data(config)
     if create:
         _check_dump_folder(config.dump_folder)
 

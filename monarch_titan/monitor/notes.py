@@ -84,6 +84,9 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             action += "" if event.reason == events.TOO_FEW_REPLICAS else "; repeat it to stop without saving"
             yield "warning", f"{event.reason}: {action}"
         case events.RunFinished():
+            if event.status == "succeeded" and run.resumed < run.step < run.steps and not run.data_ended:
+                who = "a callback or the trainer" + (", or the end of the data," if len(run.replicas) == 1 else "")
+                yield "good", f"{who} has ended the run at step {run.step} of {run.steps}"
             reason = f": {first_line(event.reason)}" if event.reason else ""
             kinds: dict[str, Kind] = {"succeeded": "good", "interrupted": "warning"}
             yield kinds.get(event.status, "bad"), f"run {event.status} after {event.seconds:.1f} s{reason}"

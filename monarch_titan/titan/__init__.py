@@ -15,7 +15,7 @@ from monarch_titan.titan.installed import version
 
 if TYPE_CHECKING:
     from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
-    from monarch_titan.titan.checks.common_rules import check_ids
+    from monarch_titan.titan.checks.common_rules import check_ids, check_test_data
     from monarch_titan.titan.checks.weight_checks import check_continued, check_weights, first_weights, model_notes
     from monarch_titan.titan.compat import install_cpu_device, main
     from monarch_titan.titan.hf.published_weights import (
@@ -37,7 +37,7 @@ HOMES = {
     "{version}.text_loader": "LocalTextDataLoader",
     "{version}.trainer": "Checkpointer Trainer",
     "checks.checkpoint_checks": "change_notes check_changes checkpoint_options recorded",
-    "checks.common_rules": "check_ids",
+    "checks.common_rules": "check_ids check_test_data",
     "checks.weight_checks": "check_continued check_weights first_weights model_notes",
     "compat": "install_cpu_device main",
     "hf.published_weights": "check_published fetch_published published_notes use_published_weights",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import pickle
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
     from monarch_titan.options.sections import Monarch
     from monarch_titan.training.trainer import MonarchTrainer
+
+logger = logging.getLogger(__name__)
 
 
 class Callback:
@@ -69,7 +72,8 @@ class Callback:
         self.trainer.log(**values)
 
     def end_all(self) -> None:
-        """End all replicas after the next outer step, with a final checkpoint."""
+        """End all replicas after the next outer step, with a final checkpoint if checkpoints are on."""
+        logger.info("%s ends the run", type(self).__name__)
         self.trainer.callbacks.request(ends=True)
 
     def save_all(self) -> None:

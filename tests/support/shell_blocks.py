@@ -71,11 +71,13 @@ PAGES = {
 
 
 def write_inputs(folder: Path) -> None:
-    """Write the models, texts and example configurations that pages refer to."""
+    """Write the models, texts, code and example configurations that pages refer to."""
     model = save_model(folder / MODELS[0], "qwen3")
     for name in MODELS[1:]:
         shutil.copytree(model, folder / name)
     shutil.copytree(ROOT / "configs", folder / "configs")
+    blocks = dict(FENCE.findall((ROOT / "README.md").read_text(encoding="utf-8")))
+    (folder / "my_code.py").write_text(blocks["python"], encoding="utf-8")
     for name in ("texts/sample/10BT", "my_texts"):
         (folder / name).mkdir(parents=True)
         pq.write_table(pa.table({"text": [f"{row} {TEXT}" for row in range(200)]}), folder / name / "000_00000.parquet")

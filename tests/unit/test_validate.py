@@ -50,6 +50,16 @@ def test_all_mistakes_are_found_at_once(write, base):
     assert all(re.match(r".*run\.toml:\d+: ", error) for error in found.errors)
 
 
+def test_test_data_that_this_host_lacks_is_named_before_a_run(write, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    file = write('hf_assets_path = "byte_tokenizer"\n[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n')
+    assert (
+        'dataloader.dataset must be data that this host has, got "c4_test"' in validate_options(find(file)).host_error
+    )
+    (tmp_path / "tests/assets/c4_test").mkdir(parents=True)
+    assert validate_options(find(file)).host_error == ""
+
+
 def test_mistake_of_two_keys_together_is_told_once(write):
     found = validate_options(find(write(NEW + "[compile]\nenable_async_tensor_parallel = true\n")))
     (error,) = found.errors

@@ -23,6 +23,9 @@ from monarch_titan.titan.registry import BYTE_TOKENIZER
 FLOAT8_BLOCK = 128
 """Elements per FP8 scale."""
 
+TEST_DATA = "tests/assets/c4_test"
+"""The default folder of the dataset ``c4_test``, relative to the working folder."""
+
 NO_GRAPHS = "CUDA graphs are off unless fault_tolerance.enable is false, because they are untested with replicas"
 
 
@@ -147,6 +150,16 @@ def _tokenizer(config: TrainerConfig) -> Any:
     except Exception as error:
         reason = str(error).strip().splitlines()[0]
         raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason) from error
+
+
+def check_test_data(config: TrainerConfig) -> None:
+    """Raise ConfigError if a dataloader reads TorchTitan's test data, and the working folder does not have it."""
+    options = installed.titan_options(config)
+    for data in (options.data, options.validation_data if options.validates else None):
+        if data is not None and data.name == "c4_test" and not (data.path or os.path.exists(TEST_DATA)):
+            remedy = f'set {data.section}.dataset_path to that folder, or use "local_text"'
+            value = f'"c4_test", which is {TEST_DATA} in a clone of TorchTitan: {remedy}'
+            raise ConfigError.must(f"{data.section}.dataset", "be data that this host has", value)
 
 
 def schedule_notes(options: TitanOptions) -> list[str]:

@@ -88,7 +88,7 @@ def check_tokenizer(config: TrainerConfig) -> None:
 def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
     lines, view = [], titan_options(config)
-    if config.fault_tolerance.enable:
+    if view.may_use_gpus and config.fault_tolerance.enable:
         lines.append(f"training.disable_cuda_graphs = true: {common_rules.NO_GRAPHS}")
     if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:
         lines.append(f"{MICROBATCHES} = {count} has no effect without a pipeline: the local batch is one micro-batch")

@@ -118,7 +118,7 @@ class Float8GroupedExpertsConverter(titan.QuantizationConverter):
 
 def _require_support(name: str, capability: tuple[int, int], emulate: bool) -> None:
     if importlib.util.find_spec("torchao") is None:
-        raise ImportError(f"{name} needs torchao, which is not installed.")
+        raise ImportError(f"{name} needs torchao, which is not installed: pip install torchao")
     if not (emulate or has_cuda_capability(*capability) or has_rocm_capability(9, 4)):
         nvidia = f"SM{capability[0]}{capability[1]}"
         raise ValueError(f"{name} needs NVIDIA {nvidia} or later, AMD gfx942 (MI300) or later, or emulate = true.")
