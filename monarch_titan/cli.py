@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
     from monarch_titan.control.events import Event
     from monarch_titan.monitor.summary import RunSummary
-    from monarch_titan.options.given import SourcedValue
     from monarch_titan.training.trainer import MonarchTrainer
 
 CONFIG = "a TOML file, such as configs/local.toml, or the name of a recipe; optional with --model"
@@ -228,9 +227,10 @@ def demo(options: argparse.Namespace) -> int:
     if not options.gpu:
         upstream.hide_accelerators()
     from monarch_titan.config.loader import find, load
+    from monarch_titan.host.forkserver_early import early_server_for
 
     path = Path(__file__).with_name("configs") / "local.toml"
-    with _early_server(find(path, options.overrides)):
+    with early_server_for(find(path, options.overrides)):
         config = load(path, *options.overrides)
         replica = min(1, config.monarch.num_replicas - 1)
         rank = min(1, config.monarch.ranks_per_replica - 1)
@@ -324,12 +324,13 @@ def _loaded_config(
     """
     from monarch_titan.config.loader import find, load_given, names_model
     from monarch_titan.config.published import setting_line
+    from monarch_titan.host.forkserver_early import early_server_for
     from monarch_titan.options.given import NO_EFFECT, located
 
     given = find(options.config, options.overrides)
     if hardware and names_model(given):
         given = find(options.config, [*options.overrides, hardware])
-    with _early_server(given) if trains else contextlib.nullcontext():
+    with early_server_for(given) if trains else contextlib.nullcontext():
         with _loading_line():
             loaded = load_given(given)
         for row in loaded.rows:
@@ -354,16 +355,6 @@ def _loading_line() -> Generator[None]:
         yield
     finally:
         print(ERASE_LINE, end="", file=sys.stderr, flush=True)
-
-
-def _early_server(given: SourcedValue) -> contextlib.AbstractContextManager[None]:
-    """Start the fork server before this process imports TorchTitan, unless the options show that it is not used."""
-    from monarch_titan.host.forkserver_early import early_server
-    from monarch_titan.options.given import leaves
-
-    values = {key: item.value for key, item in leaves(given)}
-    used = values.get("monarch.scheduler", "local") == "local" and values.get("monarch.fork_server") is not False
-    return early_server() if used else contextlib.nullcontext()
 
 
 def _run_and_report(config: MonarchTrainer.Config) -> int:

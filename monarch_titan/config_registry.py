@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 
 from monarch_titan import cli, titan_flags, upstream
-from monarch_titan.config.timeouts import extend_collective_timeouts
+from monarch_titan.config.defaults import extend_collective_timeouts
 from monarch_titan.titan import installed
 from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 

@@ -18,17 +18,16 @@ from rich.console import Console
 from monarch_titan import titan, upstream, versions
 from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
 from monarch_titan.config.data import RunData, list_data
-from monarch_titan.config.earlier_starts import keep_checkpoints, keep_defaults, keep_first_model
+from monarch_titan.config.earlier_starts import keep_defaults
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import notes
-from monarch_titan.config.resume import RunCheckpoints, checkpoint_folders, resume_point
+from monarch_titan.config.resume import RunCheckpoints, checkpoint_to_continue
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.contracts import Cluster
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
 from monarch_titan.control.faults import Injector
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.checkpoint_files import step_folder
 from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.event_log import EventLog
@@ -124,7 +123,7 @@ def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], 
     with terminable(), _lock_folder(folder, config.monarch.kubernetes.grace_seconds):
         with keeping_hosts(folder):
             _wait_for_previous_hosts(folder, quiet=not observers)
-            checkpoint = _checkpoint_to_continue(config, folder, kept)
+            checkpoint = checkpoint_to_continue(config, folder, kept)
             data = list_data(config, checkpoint.step, data)
             data.store(folder)
         observers = [*build_observers(config, folder), *observers]
@@ -156,18 +155,6 @@ def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
             print("waiting for the hosts of the previous controller to save and stop", file=output)
     end_previous_run(folder)
     merge_backlogs(folder)
-
-
-def _checkpoint_to_continue(config: MonarchTrainer.Config, folder: Path, notes: list[str]) -> ResumePoint:
-    """Choose the checkpoint, check the model against it, and add ``notes`` to its own. Raises ConfigError."""
-    checkpoint, folders = resume_point(config, folder), checkpoint_folders(config, folder)
-    if checkpoint.step:
-        titan.check_continued(config, saved := step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
-        notes = [*notes, *titan.model_notes(config, saved)]
-    keep_first_model(config, checkpoint.step)
-    if checkpoint.step:
-        checkpoint.notes.extend([*notes, *keep_checkpoints(config, folders)])
-    return checkpoint
 
 
 def _write_config(text: str, path: Path) -> None:

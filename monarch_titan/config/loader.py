@@ -12,14 +12,13 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
 from monarch_titan.config import legacy, published
-from monarch_titan.config.legacy import LEGACY_SOURCE
+from monarch_titan.config.defaults import adjust_defaults
 from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
-from monarch_titan.config.timeouts import extend_collective_timeouts
 from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import (
@@ -180,8 +179,7 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
     config = installed.options().apply_options(base or _base_of(given), given)
     if _needs_checkpoints(config, given):
         return build(merge(with_source({"checkpoint": {"enable": True}}, given.source), given), base)
-    _adjust_defaults(config, given)
-    extend_collective_timeouts(config, lambda option: lookup(given, option) is not None)
+    adjust_defaults(config, given)
     return _with_ranks(config, given)
 
 
@@ -263,52 +261,3 @@ def _check_sections(given: SourcedValue) -> None:
 def _located_in(table: SourcedValue) -> contextlib.AbstractContextManager[None]:
     """Give a ConfigError the line of its option in ``[torchtitan]``, or else that of the table."""
     return located(applied_rows(table, "torchtitan."), table.where)
-
-
-def _adjust_defaults(config: MonarchTrainer.Config, given: SourcedValue) -> None:
-    """Adjust the defaults of this package's sections in place, so they do not contradict the options that are set.
-
-    An option is set by a file, the command line or a configuration function. A run's ``config.toml`` also contains
-    default values. These are adjusted too if the conflicting option comes from another source.
-    """
-
-    def adjustable(path: str, *dependencies: str) -> bool:
-        """Return whether an option is at its default while one of the options that it depends on is set."""
-        option, items = lookup(given, path), {name: lookup(given, name) for name in dependencies}
-        sources = {item.source for name, item in items.items() if item is not None and item.plain() != _default(name)}
-        if option is not None and option.source == LEGACY_SOURCE:
-            return bool(sources)
-        at_default = lookup(config, path) == _default(path)
-        return at_default and bool(sources) and (option is None or option.source not in sources)
-
-    recovery, fault_tolerance = config.monarch.recovery, config.fault_tolerance
-    if adjustable("monarch.recovery.respawns", "monarch.recovery.max_failures") and recovery.max_failures > 0:
-        recovery.respawns = min(recovery.respawns, recovery.max_failures)
-    if adjustable("monarch.recovery.max_backoff_seconds", "monarch.recovery.backoff_seconds"):
-        recovery.max_backoff_seconds = max(recovery.max_backoff_seconds, recovery.backoff_seconds)
-    if adjustable("monarch.recovery.stall_timeout_seconds", "monarch.recovery.hang_timeout_seconds"):
-        recovery.stall_timeout_seconds = max(recovery.stall_timeout_seconds, recovery.hang_timeout_seconds)
-    outer = "fault_tolerance.outer_optimizer"
-    if adjustable(f"{outer}.nesterov", f"{outer}.momentum") and fault_tolerance.outer_optimizer.momentum == 0:
-        fault_tolerance.outer_optimizer.nesterov = False
-    if (ramp := lookup(given, f"{outer}.ramp_momentum")) is not None and isinstance(ramp.value, bool):
-        fault_tolerance.outer_optimizer.ramp_momentum = ramp.value  # it is set, even if it equals the default
-    fragments, delay = fault_tolerance.num_fragments, fault_tolerance.fragment_sync_delay
-    dependencies = ("fault_tolerance.num_fragments", "fault_tolerance.fragment_sync_delay")
-    if (
-        adjustable("fault_tolerance.sync_steps", *dependencies)
-        and fault_tolerance.semi_sync_method == "diloco"
-        and fragments > 0
-    ):
-        interval = max(-(-fault_tolerance.sync_steps // fragments), delay + 1)  # steps between two fragments
-        fault_tolerance.sync_steps = interval * fragments
-    options = installed.titan_options(config)
-    shared = config.monarch.shard_validation and options.validates and fault_tolerance.sync_steps > 0
-    if shared and lookup(given, "validator.freq") is None:
-        options.validation_interval = (
-            -(-options.validation_interval // fault_tolerance.sync_steps) * fault_tolerance.sync_steps
-        )
-
-
-def _default(path: str) -> Any:
-    return lookup({name: section() for name, section in SECTIONS.items()}, path)

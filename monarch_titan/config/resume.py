@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan
+from monarch_titan.config.earlier_starts import keep_checkpoints, keep_first_model
 from monarch_titan.control.data_positions import DataLedger
 from monarch_titan.control.folder.checkpoint_files import step_folder
 from monarch_titan.control.folder.checkpoints import (
@@ -26,6 +27,18 @@ from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
+
+
+def checkpoint_to_continue(config: MonarchTrainer.Config, folder: Path, notes: list[str]) -> ResumePoint:
+    """Choose the checkpoint, check the model against it, and add ``notes`` to its own. Raises ConfigError."""
+    checkpoint, folders = resume_point(config, folder), checkpoint_folders(config, folder)
+    if checkpoint.step:
+        titan.check_continued(config, saved := step_folder(folders[checkpoint.replicas[0]], checkpoint.step))
+        notes = [*notes, *titan.model_notes(config, saved)]
+    keep_first_model(config, checkpoint.step)
+    if checkpoint.step:
+        checkpoint.notes.extend([*notes, *keep_checkpoints(config, folders)])
+    return checkpoint
 
 
 def resume_point(config: MonarchTrainer.Config, folder: Path) -> ResumePoint:

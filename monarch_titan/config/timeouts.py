@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from monarch_titan.options.sections import DAY
 from monarch_titan.runtime import timeouts
 from monarch_titan.titan import installed
 
@@ -19,15 +16,6 @@ COLLECTIVE_TIMEOUTS = {
     "comm.init_timeout_seconds": "first_collective_timeout",
 }
 """TorchTitan's option -> its name in ``installed.titan_options``."""
-
-
-def extend_collective_timeouts(config: MonarchTrainer.Config, is_set: Callable[[str], bool]) -> None:
-    """Make the collectives inside a replica outlast the waits of a single rank, unless their timeouts are set."""
-    options, exchange = installed.titan_options(config), config.fault_tolerance.process_group_timeout_ms / 1000
-    longest = min(max(config.monarch.recovery.stall_timeout_seconds, exchange), DAY)
-    for option, name in COLLECTIVE_TIMEOUTS.items():
-        if not is_set(option) and getattr(options, name) <= longest:
-            setattr(options, name, math.ceil(longest) + timeouts.COLLECTIVE_MARGIN_SECONDS)
 
 
 def contradictions(config: MonarchTrainer.Config) -> list[str]:

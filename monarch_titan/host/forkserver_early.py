@@ -10,6 +10,7 @@ from pathlib import Path
 
 from monarch_titan import upstream
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
+from monarch_titan.options.given import SourcedValue, leaves
 from monarch_titan.runtime import sigterm
 
 logger = logging.getLogger(__name__)
@@ -19,6 +20,13 @@ SET_BY_IMPORTS = {"TORCHINDUCTOR_CACHE_DIR", "HYPERACTOR_EXECUTION_ID"}
 
 _waiting: list[tuple[ForkServer, dict[str, str]]] = []
 """The server that no run has taken yet, with its environment."""
+
+
+def early_server_for(given: SourcedValue) -> contextlib.AbstractContextManager[None]:
+    """Return ``early_server()``, unless a user's options show that the run would not use it."""
+    values = {key: item.value for key, item in leaves(given)}
+    used = values.get("monarch.scheduler", "local") == "local" and values.get("monarch.fork_server") is not False
+    return early_server() if used else contextlib.nullcontext()
 
 
 @contextlib.contextmanager

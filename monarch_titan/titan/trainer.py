@@ -54,7 +54,7 @@ class BaseTrainer:
 
     @abstractmethod
     def start_trackers(self) -> None:
-        """Start TensorBoard and W&B, which ``hold_back_trackers`` has kept from starting."""
+        """Start TensorBoard and W&B, which a replica does not start with its trainer."""
 
     @abstractmethod
     def warm_up(self, batch: Any) -> None:
@@ -70,14 +70,12 @@ class BaseTrainer:
 
     # The same in all versions, unless one overrides them -------------------------------------------------------------
 
-    def hold_back_trackers(self) -> None:
-        """Keep TensorBoard and W&B from starting with the trainer. Call it in ``_on_process_group``."""
-        self.tracked_metrics = self.config.metrics
+    def _become_replica(self) -> None:
+        """Call it once the process group exists, in a rank of a replica."""
+        self.tracked_metrics = self.config.metrics  # for start_trackers: a spare does not know its folder yet
         self.config.metrics = replace(self.config.metrics, enable_tensorboard=False, enable_wandb=False)
-
-    def skip_final_sleep(self) -> None:
-        """Omit the 2 s that TorchTitan's rank 0 waits for the others after the last step."""
-        compat.skip_final_sleep()
+        compat.skip_final_sleep()  # the controller waits for all ranks
+        self._on_process_group()
 
     def follow_schedules(self) -> None:
         """Set the learning rates from the configured schedules, which may differ from those of a loaded checkpoint."""

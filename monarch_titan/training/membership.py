@@ -12,12 +12,11 @@ from torch.distributed import ReduceOp
 
 from monarch_titan import upstream
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState, ShardOpened
-from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
-from monarch_titan.training.finite_data import TOO_LITTLE_DATA, FiniteData
+from monarch_titan.training.finite_data import FiniteData
 from monarch_titan.training.state import healing
 from monarch_titan.training.state.host_memory import return_free_memory
 from monarch_titan.training.state.rejoin import Rejoin
@@ -30,12 +29,6 @@ from monarch_titan.training.tensors import digest
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
-
-
-def share(micro_batches: int, rank: int, members: int) -> int:
-    """Return one quorum member's share of a step's micro-batches, at least 1."""
-    each, remainder = divmod(micro_batches, members)
-    return max(1, each + (rank < remainder))
 
 
 def _log_while_slow(metrics: Any, pace: Pace) -> None:
@@ -73,7 +66,6 @@ class Membership:
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         manager.register_state_dict_fn("end", self._load_end, lambda: (self._options.steps, trainer.interrupted))
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
-        self._micro_batches = trainer.gradient_accumulation_steps
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
         own.set_iterator_factory(lambda: trainer.batch_generator(trainer.dataloader))
         self.batches = Shards(own, self.seen, self._take_over, context.positions)
@@ -198,29 +190,6 @@ class Membership:
             self.batches.rejoin()
         self.committed = False
         trainer.end_at(trainer.step, interrupted=True)
-
-    def begin_step(self) -> None:
-        self.committed = False
-        self.sync.begin_step()
-        if self.trainer.config.monarch.global_batch == "fixed":
-            self._take_share()
-
-    def _take_share(self) -> None:
-        """Set this step's gradient accumulation to our share of the global batch."""
-        total = self._micro_batches * self.trainer.config.monarch.num_replicas
-        micro_batches = self.trainer.gradient_accumulation_steps = share(total, *self.manager.rank_and_size)
-        if isinstance(self.sync, GradientSync):
-            self.sync.weight = micro_batches / self._micro_batches
-
-    def end_backward(self) -> None:
-        """Average the gradients if every step does so. Raises StepSuperseded if the step must be abandoned."""
-        if isinstance(self.sync, GradientSync):
-            self.sync.average()
-
-    def end_step(self) -> None:
-        self.sync.end_step(cut=self.trainer.must_save_now(), trained=not self.context.idle)
-        if all(self.seen.ended) and not any(self.seen.counts):
-            raise ConfigError(TOO_LITTLE_DATA, option="dataloader.infinite")
 
     def report(self, result: SyncResult) -> None:
         """Report an outer step to the controller. If it committed, apply its request and start the next window."""

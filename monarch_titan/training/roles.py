@@ -10,15 +10,17 @@ import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.control.events import DataEnded, RowsLeftOut, TrainerFinished
+from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.finite_data import TOO_LITTLE_DATA
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.state.contents import Contents
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.sources import StateSources
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.step_vote import StepVote
-from monarch_titan.training.sync.gradients import StepSuperseded
+from monarch_titan.training.sync.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.tensors import on_all_ranks
 
 if TYPE_CHECKING:
@@ -29,6 +31,12 @@ Step = Callable[[Any], None]
 
 SHOWN_ROWS = 3
 """Number of skipped rows per report for which the reason is included."""
+
+
+def share(micro_batches: int, rank: int, members: int) -> int:
+    """Return one quorum member's share of a step's micro-batches, at least 1."""
+    each, remainder = divmod(micro_batches, members)
+    return max(1, each + (rank < remainder))
 
 
 class Standalone:
@@ -164,7 +172,7 @@ class Member(Single):
 
     def __init__(self, trainer: MonarchTrainer, membership: Membership) -> None:
         super().__init__(trainer, membership.context, membership.manager.server.writer)
-        self._membership = membership
+        self._membership, self._micro_batches = membership, trainer.gradient_accumulation_steps
 
     def join(self) -> None:
         super().join()
@@ -184,7 +192,7 @@ class Member(Single):
         with membership.until_peers_finished():
             trained = False
             while not trained:
-                membership.begin_step()
+                self._begin_step()
                 with contextlib.suppress(StepSuperseded):
                     if membership.finite_data is None:
                         train_step(membership.batches)
@@ -192,14 +200,28 @@ class Member(Single):
                         membership.finite_data.step(train_step)
                     trained = True
             self._writer.wait()  # the step may have had no optimizer step
-            membership.end_step()
+            membership.sync.end_step(cut=self.trainer.must_save_now(), trained=not self.context.idle)
+            if all(membership.seen.ended) and not any(membership.seen.counts):
+                raise ConfigError(TOO_LITTLE_DATA, option="dataloader.infinite")
+
+    def _begin_step(self) -> None:
+        membership, monarch = self._membership, self.trainer.config.monarch
+        membership.committed = False
+        membership.sync.begin_step()
+        if monarch.global_batch == "fixed":  # accumulate our share of the global batch
+            total = self._micro_batches * monarch.num_replicas
+            micro_batches = self.trainer.gradient_accumulation_steps = share(total, *membership.manager.rank_and_size)
+            if isinstance(membership.sync, GradientSync):
+                membership.sync.weight = micro_batches / self._micro_batches
 
     def _end_before_this_step(self) -> None:
         super()._end_before_this_step()
         self._membership.sync.sync_remaining_fragments()
 
     def after_backward(self, *, update_is_next: bool) -> None:
-        self._membership.end_backward()
+        """Average the gradients if every step does so. Raises StepSuperseded if the step must be abandoned."""
+        if isinstance(self._membership.sync, GradientSync):
+            self._membership.sync.average()
         super().after_backward(update_is_next=update_is_next)
 
     def _join_late_quorum(self) -> None:

@@ -124,8 +124,6 @@ class MonarchTrainer(titan.Trainer):
         A replica that heals connects once it can train. Until then, its peers take their outer steps without it.
         """
         assert self.place is not None
-        self.hold_back_trackers()  # a spare does not know its folder yet
-        self.skip_final_sleep()  # the controller waits for all ranks
         if self.place.given and not self.place.wait().sources.heals:
             self._connect()
 

@@ -34,6 +34,7 @@ from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.membership import Membership
 from monarch_titan.training.progress import Progress
+from monarch_titan.training.roles import Member
 from monarch_titan.training.state import peer_status, rejoin, sources
 from monarch_titan.training.state.contents import Contents
 from monarch_titan.training.state.memory import Memory
@@ -162,7 +163,7 @@ class Rank:
         before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
         before(Callbacks, "begin", at(Moment.BACK))
         before(Callbacks, "step", lambda _: self._step())
-        before(Membership, "begin_step", lambda _: self._be_slow())
+        before(Member, "_begin_step", lambda _: self._be_slow())
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))

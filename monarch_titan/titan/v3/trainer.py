@@ -84,7 +84,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
     def init_distributed(self) -> ParallelDims:
         dims = super().init_distributed()
         if self.replica_checkpointer is not None:
-            self._on_process_group()
+            self._become_replica()
         spec = self.config.model_spec
         parallelize = spec.parallelize_fn
         spec.parallelize_fn = lambda model, **arguments: self._after_parallelize(parallelize(model, **arguments))

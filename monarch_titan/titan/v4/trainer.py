@@ -132,7 +132,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         engine.optim_step = functools.partial(self._update_parameters, engine.optim_step)
         compat.before_checkpointer(engine, self._after_optimizers)
         if self.replica_checkpointer is not None:
-            self._on_process_group()
+            self._become_replica()
             # TorchTitan builds the dataloader before the model. It gets a BuildShard, which is called after the model.
             config.dataloader = sharded_loader(config.dataloader, config.monarch.data_shards, lambda build: build)
         return engine

@@ -270,7 +270,7 @@ def test_replica_logs_by_itself_on_request_only(replicas, monkeypatch):
 
     def build(trainer, config):
         trainer.config = config
-        trainer._on_process_group()
+        trainer._become_replica()
         assert not config.metrics.enable_tensorboard, "not before the replica's folder is known"
         trainer.optimizers = trainer.dataloader = trainer.checkpointer = Mock(optimizers=[])
         trainer.metrics_processor, trainer.parallel_dims = Mock(), Mock(pp_enabled=False)

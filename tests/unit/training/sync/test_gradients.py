@@ -8,7 +8,7 @@ import torch
 from torch.distributed import ReduceOp
 
 from monarch_titan.training.data_position import COLUMNS, CommittedBatches
-from monarch_titan.training.membership import share
+from monarch_titan.training.roles import share
 from monarch_titan.training.sync import comparison, gradients
 from monarch_titan.training.sync.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.tensors import digest
