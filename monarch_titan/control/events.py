@@ -728,15 +728,16 @@ class TrainerFinished(Report):
 
 
 @functools.cache
-def _fields(cls: type[Event]) -> frozenset[str]:
-    return frozenset(field.name for field in dataclasses.fields(cls))
+def _fields(cls: type[Event]) -> dict[str, Any]:
+    """Return the annotation of each field."""
+    return {each.name: each.type for each in dataclasses.fields(cls)}
 
 
 def to_json(event: Event) -> str:
     """Return one line of ``events.jsonl``, without the newline."""
     name = next(name for name, cls in Event.kinds.items() if cls is type(event))
     body: dict[str, Any] = dataclasses.asdict(event)
-    # JSON has no NaN, which a loss can be.
+    # JSON has no NaN and no infinity, which a loss can be. from_json reads both as NaN.
     body = {
         key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in body.items()
     }
@@ -750,9 +751,11 @@ def from_json(line: str) -> Event:
     if cls is None:
         raise ValueError(f"unknown event {name!r}; this version knows {', '.join(Event.kinds)}.")
     known = _fields(cls)
-    body = {key: value for key, value in body.items() if key in known}
-    if body.get("loss", 0.0) is None:
-        body["loss"] = math.nan
+    body = {
+        key: math.nan if value is None and known[key] == "float" else value
+        for key, value in body.items()
+        if key in known
+    }
     if "pids" in body:
         body["pids"] = {int(rank): pid for rank, pid in body["pids"].items()}
     return cls(**body)

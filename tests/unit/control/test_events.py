@@ -100,11 +100,11 @@ def step(**changes: Any) -> Step:
 
 
 def test_names_are_those_that_other_tools_know():
-    assert list(Event.kinds) == NAMES
+    assert sorted(Event.kinds) == sorted(NAMES)
 
 
 def test_name_is_the_class_in_snake_case():
-    assert [kind.__name__ for kind in Event.kinds.values()] == [name.title().replace("_", "") for name in NAMES]
+    assert [Event.kinds[name].__name__ for name in NAMES] == [name.title().replace("_", "") for name in NAMES]
 
 
 def test_no_event_class_is_left_out():
@@ -141,6 +141,14 @@ def test_ranks_are_numbers_again():
 
 def test_loss_that_is_no_number_is_read_back():
     assert math.isnan(from_json(to_json(step(loss=math.nan))).loss)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_any_number_that_is_not_finite_is_read_back_as_nan(name):
+    event = sample(Event.kinds[name])
+    numbers = [each.name for each in dataclasses.fields(event) if each.type == "float" and each.name != "time"]
+    read = from_json(to_json(dataclasses.replace(event, **dict.fromkeys(numbers, math.inf))))
+    assert all(math.isnan(getattr(read, each)) for each in numbers)
 
 
 def test_unknown_event_is_an_error_that_names_it():

@@ -308,6 +308,7 @@ def test_whatever_goes_wrong_inside_is_reported_and_not_raised():
     assert [wire.size for wire in calls] == [1]
 
 
+@pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("dies", [False, True], ids=["frozen", "dead"])
 def test_peer_that_is_lost_in_the_middle_costs_the_attempt_and_nothing_else(monkeypatch, dies):
     monkeypatch.setattr(collectives, "CHUNK", 256)
@@ -339,7 +340,8 @@ def test_peer_that_is_lost_in_the_middle_costs_the_attempt_and_nothing_else(monk
 
         peer.exchange(run)
         if dies:
-            peer._group._group.shutdown()
+            for group in peer._group._groups:
+                group.shutdown()
 
     def notice():
         assert reached.wait(20)
