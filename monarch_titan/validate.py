@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -12,10 +11,10 @@ from rich.text import Text
 
 from monarch_titan import titan, versions
 from monarch_titan.config import legacy
-from monarch_titan.config.loader import Loaded, build, check_keys, chosen_base, load_given
+from monarch_titan.config.loader import Loaded, build, check_keys, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows, leaves, located, nested, with_location
-from monarch_titan.titan import installed, known_names
+from monarch_titan.titan import installed
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.names import dialect_of
 
@@ -54,10 +53,7 @@ class Validation:
 
 
 def validate_options(given: SourcedValue) -> Validation:
-    """Validate the options key by key. Unlike ``load``, this continues after the first error.
-
-    If ``check_keys`` finds an error, the checks that need TorchTitan are skipped, because it is slow to import.
-    """
+    """Validate the options key by key. Unlike ``load``, this continues after the first error."""
     dialect, rows, errors = dialect_of(given), [], []
     loaded: Loaded | None = None
     native = given
@@ -96,17 +92,14 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
     """Apply each option separately to the base configuration, and mark the failing ones as refused."""
     values = dict(leaves(native))
     base = {name: item for name, item in native.value.items() if name == "torchtitan"}
-    if _error_of(check_keys, dataclasses.replace(native, value=base)):
-        return rows  # [torchtitan] is invalid
-    apply = _fastest_check(native, any(row.status == "refused" for row in rows))
-    if _error_of(apply, dataclasses.replace(native, value=base)):
-        return rows  # the configuration that it names is invalid
+    if _error_of(dataclasses.replace(native, value=base)):
+        return rows  # the base configuration itself is invalid
     result = []
     for row in rows:
         option = values.get(row.new)
         if row.status == "applied" and option is not None and not row.new.startswith("torchtitan."):
             single = dataclasses.replace(native, value=base | nested(row.new, option).value)
-            if error := _error_of(apply, single):
+            if error := _error_of(single):
                 reason = error.message if error.where == row.where else str(error)
                 result.append(dataclasses.replace(row, status="refused", reason=reason))
                 continue
@@ -114,17 +107,11 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
     return result
 
 
-def _fastest_check(given: SourcedValue, refused: bool) -> Callable[[SourcedValue], object]:
-    """Return ``check_keys``, which does not import TorchTitan, if it is enough to report an error; else ``build``."""
-    if not known_names.describes(chosen_base(given)):
-        return build
-    return check_keys if refused or _error_of(check_keys, given) else build
-
-
-def _error_of(apply: Callable[[SourcedValue], object], given: SourcedValue) -> ConfigError | None:
+def _error_of(given: SourcedValue) -> ConfigError | None:
     """Return the error from applying the options, if any."""
     try:
-        apply(given)
+        check_keys(given)
+        build(given)
     except ConfigError as error:
         return error
     return None

@@ -751,11 +751,8 @@ def from_json(line: str) -> Event:
     if cls is None:
         raise ValueError(f"unknown event {name!r}; this version knows {', '.join(Event.kinds)}.")
     known = _fields(cls)
-    body = {
-        key: math.nan if value is None and known[key] == "float" else value
-        for key, value in body.items()
-        if key in known
-    }
+    body = {key: value for key, value in body.items() if key in known}
+    body.update({key: math.nan for key, value in body.items() if value is None and known[key] == "float"})
     if "pids" in body:
         body["pids"] = {int(rank): pid for rank, pid in body["pids"].items()}
     return cls(**body)

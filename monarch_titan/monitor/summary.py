@@ -324,18 +324,21 @@ class RunSummary:
                 replica.state = State.LEFT
 
     def _find_continued(self) -> None:
-        """Find the run that wrote the checkpoint: the newest that reached its step, or else the one that came closest.
+        """Find the run that wrote the checkpoint. A run in between may have started from scratch and saved nothing.
 
-        A run in between may have started from scratch and kept the checkpoints. No run has the step among its events
-        if the hosts saved it without their controller.
+        It is the newest with that checkpoint among its events. Older files have no such events, and hosts without their
+        controller write none. Then it is the newest that reached the step, or that trained and did not succeed.
         """
         runs: list[RunSummary] = []
         run = self._previous
         while run is not None:
             runs.append(run)
             run = run._previous
+        saved = [each for each in runs if self.resumed in (one.step for one in each.checkpoints.complete)]
+        cut_off = lambda each: each.step > each.resumed and each.status != "succeeded"  # noqa: E731
+        possible = [each for each in runs if each.step >= self.resumed or cut_off(each)]
         if runs:
-            self._continued = max(runs, key=lambda each: min(each.step, self.resumed))
+            self._continued = (saved or possible or runs)[0]
             self._committed_before = self._continued._committed_up_to(self.resumed)
 
     def _committed_up_to(self, step: int) -> int:

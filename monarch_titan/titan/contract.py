@@ -151,6 +151,10 @@ class TitanOptions:
         return {path: reason for path, reason in unused.items() if getattr(self.config.float8_comm, path)}
 
 
+Facts = TitanOptions
+"""Its released name."""
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Costs:
     """The cost of one token in an unsharded model, summed over all blocks."""

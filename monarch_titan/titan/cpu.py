@@ -45,9 +45,9 @@ def dense_mask(
     mask_mod: MaskMod, batch: int, length: int, kv_length: int, device: torch.device | str = "cpu"
 ) -> torch.Tensor:
     """Return the mask for all heads as a bool tensor of shape (batch, 1, length, kv_length)."""
-    with torch.device(device):
-        head, query, key = torch.tensor(0), torch.arange(length).unsqueeze(1), torch.arange(kv_length)
-        samples = [mask_mod(sample, head, query, key).expand(length, kv_length) for sample in torch.arange(batch)]
+    # Not "with torch.device(device)", which cannot be compiled.
+    head, query, key, batches = (torch.arange(size, device=device) for size in (1, length, kv_length, batch))
+    samples = [mask_mod(sample, head[0], query.unsqueeze(1), key).expand(length, kv_length) for sample in batches]
     return torch.stack(samples).unsqueeze(1)
 
 

@@ -47,7 +47,7 @@ class BaseTrainer:
         """
 
     @abstractmethod
-    def _on_gradients(self) -> None:
+    def _on_complete_gradients(self) -> None:
         """Act once the gradients of a step are complete, and neither clipped nor applied."""
 
     # Each version implements these -----------------------------------------------------------------------------------
@@ -87,7 +87,7 @@ class BaseTrainer:
         dims, rank = self.parallel_dims, torch.distributed.get_rank()
         return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
 
-    def diverged(self, error: BaseException) -> bool:
+    def is_divergence(self, error: BaseException) -> bool:
         """Return whether an error of training means that the loss, a gradient or a parameter is not finite."""
         return isinstance(error, FloatingPointError)
 

@@ -43,7 +43,7 @@ def run_pass(trainer: Any, train_step: Callable[[Iterator[Any]], object], batch:
     values, tokens = [buffer.clone() for buffer in buffers], trainer.ntokens_seen
     metrics = copy.copy(trainer.metrics_processor)
     with (
-        replaced(trainer, _on_gradients=_end_pass, metrics_processor=metrics, gradient_accumulation_steps=1),
+        replaced(trainer, _on_complete_gradients=_end_pass, metrics_processor=metrics, gradient_accumulation_steps=1),
         contextlib.suppress(_PassEnded),
     ):
         train_step(itertools.repeat(batch))

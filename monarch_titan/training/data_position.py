@@ -203,7 +203,7 @@ class Batches:
     def position(self) -> Position:
         return Position(shard=self.shard, drawn=self.drawn, state=self._dataloader.state_dict(), ended=self.ended)
 
-    def end_at(self, position: Position) -> None:
+    def set_last_step(self, position: Position) -> None:
         """Return to the start of a step that ran out of data. An exhausted dataloader's state would start an epoch."""
         self._dataloader.load_state_dict(position.state)
         self.drawn, self.ended, self._iterator = position.drawn, True, None

@@ -41,7 +41,7 @@ class FiniteData:
                     train(context.progress.loading(self._in_lockstep(batches)))
                     return
                 except self._trainer.DataExhausted:
-                    batches.end_at(start)
+                    batches.set_last_step(start)
                     context.idle = True
             self._empty_step(train)
         except NoGradients:

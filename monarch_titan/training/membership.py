@@ -64,7 +64,7 @@ class Membership:
         self.seen.request = self._request
         self._steps_cut = 0
         manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
-        manager.register_state_dict_fn("end", self._load_end, lambda: (self._options.steps, trainer.interrupted))
+        manager.register_state_dict_fn("end", self._load_end, lambda: (self._options.steps, trainer.end_was_forced))
         manager.register_state_dict_fn("callbacks", trainer.callbacks.heal, trainer.callbacks.state_dict)
         own = Batches(trainer.dataloader, drawn, context.positions.of(context.replica), context.replica)
         own.set_iterator_factory(lambda: trainer.batch_generator(trainer.dataloader))
@@ -130,7 +130,7 @@ class Membership:
         return self.trainer.step, self._schedule_steps
 
     def _load_end(self, end: tuple[int, bool]) -> None:
-        self.trainer.end_at(end[0], interrupted=end[1])
+        self.trainer.set_last_step(end[0], interrupted=end[1])
 
     def _request(self) -> GlobalRequest:
         """Return this replica's request, merged over its ranks so that all of them send the same one."""
@@ -160,7 +160,7 @@ class Membership:
             elif self.rejoin.following or self.sync.has_local_steps:
                 self.sync.join_if_due()
         self.rejoin.publish()
-        if (self.committed or self.trainer.interrupted) and self.trainer.checkpointer is not None:  # as its peers do
+        if (self.committed or self.trainer.end_was_forced) and self.trainer.checkpointer is not None:  # as its peers do
             step = self.trainer.step
             self.trainer.checkpointer.save(step, last_step=step == self._options.steps)
 
@@ -189,7 +189,7 @@ class Membership:
         if manager.healed or isinstance(self.sync, GradientSync):
             self.batches.rejoin()
         self.committed = False
-        trainer.end_at(trainer.step, interrupted=True)
+        trainer.set_last_step(trainer.step, interrupted=True)
 
     def report(self, result: SyncResult) -> None:
         """Report an outer step to the controller. If it committed, apply its request and start the next window."""

@@ -153,7 +153,7 @@ class Single(Standalone):
     def _report_finished(self) -> None:
         outer_step, state = self._final_state()
         self._report_skipped_rows(at_end=True)
-        end = {"step": self.trainer.step, "outer_step": outer_step, "interrupted": self.trainer.interrupted}
+        end = {"step": self.trainer.step, "outer_step": outer_step, "interrupted": self.trainer.end_was_forced}
         self.context.report(TrainerFinished(**self.context.ids(), **end, state=state))
 
     def _report_skipped_rows(self, at_end: bool = False) -> None:

@@ -91,10 +91,10 @@ class MonarchTrainer(titan.Trainer):
         self.context: ReplicaContext | None = None
         self.manager: ReplicaManager | None = None
         self.membership: Membership | None = None
-        self.interrupted = False
+        self.end_was_forced = False
         """Whether an order or a lack of replicas has ended training before its last step."""
-        self._role = Standalone(self)
-        self._options = options = installed.titan_options(config)
+        self._replica_role = Standalone(self)
+        self._titan_options = options = installed.titan_options(config)
         self._joined, self._stepped, wandb = False, False, options.wandb
         if place is not None:
             self.replica_checkpointer = ReplicaCheckpoints
@@ -134,7 +134,7 @@ class MonarchTrainer(titan.Trainer):
             config, context = self.config, self.place.wait()
             config.dump_folder = context.dump_folder
             if config.fault_tolerance.enable:
-                offloaded = self._options.offloads
+                offloaded = self._titan_options.offloads
                 self.manager = ReplicaManager(config.fault_tolerance, config.monarch, context, offloaded=offloaded)
                 context.leave_quorum = functools.partial(self.manager.shutdown, wait=False)
             self.context = context
@@ -153,7 +153,7 @@ class MonarchTrainer(titan.Trainer):
         A subclass is not built yet at this point, so its first step stays slow.
         """
         assert self.place is not None
-        compiles = upstream.accelerator() is not None or self._options.compiled
+        compiles = upstream.accelerator() is not None or self._titan_options.compiled
         if not (compiles and self.config.fault_tolerance.enable and type(self) is MonarchTrainer):
             return
         if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
@@ -190,18 +190,18 @@ class MonarchTrainer(titan.Trainer):
             raise
         self._wait_for_checkpoint()
         self.callbacks.call("on_end")
-        self._role.finish()
+        self._replica_role.finish()
 
     def _continues(self) -> bool:
         """Call the subclass's ``should_continue_training``, and let the role decide."""
         self._take_role()
         method = type(self).should_continue_training
         wanted, overridden = method(self), method is not MonarchTrainer.should_continue_training
-        continues = self._role.continues(
-            wanted, steps_remain=self.step < self._options.steps, ranks_may_differ=overridden
+        continues = self._replica_role.continues(
+            wanted, steps_remain=self.step < self._titan_options.steps, ranks_may_differ=overridden
         )
         if continues and self._stepped:
-            self._role.between_steps()
+            self._replica_role.between_steps()
         return continues
 
     def _take_role(self) -> None:
@@ -213,10 +213,10 @@ class MonarchTrainer(titan.Trainer):
         if (context := self.context) is not None and self.manager is not None:
             drawn = 0 if self.replica_checkpoints is None else self.replica_checkpoints.resume_data()
             self.membership = Membership(self, self.manager, context, drawn)
-            self._role = Member(self, self.membership)
+            self._replica_role = Member(self, self.membership)
         elif context is not None:
-            self._role = Single(self, context, SnapshotWriter(context, self.config.monarch))
-        self._role.join()
+            self._replica_role = Single(self, context, SnapshotWriter(context, self.config.monarch))
+        self._replica_role.join()
         self.callbacks.begin()
 
     def should_continue_training(self) -> bool:
@@ -228,23 +228,23 @@ class MonarchTrainer(titan.Trainer):
         """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
         if self.replica_checkpoints is not None:
             data_iterable = self.replica_checkpoints.preserving_random_state(data_iterable)
-        if not self._options.data.infinite and (self.manager is None or self.config.monarch.data_shards == 1):
+        if not self._titan_options.data.infinite and (self.manager is None or self.config.monarch.data_shards == 1):
             data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
         return batches if self.context is None else self.context.progress.loading(batches)
 
     def train_step(self, data_iterator: Any) -> None:
         """Take one inner step, and the outer step if it completes a window."""
-        self._role.step(super().train_step, data_iterator)
+        self._replica_role.step(super().train_step, data_iterator)
         self.callbacks.step()
         if not self._stepped:
             self._stepped = True
             # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
             self.use_training_timeouts()
 
-    def _on_gradients(self) -> None:
+    def _on_complete_gradients(self) -> None:
         # A subclass's step may change the parameters before this point.
-        self._role.after_backward(update_is_next=type(self).train_step is MonarchTrainer.train_step)
+        self._replica_role.after_backward(update_is_next=type(self).train_step is MonarchTrainer.train_step)
 
     def _wait_for_checkpoint(self, seconds: float | None = None) -> None:
         if self.replica_checkpoints is not None:
@@ -255,20 +255,21 @@ class MonarchTrainer(titan.Trainer):
     @property
     def has_user_code(self) -> bool:
         """Whether a subclass, a callback or a validator of the user's may read or change the state after a step."""
-        validator = self._options.validates and not type(self.validator).__module__.startswith("torchtitan.")
+        validator = self._titan_options.validates and not type(self.validator).__module__.startswith("torchtitan.")
         return type(self) is not MonarchTrainer or bool(self.config.monarch.callbacks) or validator
 
     def must_save_now(self) -> bool:
         """Return whether a checkpoint is requested after this step. All ranks call this and get the same answer."""
-        return self._role.must_save_now()
+        return self._replica_role.must_save_now()
 
     def end_here(self, *, interrupted: bool) -> None:
         """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
-        self.end_at(self.step, interrupted=self.interrupted or (interrupted and self.step < self._options.steps))
+        early = interrupted and self.step < self._titan_options.steps
+        self.set_last_step(self.step, interrupted=self.end_was_forced or early)
 
-    def end_at(self, step: int, *, interrupted: bool) -> None:
-        """Set the last step of this start, and ``interrupted``."""
-        self._options.steps, self.interrupted = step, interrupted
+    def set_last_step(self, step: int, *, interrupted: bool) -> None:
+        """Set the last step of this start, and ``end_was_forced``."""
+        self._titan_options.steps, self.end_was_forced = step, interrupted
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the run's events and trackers.
@@ -282,7 +283,7 @@ class MonarchTrainer(titan.Trainer):
         """Return the fault of the state that an error of ``train`` shows, if any."""
         cause: BaseException | None = error
         while cause is not None:  # a callback's error is wrapped
-            if self.diverged(cause):
+            if self.is_divergence(cause):
                 return StateFault.DIVERGED
             cause = cause.__cause__
         return StateFault.COPY_LOST if isinstance(error, CopyLost) else None

@@ -110,7 +110,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         loss = super().forward_backward_step(**kwargs)
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
-            self._on_gradients()
+            self._on_complete_gradients()
         return loss
 
     # Services for MonarchTrainer -------------------------------------------------------------------------------------
@@ -129,9 +129,9 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         seconds = metrics["time_metrics/end_to_end(s)"] * titan_options(self.config).log_interval
         return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
 
-    def diverged(self, error: BaseException) -> bool:
+    def is_divergence(self, error: BaseException) -> bool:
         """Also recognize TorchTitan's error for the loss, which has no class of its own."""
-        return super().diverged(error) or str(error).startswith("Loss is not finite")
+        return super().is_divergence(error) or str(error).startswith("Loss is not finite")
 
     def warm_up(self, batch: Any) -> None:
         if self.parallel_dims.pp_enabled:

@@ -102,8 +102,8 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         _refuse_unused_overrides(cls)
 
     def __init__(self, config: Any) -> None:
-        self._in_loop = False
-        self._finite: FiniteClipper | None = None
+        self._clock_started = False
+        self._finite_clipper: FiniteClipper | None = None
         self._uncounted = 0
         """1 from the start of a step until the engine has counted it."""
         self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
@@ -143,8 +143,8 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         for model in self.model_parts:
             install_collectives(model, config, aliases=names_in_0_3)
         if not config.optim.enable_cuda_graph:  # a captured update runs no Python
-            self._finite = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
-            engine.optim.gradient_clipper = self._finite
+            self._finite_clipper = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
+            engine.optim.gradient_clipper = self._finite_clipper
         if self.replica_checkpointer is not None:
             self.dataloader, checkpointer = self._open_data(self.dataloader), self.replica_checkpointer
             engine.output_dir = config.dump_folder  # a spare has become a replica
@@ -221,15 +221,15 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
     # The loop --------------------------------------------------------------------------------------------------------
 
     def should_continue_training(self) -> bool:
-        if not self._in_loop:  # loading and healing do not count as time of the first steps
-            self._in_loop, self._logged_at = True, time.perf_counter()
+        if not self._clock_started:  # loading and healing do not count as time of the first steps
+            self._clock_started, self._logged_at = True, time.perf_counter()
         continues = super().should_continue_training()
         self._require_finite(wait=not continues)
         return continues
 
     def _require_finite(self, *, wait: bool) -> None:
-        if self._finite is not None:
-            self._finite.check(wait=wait)
+        if self._finite_clipper is not None:
+            self._finite_clipper.check(wait=wait)
 
     def _counted_step(self, train_step: Any, data_iterator: Iterator[Any]) -> Any:
         self._uncounted = 1
@@ -239,8 +239,8 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
             self.engine.num_completed_steps, self._uncounted = self.step, 0
 
     def _update_parameters(self, optim_step: Any) -> torch.Tensor:
-        self._on_gradients()
-        with contextlib.nullcontext() if self._finite is None else compat.without_device_assertions():
+        self._on_complete_gradients()
+        with contextlib.nullcontext() if self._finite_clipper is None else compat.without_device_assertions():
             norm, self._uncounted = optim_step(), 0
         dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
         micro_batches = self.engine.num_accumulation_steps * self.num_pp_microbatches

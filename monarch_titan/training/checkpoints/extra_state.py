@@ -85,7 +85,7 @@ class ExtraState:
                 membership.seen.load_state_dict(state["batches"])
                 self.trained = state.get("trained", [])
                 if all(membership.seen.ended):
-                    self._trainer.end_at(self._trainer.step, interrupted=self._trainer.interrupted)
+                    self._trainer.set_last_step(self._trainer.step, interrupted=self._trainer.end_was_forced)
             membership.manager.load_state_dict(state["manager"])
             membership.sync.load_state_dict(state["sync"])
         # Later checkpoints hold everything.

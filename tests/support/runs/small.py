@@ -80,6 +80,11 @@ class ContentTrainer(MonarchTrainer):
     class Config(MonarchTrainer.Config):
         pass
 
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        # Everyday names that the released trainers have left to their subclasses.
+        self.end_at = self.interrupted = self.diverged = self._options = self._role = self._finite = "the user's"
+
     def should_continue_training(self) -> bool:
         return self.step < (13 if self.context.replica else self.config.training.steps)
 

@@ -5,14 +5,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from monarch_titan.control.events import Event, Resumed, Step, to_json
+from monarch_titan.control.events import Event, Resumed, RunFinished, Step, to_json
 from monarch_titan.monitor import committed_tokens
 from tests.support.made_events import START, STARTED, fold
 
 TOKENS = 10
 
 
-def part(number: int, resumed: int, last: int) -> Iterator[Event]:
+def part(number: int, resumed: int, last: int, status: str = "") -> Iterator[Event]:
     """One start of a single replica, which commits every step."""
     time = START + number + 0.0004  # the file has milliseconds
     yield dataclasses.replace(STARTED, time=time, method="none", num_replicas=1, dump_folder=str(number))
@@ -20,6 +20,8 @@ def part(number: int, resumed: int, last: int) -> Iterator[Event]:
         yield Resumed(time=time, step=resumed, outer_step=0, replicas=[0], ignored=[])
     for step in range(resumed + 1, last + 1):
         yield Step(time=time, replica=0, step=step, loss=1.0, tokens=TOKENS, seconds=1.0)
+    if status:
+        yield RunFinished(time=time, status=status, seconds=1.0)
 
 
 def run(*spans: tuple[int, int]) -> list[Event]:
@@ -32,9 +34,10 @@ def run(*spans: tuple[int, int]) -> list[Event]:
         pytest.param([(0, 45), (40, 90), (90, 100)], "012", 100, id="continued twice"),
         pytest.param([(0, 45), (40, 90), (20, 30)], "012", 30, id="back to a checkpoint of the first part"),
         pytest.param([(0, 45), (0, 30), (20, 40)], "12", 40, id="begun again"),
-        pytest.param([(0, 45), (0, 5), (40, 50)], "02", 50, id="a short run from scratch in between"),
+        pytest.param([(0, 45), (0, 5, "succeeded"), (40, 50)], "02", 50, id="a short run from scratch in between"),
         pytest.param([(0, 40), (0, 0), (40, 50)], "02", 50, id="a start that ended before its checkpoint was loaded"),
         pytest.param([(0, 37), (40, 50)], "01", 47, id="the last steps are in no event"),
+        pytest.param([(0, 60, "succeeded"), (0, 37), (40, 50)], "12", 47, id="the same after a longer trial"),
         pytest.param([(40, 50)], "0", 10, id="the earlier events are lost"),
     ],
 )

@@ -390,3 +390,11 @@ def test_fsdp_modules_reduce_by_a_sum(monkeypatch):
     outer.layers = torch.nn.Sequential(torch.nn.Linear(1, 1), inner)
     use_sum_reductions(outer)
     assert inner.forced and outer.forced
+
+
+def test_mask_can_be_compiled():
+    from monarch_titan.titan.cpu import dense_mask
+
+    compiled = torch.compile(dense_mask, backend="eager", fullgraph=True)
+    mask = compiled(lambda sample, head, query, key: query >= key, 2, 3, 3)
+    assert torch.equal(mask, torch.ones(2, 1, 3, 3, dtype=torch.bool).tril())

@@ -139,7 +139,7 @@ def test_a_patched_torchtitan_keeps_its_own_options(write, tmp_path):
     subprocess.run([sys.executable, "-c", code], env=environment, timeout=200, check=True)
 
 
-def test_no_command_loads_torch_for_a_wrong_key(write):
+def test_train_and_plan_load_no_torch_for_a_wrong_key(write):
     new, old = write(NEW + "[training]\nstepz = 5\n", "new.toml"), write(OLD + "[training]\nstepz = 5\n", "old.toml")
     code = f"""
 import sys
@@ -147,7 +147,7 @@ import monarch_titan as mt
 from monarch_titan.cli import main
 
 for config in ({str(new)!r}, {str(old)!r}, "llama3_debug"):
-    for verb in ("train", "validate", "plan"):
+    for verb in ("train", "plan"):
         assert main([verb, config, "training.stepz=5"]) == 2
     try:
         mt.load(config, "training.stepz=5")
@@ -159,4 +159,12 @@ assert not {{"torch", "torchtitan", "monarch"}} & set(sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("did you mean training.steps?") == 9
+    assert done.stderr.count("did you mean training.steps?") == 6
+
+
+@pytest.mark.slow
+def test_validate_finds_the_other_mistakes_beside_a_wrong_key(write):
+    file = write(NEW + "[training]\nstepz = 5\nseq_len = 'x'\n[dataloader]\ndatset = 'c4'\n")
+    command = [sys.executable, "-m", "monarch_titan", "validate", str(file)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    assert (done.returncode, done.stderr.count("monarch-titan: error: ")) == (2, 3), done.stderr

@@ -338,7 +338,7 @@ def test_end_of_a_shard_drops_the_partial_step_and_is_undone_by_seeking_back():
     draw(batches, 4)
     start = batches.position()
     draw(batches, 1)
-    batches.end_at(start)
+    batches.set_last_step(start)
     assert (batches.position().drawn, batches.position().state, batches.position().ended) == (4, 4, True)
     batches.seek(2)
     assert not batches.position().ended

@@ -76,10 +76,10 @@ def test_ranks_without_peers_end_together_when_one_has_had_enough(monkeypatch):
     """Each may go by a clock of its own, and would wait for the others for ever."""
     monkeypatch.setattr("monarch_titan.training.roles.on_all_ranks", lambda continues, device: False)
     trainer = object.__new__(OwnEnd)
-    trainer._role, trainer._joined, trainer.interrupted = Standalone(trainer), True, False
+    trainer._replica_role, trainer._joined, trainer.end_was_forced = Standalone(trainer), True, False
     trainer.step, trainer.device, trainer.checkpointer = 3, "cpu", Mock()
     trainer.config = SimpleNamespace(training=SimpleNamespace(steps=9))
-    trainer._options = installed.titan_options(trainer.config)
+    trainer._titan_options = installed.titan_options(trainer.config)
     assert not trainer._continues()
     assert trainer.config.training.steps == 3
     trainer.checkpointer.save.assert_called_once_with(3, last_step=True)
