@@ -58,11 +58,11 @@ test-unit: $(READY)
 test-installed: $(if $(SOURCE),$(READY),wheel)
 	MONARCH_TITAN_SOURCE="$(or $(SOURCE),$$(ls -t $(CURDIR)/dist/*.whl | head -n 1))" $(PYTEST) tests/installed
 
-# The tests of `make test` that also run on TorchTitan 0.4, without two about flags and methods that only 0.3 has.
+# The tests of `make test` that also run on TorchTitan 0.4, except those that use flags, methods or fields of 0.3.
 BOTH_VERSIONS := $(addprefix tests/integration/test_,muon.py published_run.py single_rank.py) \
 	$(addprefix tests/unit/titan/test_,known_names.py muon.py published_models.py titan.py tokenizer.py weight_checks.py) \
 	tests/unit/config/test_published_settings.py tests/unit/test_released.py \
-	$(addprefix --deselect=tests/unit/test_released.py::test_,old_flags_of_torchtitan methods[MonarchTrainer])
+	$(addprefix --deselect=tests/unit/test_released.py::test_,old_flags_of_torchtitan methods[MonarchTrainer] torchtitans_debug)
 
 # Some of these tests compare with TorchTitan 0.3, or continue its checkpoints.
 test-titan4: $(READY) $(VENV4)/.ready

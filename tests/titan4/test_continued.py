@@ -129,7 +129,7 @@ def test_changes_are_noted_and_refused_in_the_names_of_0_4():
     with pytest.raises(ConfigError, match=r"num_workers must be 2, .* set checkpointer\.exclude_from_loading"):
         titan.check_changes(then | {"dataloader.num_workers": 2}, config)
     then["optimizer"]["param_groups"][0]["optimizer_name"] = "DistMuon"
-    with pytest.raises(ConfigError, match=rf"{ADAMW} must be .DistMuon.*\['optimizer', 'lr_scheduler'\]"):
+    with pytest.raises(ConfigError, match=rf"{ADAMW}.name must be .DistMuon.*\['optimizer', 'lr_scheduler'\]"):
         titan.check_changes(then, config)
     config.optim.ema = EMA.Config(decays=[0.99])
     with pytest.raises(ConfigError, match="add 'ema' to"):

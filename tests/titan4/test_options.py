@@ -292,9 +292,16 @@ def test_each_key_has_an_outcome(file):
 @pytest.mark.parametrize("replicas", [True, False])
 def test_cuda_graphs_are_off_with_replicas_and_one_note_says_so(file, replicas):
     options = ["training.disable_cuda_graphs=false", f"fault_tolerance.enable={replicas}"]
-    loaded = load_given(find(file(NEW), options))
+    assert not any("CUDA graphs" in note for note in load_given(find(file(NEW), options)).notes), "not on a CPU"
+    loaded = load_given(find(file(NEW), [*options, "monarch.scheduler=slurm"]))
     assert loaded.config.training.disable_cuda_graphs == replicas
     assert sum("CUDA graphs" in note for note in loaded.notes) == replicas
+
+
+@pytest.mark.parametrize("model", ["llama3", "deepseek_v3"])
+def test_released_debug_models_under_this_packages_name(model):
+    config = load("llama3_debug", "torchtitan.module=monarch_titan", f"torchtitan.config={model}_debugmodel")
+    assert installed.titan_options(config).model_name == f"{model} debugmodel"
 
 
 def test_loading_logs_no_warning_about_a_default(file, caplog):

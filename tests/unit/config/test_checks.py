@@ -694,7 +694,7 @@ def test_float8_communication_and_what_this_machine_cannot_load(resolve):
 def test_tokenizer_files_are_needed_by_a_tokenizer_that_reads_them(tmp_path):
     file = tmp_path / "run.toml"
     file.write_text('[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n')
-    overrides = ["training.steps=20", f"dump_folder={tmp_path}"]
+    overrides = ["training.steps=20", "dataloader.dataset=local_text", f"dump_folder={tmp_path}"]
     rule = r'hf_assets_path must be a folder that exists, for the tokenizer, or "byte_tokenizer", .*, got "\./no"'
     with pytest.raises(ConfigError, match=rule):
         check_here(load(file, *overrides, "hf_assets_path=./no"))
