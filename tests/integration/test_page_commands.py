@@ -51,7 +51,8 @@ def write_programs(folder: Path, overrides: str) -> None:
 def run_block(block: Block, folder: Path, overrides: str = SHORT) -> None:
     for words in block.commands():
         starts_jobs = {"train", "chaos", "check"} & set(words) and "--dry-run" not in words
-        remote = starts_jobs and re.search(r"\b(scheduler|cluster) ?=", block.toml + " ".join(words))
+        toml = block.toml if ".toml" in block.text else ""  # a recipe does not read the page's file
+        remote = starts_jobs and re.search(r"\b(scheduler|cluster) ?=", toml + " ".join(words))
         local = (words[0] in PROGRAMS or words == ["make", "demo"]) and not remote
         assert local, f"start the block of `{shlex.join(words)}` with '# Not run in CI: needs ... .'"
     write_toml(folder, block)
