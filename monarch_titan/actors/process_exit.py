@@ -43,7 +43,7 @@ class Exit(NamedTuple):
     """The way in which a process ended."""
 
     code: int | None
-    """As in ``subprocess``, or HUNG; None if nobody knows it."""
+    """The exit code as in ``subprocess``, or HUNG; None if it is unknown."""
     cause: str
     """The same in words, such as "killed by SIGKILL"."""
 

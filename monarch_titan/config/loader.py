@@ -156,10 +156,10 @@ def check_keys(given: SourcedValue) -> None:
     These are all in this package's sections, and the keys that ``known_names`` refuses.
     """
     _check_sections(given)
-    known_names.check_keys(chosen_base(given), given)
+    known_names.check_keys(_chosen_base(given), given)
 
 
-def chosen_base(given: SourcedValue) -> Base:
+def _chosen_base(given: SourcedValue) -> Base:
     """Return the options of ``[torchtitan]``. Raises ConfigError."""
     table = given.value.get("torchtitan")
     return Base() if table is None else apply(Base(), table, "torchtitan")
@@ -207,7 +207,7 @@ def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bo
 
 
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
-    base = chosen_base(given)
+    base = _chosen_base(given)
     if not (base.model or (base.module and (base.config or base.flavor))):
         raise ConfigError(
             'add a base configuration: a table [torchtitan] with module = "llama3" and '

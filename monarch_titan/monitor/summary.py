@@ -335,8 +335,8 @@ class RunSummary:
             runs.append(run)
             run = run._previous
         saved = [each for each in runs if self.resumed in (one.step for one in each.checkpoints.complete)]
-        cut_off = lambda each: each.step > each.resumed and each.status != "succeeded"  # noqa: E731
-        possible = [each for each in runs if each.step >= self.resumed or cut_off(each)]
+        cut_off = [each for each in runs if each.step > each.resumed and each.status != "succeeded"]
+        possible = [each for each in runs if each.step >= self.resumed or each in cut_off]
         if runs:
             self._continued = (saved or possible or runs)[0]
             self._committed_before = self._continued._committed_up_to(self.resumed)

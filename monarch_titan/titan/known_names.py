@@ -53,7 +53,7 @@ def _is_current() -> bool:
     return "torchtitan" not in sys.modules and source_digest() == _listed()["sources"]
 
 
-def describes(base: Base) -> bool:
+def _describes(base: Base) -> bool:
     """Return whether the list has the options of the configuration that ``base`` names."""
     return f"{base.module}:{base.config}" in _listed()["bases"] and _is_current()
 
@@ -73,7 +73,7 @@ def check_keys(base: Base, given: SourcedValue) -> None:
     for key, item in leaves(given):
         unlisted = _first_unlisted(key, names)
         table, _, name = unlisted.rpartition(".")
-        if not name or table not in _listed()["closed"] or not describes(base):
+        if not name or table not in _listed()["closed"] or not _describes(base):
             continue
         if installed.version() == "v3":
             refuse_names_of_0_4(None, nested(key, item))

@@ -29,7 +29,7 @@ class BaseTrainer:
     parallel_dims: Any
     pp_has_last_stage: bool
 
-    replica_checkpointer: Any = None
+    replica_checkpointer_class: Any = None
     """The class that replaces TorchTitan's checkpointer, but not a user's. Set it to build a rank of a replica."""
 
     # MonarchTrainer implements these. They are called in this order, and the first two only for a replica ------------
@@ -71,7 +71,7 @@ class BaseTrainer:
     # The same in all versions, unless one overrides them -------------------------------------------------------------
 
     def _become_replica(self) -> None:
-        """Call it once the process group exists, in a rank of a replica."""
+        """Hold back the trackers and notify MonarchTrainer. A replica calls this once its process group exists."""
         self.tracked_metrics = self.config.metrics  # for start_trackers: a spare does not know its folder yet
         self.config.metrics = replace(self.config.metrics, enable_tensorboard=False, enable_wandb=False)
         compat.skip_final_sleep()  # the controller waits for all ranks

@@ -97,7 +97,7 @@ class MonarchTrainer(titan.Trainer):
         self._titan_options = options = installed.titan_options(config)
         self._joined, self._stepped, wandb = False, False, options.wandb
         if place is not None:
-            self.replica_checkpointer = ReplicaCheckpoints
+            self.replica_checkpointer_class = ReplicaCheckpoints
             if config.fault_tolerance.enable:
                 upstream.disable_nccl_monitor()
         super().__init__(config)  # for a replica, this calls _on_process_group and then _open_data

@@ -51,7 +51,7 @@ class CheckpointFormat:
         return {}
 
     def check_changes(self, previous: Mapping[str, Any]) -> None:
-        pass
+        """Accept all changes: 0.3 has no rules besides the shared ones."""
 
     def change_notes(self, previous: Mapping[str, Any]) -> list[str]:
         return []

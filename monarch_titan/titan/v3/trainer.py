@@ -65,7 +65,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
     """Raised by ``train_step`` at the end of the data."""
 
     def __init__(self, config: Any) -> None:
-        self._micro_batches, self._sharded_data = 0, False
+        self._micro_batches, self._loader_is_sharded = 0, False
         upstream.install_loaded_positions()
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
@@ -83,7 +83,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
 
     def init_distributed(self) -> ParallelDims:
         dims = super().init_distributed()
-        if self.replica_checkpointer is not None:
+        if self.replica_checkpointer_class is not None:
             self._become_replica()
         spec = self.config.model_spec
         parallelize = spec.parallelize_fn
@@ -94,11 +94,11 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         config = self.config
         install_collectives(model, config)
         # TorchTitan calls no method between applying the user's overrides and building the dataloader.
-        if self.replica_checkpointer is not None and not self._sharded_data:
-            self._sharded_data = True  # a pipeline comes here once per stage
+        if self.replica_checkpointer_class is not None and not self._loader_is_sharded:
+            self._loader_is_sharded = True  # a pipeline comes here once per stage
             config.dataloader = sharded_loader(config.dataloader, config.monarch.data_shards, self._open_data)
             if type(config.checkpoint) is CheckpointManager.Config:
-                config.checkpoint = derive(config.checkpoint, self.replica_checkpointer.Config)
+                config.checkpoint = derive(config.checkpoint, self.replica_checkpointer_class.Config)
                 config.checkpoint.last_save_model_only |= config.checkpoint.last_save_in_hf
         return model
 

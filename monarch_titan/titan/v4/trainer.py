@@ -131,7 +131,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         engine.has_quantization |= bool(enabled_converters(config))  # no bfloat16 MFU with FP8 layers
         engine.optim_step = functools.partial(self._update_parameters, engine.optim_step)
         compat.before_checkpointer(engine, self._after_optimizers)
-        if self.replica_checkpointer is not None:
+        if self.replica_checkpointer_class is not None:
             self._become_replica()
             # TorchTitan builds the dataloader before the model. It gets a BuildShard, which is called after the model.
             config.dataloader = sharded_loader(config.dataloader, config.monarch.data_shards, lambda build: build)
@@ -145,8 +145,8 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         if not config.optim.enable_cuda_graph:  # a captured update runs no Python
             self._finite_clipper = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
             engine.optim.gradient_clipper = self._finite_clipper
-        if self.replica_checkpointer is not None:
-            self.dataloader, checkpointer = self._open_data(self.dataloader), self.replica_checkpointer
+        if self.replica_checkpointer_class is not None:
+            self.dataloader, checkpointer = self._open_data(self.dataloader), self.replica_checkpointer_class
             engine.output_dir = config.dump_folder  # a spare has become a replica
         if type(config.checkpointer) in (CheckpointManager.Config, Checkpointer.Config):
             config.checkpointer.last_save_model_only |= config.checkpointer.last_save_in_hf
