@@ -62,6 +62,8 @@ class History:
     def _reset(self) -> None:
         self._timeline = Timeline()
         self._custom_means: dict[str, StepMeans] = defaultdict(lambda: StepMeans(from_all=False))
+        self._mean: tuple[int, float] | None = None
+        """The run's loss after the last event."""
         self._bytes = 0
         self._devices: dict[str, str] = {}
 
@@ -69,7 +71,6 @@ class History:
         return [*self._loss.values(), self._run_loss, self._validation, self._throughput, *self._custom.values()]
 
     def __call__(self, event: events.Event) -> None:
-        mean = self.summary.mean_loss
         self.summary(event)
         match event:
             case events.RunStarted():
@@ -88,7 +89,6 @@ class History:
             case events.Step():
                 if self.summary.replicas[event.replica].state is not State.HEALING:
                     self._loss[event.replica].add(event.step, event.loss)
-                self._add_mean(mean)
             case events.Validation() if point := self.summary.mean_validation:
                 self._validation.add(*point)
             case events.Metrics():
@@ -98,13 +98,17 @@ class History:
                         self._custom[name].add(*point)
             case events.OuterStep():
                 self._bytes += event.bytes
-                if event.steps_cut:  # the mean no longer waits for the steps that it has skipped
-                    self._add_mean(mean)
+        self._add_mean(event)
 
-    def _add_mean(self, before: tuple[int, float] | None) -> None:
-        if (point := self.summary.mean_loss) is not None and point != before:
-            self._run_loss.add(*point)
-            self._throughput.add(point[0], self._tokens_per_second())
+    def _add_mean(self, event: events.Event) -> None:
+        """Draw the run's loss if it is new. It also advances when an awaited replica skips steps, fails or leaves."""
+        before, self._mean = self._mean, self.summary.mean_loss
+        if self._mean is None:
+            return
+        # After a return to a checkpoint, a step can have the same loss again.
+        if self._mean != before or (isinstance(event, events.Step) and (event.step, event.loss) == self._mean):
+            self._run_loss.add(*self._mean)
+            self._throughput.add(self._mean[0], self._tokens_per_second())
 
     def _tokens_per_second(self) -> float:
         return sum(replica.tokens_per_second or 0.0 for replica in self.summary.replicas.values())

@@ -68,7 +68,7 @@ class ReplicaSummary:
     loss_step: int = 0
     """The step at which ``loss`` was measured."""
     reports_from: int = 0
-    """The first step trained since the replica last healed, or the end of the last window that it ended early."""
+    """The first step trained since the replica last healed, or since the last window that it ended early."""
     tokens: int = 0
     """Tokens trained in all attempts, including tokens lost to failures."""
     outer_step: int = 0

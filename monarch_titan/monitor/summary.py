@@ -355,6 +355,7 @@ class RunSummary:
         for number, replica in self.replicas.items():
             replica.heals = number not in event.replicas
             replica.outer_step = min(replica.outer_step, event.outer_step)
+            replica.reports_from = min(replica.reports_from, event.step + 1)
 
     def _add_step(self, event: events.Step) -> None:
         replica = self._replica(event.replica)
@@ -409,7 +410,7 @@ class RunSummary:
         """Count a window that ended early."""
         replica.windows_cut, replica.steps_cut = replica.windows_cut + 1, replica.steps_cut + event.steps_cut
         replica.last_cut = event.outer_step
-        replica.reports_from = max(replica.reports_from, event.step)  # no mean waits for the steps that it skipped
+        replica.reports_from = max(replica.reports_from, event.step + 1)  # no mean waits for the skipped steps
 
     def _add_rejoined(self, event: events.ReplicaRejoined) -> None:
         replica = self._replica(event.replica)

@@ -70,6 +70,8 @@ class Tracker:
                 self._add(LOSS, event, event.loss)
             case events.OuterStep(committed=True):
                 self._windows.pop(event.replica, None)
+                if event.steps_cut:
+                    self._write_means()
             case events.Validation():
                 self._add(VALIDATION, event, event.loss)
             case events.Metrics():
@@ -77,6 +79,7 @@ class Tracker:
                     self._add(name, event, value)
             case events.ReplicaFailed() | events.ReplicaLeft():
                 self._windows.pop(event.replica, None)
+                self._write_means()
             case events.RunFinished():
                 self._end(event)
 
@@ -94,6 +97,11 @@ class Tracker:
         metric.means.add(event.replica, event.step, value)
         metric.time = self._now
         self._write_mean(name, metric)
+
+    def _write_means(self, last: bool = False) -> None:
+        """Write the means that have waited for a replica which will not report their steps."""
+        for name, metric in self._metrics.items():
+            self._write_mean(name, metric, last)
 
     def _write_mean(self, name: str, metric: _Metric, last: bool = False) -> None:
         """Write the newest mean, unless it was already written or the previous write is too recent."""
@@ -147,8 +155,7 @@ class Tracker:
         return writers
 
     def _end(self, event: events.RunFinished) -> None:
-        for name, metric in self._metrics.items():
-            self._write_mean(name, metric, last=True)
+        self._write_means(last=True)
         previous = self._job_values
         if self._job_metrics() != previous:
             self._write(self._job_values, self._summary.step, self._now)

@@ -48,7 +48,7 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     for event in run.events():
         history(event)
     curve = dict(history.page(run.folder)["curves"]["run_loss"])
-    assert {step.step for step in cut[:-1]} <= curve.keys(), "the run's loss does not wait for the skipped steps"
+    assert {step.step for step in cut} <= curve.keys(), "the run's loss does not wait for the skipped steps"
     first, second = run.samples(1)
     committed = cut[-1].seen_batches[1]
     assert not set(first[:committed]) & set(second) and first[committed:] in ([], second[: len(first) - committed])

@@ -10,8 +10,11 @@ import pytest
 from monarch_titan.control.events import (
     Event,
     Metrics,
+    OuterStep,
     ReplicaFailed,
+    ReplicaLeft,
     ReplicaStarted,
+    Restarted,
     Resumed,
     RunStarted,
     Step,
@@ -58,6 +61,39 @@ def test_replica_that_failed_is_not_waited_for_and_its_line_has_each_step_once()
     found = page(*run_with_a_fault())
     assert found["curves"]["run_loss"] == [(number, pytest.approx(9 - number / 10)) for number in range(1, 41)]
     assert [x for x, _ in found["curves"]["loss"]["1"]] == list(range(1, 31))
+
+
+def ended_early(replica: int, number: int) -> OuterStep:
+    exchange = {"participants": 2, "committed": True, "contributed": True, "seconds": 0.1, "bytes": 1}
+    return OuterStep(
+        time=START + number, replica=replica, outer_step=number // 10, step=number, steps_cut=9, **exchange
+    )
+
+
+def test_window_that_a_slow_replica_ended_early_has_its_point_at_once():
+    events = [begun(), step(0, 1, 2.0), step(1, 1, 4.0), step(0, 10, 1.0), ended_early(1, 10)]
+    found = page(*events)
+    assert found["curves"]["run_loss"] == [(1, 3.0), (10, 1.0)]
+    assert (found["loss"], found["loss_step"]) == (1.0, 10)
+
+
+def test_point_that_waited_for_a_replica_is_drawn_when_that_leaves():
+    left = ReplicaLeft(time=START + 11, replica=1, attempt=0)
+    found = page(begun(), step(0, 1, 2.0), step(1, 1, 4.0), step(0, 10, 1.0), left, step(0, 20, 0.5))
+    assert found["curves"]["run_loss"] == [(1, 3.0), (10, 1.0), (20, 0.5)]
+
+
+def test_step_that_is_repeated_with_the_same_loss_keeps_its_point():
+    back = Restarted(time=START + 21, source="checkpoint", step=10, outer_step=0, replicas=[0], stopped=[])
+    found = page(begun(1), step(0, 10, 2.0), step(0, 20, 1.0), back, step(0, 20, 1.0), step(0, 30, 0.5))
+    assert found["curves"]["run_loss"] == [(10, 2.0), (20, 1.0), (30, 0.5)]
+
+
+def test_replicas_that_go_back_to_a_checkpoint_count_from_there():
+    back = Restarted(time=START + 31, source="checkpoint", step=10, outer_step=1, replicas=[0, 1], stopped=[])
+    before = [step(0, 10, 2.0), step(1, 10, 2.0), step(0, 30, 1.0), ended_early(1, 30)]
+    found = page(begun(), *before, back, step(0, 20, 1.0), step(1, 20, 2.0))
+    assert found["curves"]["run_loss"] == [(10, 2.0), (20, 1.5)]
 
 
 def test_validation_and_own_numbers_are_means_too():

@@ -14,6 +14,7 @@ from monarch_titan.control.events import (
     Metrics,
     OuterStep,
     Quorum,
+    ReplicaLeft,
     Resumed,
     RunFinished,
     RunStarted,
@@ -22,7 +23,7 @@ from monarch_titan.control.events import (
     to_json,
 )
 from monarch_titan.control.sources import Sources
-from monarch_titan.monitor.trackers import Tracker
+from monarch_titan.monitor.trackers import LOSS, Tracker
 from tests.support.faulty_run import START, run_with_a_fault
 
 STAND_IN = """
@@ -296,3 +297,14 @@ def test_trainer_logs_numbers_of_its_own():
     logger = SimpleNamespace(log=lambda values, step: told.append((values, step)))
     MonarchTrainer.log(SimpleNamespace(metrics_processor=SimpleNamespace(logger=logger), step=3), hours=0.5)
     assert told == [({"hours": 0.5}, 3)]
+
+
+def test_loss_that_waited_for_a_replica_is_written_when_that_leaves(tmp_path):
+    def step(replica, number):
+        return Step(time=START + 10 * number, replica=replica, step=number, loss=1.0, tokens=100, seconds=1.0)
+
+    started = replace(next(run_with_a_fault(2)), time=START)
+    left = ReplicaLeft(time=START + 25, replica=1, attempt=0)
+    ended = RunFinished(time=START + 40, status="succeeded", seconds=40)
+    track(tmp_path, [started, step(0, 1), step(1, 1), step(0, 2), left, step(0, 3), ended])
+    assert [point.step for point in curves(tmp_path)[LOSS]] == [1, 2, 3]
