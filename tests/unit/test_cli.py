@@ -439,3 +439,12 @@ def test_torch_without_triton_is_one_line(capsys, monkeypatch):
     monkeypatch.setattr(loader, "find", find)
     assert main(["train", "my.toml"]) == 2
     assert capsys.readouterr().err.endswith("does not include: pip install triton\n")
+
+
+@pytest.mark.parametrize(("terminal", "kind"), [(True, "xterm"), (True, "dumb"), (False, "xterm")])
+def test_only_a_terminal_is_told_that_the_libraries_load(capsys, monkeypatch, terminal, kind):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: terminal)
+    monkeypatch.setenv("TERM", kind)
+    assert main(["train", "llama3_debug", "training.step=1"]) == 2
+    passing = "monarch-titan: loading torch and TorchTitan\r\x1b[2K" * (terminal and kind != "dumb")
+    assert capsys.readouterr().err.startswith(f"{passing}monarch-titan: error: command line: unknown option")

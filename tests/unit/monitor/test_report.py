@@ -133,6 +133,13 @@ def test_the_reason_of_a_failed_run_is_told():
     assert "failed after 93.5 s (0:01:33): 1 of 2 replicas left, 2 needed" in printed(run(FAILED, end=end))
 
 
+def test_a_success_before_the_last_step_says_who_ended_the_run():
+    started, *rest = run()
+    told = "a callback or the trainer has ended the run at step 40 of 100"
+    assert told in " ".join(printed(iter([dataclasses.replace(started, steps=100), *rest]), width=120))
+    assert "has ended the run" not in " ".join(printed(run(), width=120))
+
+
 def test_a_run_without_an_end_is_not_called_a_success():
     text = "\n".join(printed(run(end=None)))
     assert "no end recorded after 93.0 s (0:01:33): it still runs, or its controller was" in text
