@@ -85,7 +85,7 @@ MOVED = {
     "monarch_titan.titan.v4.migration": "monarch_titan.titan.v4.from_v3.migration",
     "monarch_titan.titan.v4.param_groups": "monarch_titan.titan.v4.from_v3.param_groups",
     "monarch_titan.titan.v4.quantization": "monarch_titan.titan.v4.float8.quantization",
-    "monarch_titan.titan.v4.settings": "monarch_titan.titan.v4.from_v3.settings",
+    "monarch_titan.titan.v4.settings": "monarch_titan.options.settings",
     "monarch_titan.titan.v4.translation": "monarch_titan.titan.v4.from_v3.translation",
     "monarch_titan.training.data": "monarch_titan.titan.text_loader",
     "monarch_titan.training.tokenizer": "monarch_titan.titan.byte_tokenizer",

@@ -1,8 +1,8 @@
 """Translate a legacy file, written for TorchTitan 0.1 to 0.2.2, to the option names of TorchTitan 0.3.
 
 Every key gets a status: applied under its new name, not applied with a reason, or refused. The rules are in
-``legacy_options.py``. New names may be mixed with legacy names and take precedence, so a legacy file can set newer
-options and the command line accepts both.
+``legacy_options.py``. New names may be mixed with legacy names, so a legacy file can set newer options and the
+command line accepts both. The source with the higher precedence wins; within one file, the new name does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, closest, did_you_mean
-from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, merge, nested, with_source
+from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, with_source
+from monarch_titan.options.settings import Settings
 from monarch_titan.titan import installed, known_names
 
 LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
@@ -73,30 +74,29 @@ class _Translator:
         self._items = {key: item for key, item in leaves(given) if item.value != {} or key not in empty}
         self._flux = self._plain("model.name", "llama3") == "flux"
         self._rules = TABLE | FLUX if self._flux else TABLE
-        self._layer = with_source({}, given.source)
+        self._settings = Settings(given.source, last_wins=True)
         self._rows: list[OptionStatus] = []
 
     def run(self) -> Translation:
         for path, value in self._defaults().items():
-            self._put(path, with_source(value, LEGACY_SOURCE, layer=-1))
-            self._rows.append(
-                OptionStatus(old="", new=path, value=value, status="default", reason=f"default of {LEGACY_SOURCE}")
-            )
+            self._default(path, value, f"default of {LEGACY_SOURCE}")
         self._translate_converters()
         native_items = []
-        # The command line overrides files, whichever names they use.
-        for key, item in sorted(self._items.items(), key=lambda pair: pair[1].source == COMMAND_LINE):
+        for key, item in self._items.items():
             if key in self._rules:
                 self._translate_key(key, item, self._rules[key])
             elif self._accept_native(key, item):
                 native_items.append((key, item))
-        for key, item in native_items:  # new names win over old ones
-            self._refuse_ambiguous(key, item)
-            self._put(key, item)
-            self._rows.append(OptionStatus.applied(key, key, item))
-        applied = {row.new for row in self._rows if row.status == "applied"}
-        rows = [row for row in self._rows if row.status != "default" or row.new not in applied]
-        return Translation(native=self._layer, rows=rows)
+        for key, item in native_items:
+            self._apply_native(key, item)
+        rows = [self._outcome(row) for row in self._rows]
+        return Translation(native=self._settings.table(), rows=[row for row in rows if row.old or row.new])
+
+    def _outcome(self, row: OptionStatus) -> OptionStatus:
+        """Mark a key or a default as not applied if another key has replaced its value."""
+        if not row.new or row.new in self._settings.paths[row.old]:
+            return row
+        return dataclasses.replace(row, new="", status="not applied", reason=self._settings.reasons[row.old])
 
     def _plain(self, key: str, default: Any = None) -> Any:
         return self._items[key].plain() if key in self._items else default
@@ -117,8 +117,9 @@ class _Translator:
         compiled = self._plain("compile.enable") or self._plain("training.compile")
         return not compiled and self._plain("parallelism.tensor_parallel_degree", 1) == 1
 
-    def _put(self, path: str, item: SourcedValue) -> None:
-        self._layer = merge(self._layer, nested(path, item))
+    def _default(self, path: str, value: Any, reason: str) -> None:
+        self._settings.put("", path, with_source(value, LEGACY_SOURCE, layer=-1))
+        self._rows.append(OptionStatus(old="", new=path, value=value, status="default", reason=reason))
 
     # One key ---------------------------------------------------------------------------------------------------------
 
@@ -161,11 +162,18 @@ class _Translator:
         return self._apply(key, rule.to, item)
 
     def _apply(self, key: str, path: str, item: SourcedValue, reason: str = "") -> None:
-        self._put(path, dataclasses.replace(item, legacy_name=key if key != path else ""))
+        self._settings.put(key, path, item)
         self._rows.append(OptionStatus.applied(key, path, item, reason))
         if self._flux and (tokenizer := legacy_options.ENCODERS.get(key)):
-            self._put(tokenizer, item)
+            self._settings.put(key, tokenizer, item)
             self._rows.append(OptionStatus.applied(key, tokenizer, item))
+
+    def _apply_native(self, key: str, item: SourcedValue) -> None:
+        """Apply a key that has its new name. A list replaces the items that its own and earlier sources have set."""
+        for path in self._settings.below(key) if isinstance(item.value, list) else ():
+            if self._settings.layer(path) <= item.layer:
+                self._settings.drop(path, f"{key} overrides it")
+        self._apply(key, key, item)
 
     def _not_applied(self, key: str, item: SourcedValue, reason: str) -> None:
         value = item.plain()
@@ -214,12 +222,6 @@ class _Translator:
         return next(
             (name for name in modules if isinstance(name, str) and name and not name.startswith("torchtitan.")), ""
         )
-
-    def _refuse_ambiguous(self, key: str, item: SourcedValue) -> None:
-        """Refuse a legacy name on the command line if a file sets the new name, because precedence is ambiguous."""
-        for old, rule in self._rules.items():
-            if rule.to == key and old in self._items and item.source != COMMAND_LINE == self._items[old].source:
-                self._refuse(old, self._items[old], f"be written {key}, as in {item.where}")
 
     # Keys that are read together -------------------------------------------------------------------------------------
 
@@ -284,10 +286,7 @@ class _Translator:
                     key, f"torchtitan.converters.{table}.enable", dataclasses.replace(item, value=True, text=None)
                 )
             elif any(self._configures(table)):
-                path = f"torchtitan.converters.{table}.enable"
-                self._put(path, with_source(False, LEGACY_SOURCE))
-                reason = "model.converters does not name it"
-                self._rows.append(OptionStatus(old="", new=path, value=False, status="default", reason=reason))
+                self._default(f"torchtitan.converters.{table}.enable", False, "model.converters does not name it")
         if item is not None and not named:
             self._not_applied(key, item, "it names none")
         recipe = f"{legacy_options.LINEAR}.recipe_name"

@@ -171,10 +171,14 @@ class OptionStatus:
 
 
 def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, SourcedValue]]:
-    """Yield each value or empty table with its dotted path."""
+    """Yield each value or empty table with its dotted path.
+
+    An option whose value is a table with keys such as ``"amd.com/gpu"`` is one value, because no path names its items.
+    """
     for name, item in given.value.items():
         path = f"{prefix}{name}"
-        if isinstance(item.value, dict) and item.value:
+        keys = item.value if isinstance(item.value, dict) else ()
+        if keys and not ("." in path and any("." in key for key in keys)):
             yield from leaves(item, f"{path}.")
         else:
             yield path, item

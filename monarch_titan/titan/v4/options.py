@@ -28,6 +28,7 @@ from monarch_titan.options.given import (
 )
 from monarch_titan.options.overlay import changed_fields, paths
 from monarch_titan.options.sections import SECTIONS, Base
+from monarch_titan.options.settings import Settings
 from monarch_titan.released import STALE_OVERRIDES
 from monarch_titan.titan import names
 from monarch_titan.titan.names import ASYNC_TP, BALANCED, CONTEXT, MICROBATCH, OPTIMIZERS, REGIONS
@@ -36,7 +37,6 @@ from monarch_titan.titan.v4.base_config import base_config
 from monarch_titan.titan.v4.float8.quantization import check_converters
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import Preset, preset_of
-from monarch_titan.titan.v4.from_v3.settings import Settings
 from monarch_titan.titan.v4.from_v3.translation import translate
 
 

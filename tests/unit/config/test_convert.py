@@ -40,6 +40,11 @@ def test_converted_file_gives_the_same_configuration(tmp_path, name):
     assert "torchtitan" in tomli.loads(new.read_text())
 
 
+def test_keys_with_dots_stay_whole(write):
+    old = write(MODEL + '[monarch.kubernetes.resources]\n"amd.com/gpu" = 8\ncpu = 4\n')
+    assert tomli.loads(convert(old))["monarch"]["kubernetes"]["resources"] == {"amd.com/gpu": 8, "cpu": 4}
+
+
 def test_comments_and_order_are_kept(write):
     old = write(
         "# for our cluster\n"

@@ -461,8 +461,49 @@ def test_either_name_on_the_command_line(write):
 
 def test_old_name_on_the_command_line_over_the_new_one_in_the_file(write):
     file = write(MODEL + "[dataloader]\ndataset = 'c4'\n")
-    with pytest.raises(ConfigError, match=r"command line: training\.dataset must be written dataloader\.dataset"):
-        load(file, "training.dataset=c4_test")
+    assert load(file, "training.dataset=c4_test").dataloader.dataset == "c4_test"
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("training.compile", "compile.enable"),
+        ("checkpoint.enable_checkpoint", "checkpoint.enable"),
+        ("validation.enable", "validator.enable"),
+    ],
+)
+@pytest.mark.parametrize("order", [1, -1])
+def test_later_source_wins_under_any_name(write, names, order):
+    first, second = names[::order]
+    base = write(f"{first} = true\n{MODEL}", "a.toml")
+    file = write(f"extends = 'a.toml'\n{second} = false\n")
+    for given in (find(file), find(base, [f"{second}=false"]), find(base, [f"{first}=true", f"{second}=false"])):
+        loaded = load_given(given)
+        assert at(loaded.config, names[1]) is False
+        statuses = {row.old: (row.status, row.reason) for row in loaded.rows}
+        assert (statuses[first], statuses[second]) == (("not applied", f"{second} overrides it"), ("applied", ""))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_new_name_wins_within_one_file_and_the_old_one_is_reported(write, order):
+    tables = ["[training]\ndataset = 'c4'\n", "[dataloader]\ndataset = 'c4_test'\n"][::order]
+    loaded = load_given(find(write(MODEL + "".join(tables))))
+    assert loaded.config.dataloader.dataset == "c4_test"
+    ignored = [(row.old, row.reason) for row in loaded.rows if row.status == "not applied"]
+    assert ignored == [("training.dataset", "dataloader.dataset overrides it")]
+
+
+def test_old_learning_rate_on_the_command_line_over_the_groups_of_the_file(write):
+    group = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = 'AdamW'\noptimizer_kwargs = {lr = 1.0}\n"
+    config = load(write(MODEL + group), "optimizer.lr=0.5")
+    assert config.optimizer.param_groups[0].optimizer_kwargs["lr"] == 0.5
+
+
+def test_keys_with_dots_stay_whole(write):
+    file = write(MODEL + '[monarch.kubernetes.resources]\n"amd.com/gpu" = 8\n')
+    assert load(file).monarch.kubernetes.resources == {"amd.com/gpu": 8}
+    config = load(file, "monarch.kubernetes.resources.cpu=4")
+    assert config.monarch.kubernetes.resources == {"amd.com/gpu": 8, "cpu": 4}
 
 
 def test_a_file_has_one_dialect(write):

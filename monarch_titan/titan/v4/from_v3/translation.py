@@ -10,6 +10,7 @@ from typing import Any
 from monarch_titan.errors import ConfigError, UnknownOption, closest
 from monarch_titan.options.given import NO_EFFECT, SourcedValue, is_within, leaves
 from monarch_titan.options.sections import SECTIONS
+from monarch_titan.options.settings import Settings, with_value
 from monarch_titan.titan import names
 from monarch_titan.titan.checks.common_rules import NO_GRAPHS
 from monarch_titan.titan.names import (
@@ -26,7 +27,6 @@ from monarch_titan.titan.registry import LOCAL_TEXT, has_replicas
 from monarch_titan.titan.v4 import datasets, models
 from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3, preset_of
-from monarch_titan.titan.v4.from_v3.settings import Settings, with_value
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
 LOCAL_BATCH, GLOBAL_BATCH = "training.local_batch_size", "training.global_batch_size"

@@ -1,4 +1,7 @@
-"""A user's options under the names of TorchTitan 0.4, with the key that each came from."""
+"""A user's options under the names of a later TorchTitan, with the key that each came from.
+
+Both translations collect their results here: from 0.1 and 0.2 to 0.3, and from 0.3 to 0.4.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,14 @@ DEFAULT_LAYER = -2
 
 
 class Settings:
-    """Values by dotted path. If several keys set a path, the one from the source with the highest precedence wins."""
+    """Values by dotted path. If several keys set a path, the one from the source with the highest precedence wins.
 
-    def __init__(self, source: str) -> None:
-        self.source = source
+    Args:
+        last_wins: whether one source may give a path different values under two names.
+    """
+
+    def __init__(self, source: str, *, last_wins: bool = False) -> None:
+        self.source, self._last_wins = source, last_wins
         self.items: dict[str, SourcedValue] = {}
         self.keys: dict[str, str] = {}
         """The user's key for each path."""
@@ -29,9 +36,9 @@ class Settings:
         """A remark on a key, or the reason why it contributes to no path."""
 
     def put(self, key: str, path: str, item: SourcedValue) -> None:
-        """Set a path from the user's ``key``. Raises ConfigError if the same source sets it under another name."""
+        """Set a path from the user's ``key``. Raises ConfigError if its source contradicts itself."""
         if (other := self.items.get(path)) is not None:
-            if other.layer == item.layer and other.plain() != item.plain():
+            if other.layer == item.layer and other.plain() != item.plain() and not self._last_wins:
                 raise ConfigError(
                     f"{key} and {self.keys[path]} set the same option; keep one of them.", where=item.where
                 )
