@@ -20,7 +20,7 @@ from monarch_titan.config.loader import load_given
 from monarch_titan.config.sources import gather, parse, with_overrides
 from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, lookup
+from monarch_titan.options.given import OptionStatus, joined, lookup, parts
 from monarch_titan.released import new_path
 from monarch_titan.titan import installed
 
@@ -98,9 +98,9 @@ class _Converter:
                 continue
             elif isinstance(item, Table):
                 self._comments(section, above)
-                self._walk(item, f"{prefix}{key.key}.")
+                self._walk(item, f"{joined(prefix, key.key)}.")
             else:
-                section = self._key(new_path(f"{prefix}{key.key}"), item, above, section)
+                section = self._key(new_path(joined(prefix, key.key)), item, above, section)
         self._comments(section, above)
 
     def _key(self, old: str, item: Item, above: list[str], section: str) -> str:
@@ -124,6 +124,8 @@ class _Converter:
 
     def _write(self, row: OptionStatus, item: Item | None, remark: str) -> None:
         path, value = row.new, row.value
+        if value == {} and any(other.new.startswith(f"{path}.") for rows in self._rows.values() for other in rows):
+            return  # an empty table that gets keys from another
         if listed := re.fullmatch(r"(.+)\.\d+", path):  # one item of a list, such as betas: write the whole list
             path = listed[1]
             value, item = lookup(self._native, path).plain(), None
@@ -140,8 +142,8 @@ def _body(table: Any) -> list[tuple[Key | None, Item]]:
 
 
 def _split(path: str) -> tuple[str, str]:
-    section, _, key = path.rpartition(".")
-    return section, key
+    *section, key = parts(path)
+    return ".".join(section), key
 
 
 def _unchanged(item: Item, value: Any) -> bool:

@@ -2,7 +2,7 @@
 
 Every key gets a status: applied under its new name, not applied with a reason, or refused. The rules are in
 ``legacy_options.py``. New names may be mixed with legacy names, so a legacy file can set newer options and the
-command line accepts both. The source with the higher precedence wins; within one file, the new name does.
+command line accepts both. The source with the higher precedence wins under any name.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,7 +18,7 @@ from monarch_titan.config import legacy_options
 from monarch_titan.config.legacy_options import DEFAULTS, FAULT_TOLERANCE_DEFAULTS, FLUX, TABLE, Rule
 from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, closest, did_you_mean
-from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, with_source
+from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, lookup, with_source
 from monarch_titan.options.settings import Settings
 from monarch_titan.titan import installed, known_names
 
@@ -89,14 +89,16 @@ class _Translator:
                 native_items.append((key, item))
         for key, item in native_items:
             self._apply_native(key, item)
-        rows = [self._outcome(row) for row in self._rows]
-        return Translation(native=self._settings.table(), rows=[row for row in rows if row.old or row.new])
+        return Translation(native=self._settings.table(), rows=list(self._final_rows()))
 
-    def _outcome(self, row: OptionStatus) -> OptionStatus:
-        """Mark a key or a default as not applied if another key has replaced its value."""
-        if not row.new or row.new in self._settings.paths[row.old]:
-            return row
-        return dataclasses.replace(row, new="", status="not applied", reason=self._settings.reasons[row.old])
+    def _final_rows(self) -> Iterator[OptionStatus]:
+        """Yield the rows, with a key as not applied if other keys have replaced all its values."""
+        paths, reasons = self._settings.paths, self._settings.reasons
+        for row in self._rows:
+            if not row.new or row.new in paths[row.old]:
+                yield row
+            elif row.old and not paths[row.old]:
+                yield dataclasses.replace(row, new="", status="not applied", reason=reasons[row.old])
 
     def _plain(self, key: str, default: Any = None) -> Any:
         return self._items[key].plain() if key in self._items else default
@@ -169,10 +171,16 @@ class _Translator:
             self._rows.append(OptionStatus.applied(key, tokenizer, item))
 
     def _apply_native(self, key: str, item: SourcedValue) -> None:
-        """Apply a key that has its new name. A list replaces the items that its own and earlier sources have set."""
-        for path in self._settings.below(key) if isinstance(item.value, list) else ():
-            if self._settings.layer(path) <= item.layer:
-                self._settings.drop(path, f"{key} overrides it")
+        """Apply a key that has its new name. A list replaces what old names have set in it.
+
+        Another value from a later source is refused: an old name does not say which of the user's items it means.
+        """
+        settings = self._settings
+        for path in settings.below(key) if isinstance(item.value, list) else ():
+            value, listed = settings.items[path], lookup(item, path.removeprefix(f"{key}."), item)
+            if value.layer > listed.layer and value.plain() != listed.plain():
+                self._refuse(settings.keys[path], value, f"be set in the list {key} (from {item.where})")
+            settings.drop(path, f"{key} overrides it")
         self._apply(key, key, item)
 
     def _not_applied(self, key: str, item: SourcedValue, reason: str) -> None:

@@ -105,8 +105,11 @@ class History:
         before, self._mean = self._mean, self.summary.mean_loss
         if self._mean is None:
             return
-        # After a return to a checkpoint, a step can have the same loss again.
-        if self._mean != before or (isinstance(event, events.Step) and (event.step, event.loss) == self._mean):
+        if isinstance(event, events.Step):  # after a return to a checkpoint, a step can have the same loss again
+            is_new = self._mean != before or self._mean == (event.step, event.loss)
+        else:  # a step that is drawn keeps the loss of a replica that has gone since
+            is_new = before is None or self._mean[0] > before[0]
+        if is_new:
             self._run_loss.add(*self._mean)
             self._throughput.add(self._mean[0], self._tokens_per_second())
 

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import json
+import re
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -14,6 +15,11 @@ from monarch_titan.errors import ConfigError
 
 NO_EFFECT = "it has no effect"
 """Reason for not applying a value that would change nothing."""
+
+FREE_TABLES = ("monarch.callback_options.", "monarch.kubernetes.resources.", "monarch.kubernetes.controller_resources.")
+"""Tables whose keys may have dots, such as ``"amd.com/gpu"``. A path quotes such a key, as TOML does."""
+
+QUOTED = r'"(?:\\.|[^"\\])*"'
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -115,16 +121,31 @@ def _raised(given: SourcedValue, by: int) -> SourcedValue:
     return dataclasses.replace(given, value=value, layer=given.layer + by)
 
 
+def joined(prefix: str, key: str) -> str:
+    """Return the path of a key. ``prefix`` is the path of its table with a final dot, or empty."""
+    needs_quotes = prefix.startswith(FREE_TABLES) and not re.fullmatch(r"[\w-]+", key, re.ASCII)
+    return prefix + (json.dumps(key, ensure_ascii=False) if needs_quotes else key)
+
+
+def parts(path: str) -> list[str]:
+    """Split a path into its keys, which keep their quotes."""
+    return re.findall(rf"{QUOTED}|[^.]+", path) if path.startswith(FREE_TABLES) else path.split(".")
+
+
+def _keys(path: str) -> list[str]:
+    return [json.loads(part) if path.startswith(FREE_TABLES) and part[0] == '"' else part for part in parts(path)]
+
+
 def nested(path: str, item: SourcedValue) -> SourcedValue:
     """Return the tables that hold a value at a dotted path."""
-    for name in reversed(path.split(".")):
+    for name in reversed(_keys(path)):
         item = SourcedValue(value={name: item}, source=item.source, line=item.line)
     return item
 
 
 def lookup(tree: Any, path: str, default: Any = None) -> Any:
     """Return the item at a dotted path through tables, lists and attributes. A SourcedValue gives a SourcedValue."""
-    for name in path.split("."):
+    for name in _keys(path):
         owner = tree.value if isinstance(tree, SourcedValue) else tree
         if isinstance(owner, list):
             owner = {str(index): item for index, item in enumerate(owner)}
@@ -171,14 +192,10 @@ class OptionStatus:
 
 
 def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, SourcedValue]]:
-    """Yield each value or empty table with its dotted path.
-
-    An option whose value is a table with keys such as ``"amd.com/gpu"`` is one value, because no path names its items.
-    """
+    """Yield each value or empty table with its dotted path."""
     for name, item in given.value.items():
-        path = f"{prefix}{name}"
-        keys = item.value if isinstance(item.value, dict) else ()
-        if keys and not ("." in path and any("." in key for key in keys)):
+        path = joined(prefix, name)
+        if isinstance(item.value, dict) and item.value:
             yield from leaves(item, f"{path}.")
         else:
             yield path, item

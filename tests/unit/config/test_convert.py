@@ -40,9 +40,17 @@ def test_converted_file_gives_the_same_configuration(tmp_path, name):
     assert "torchtitan" in tomli.loads(new.read_text())
 
 
-def test_keys_with_dots_stay_whole(write):
-    old = write(MODEL + '[monarch.kubernetes.resources]\n"amd.com/gpu" = 8\ncpu = 4\n')
-    assert tomli.loads(convert(old))["monarch"]["kubernetes"]["resources"] == {"amd.com/gpu": 8, "cpu": 4}
+def test_keys_with_dots_stay_whole_with_their_references_and_comments(write, monkeypatch):
+    monkeypatch.setenv("TOKEN", "secret")
+    resources = '[monarch.kubernetes.resources]\n"amd.com/gpu" = 8\ncpu = 4\n'
+    callback = '[monarch.callback_options."my.Callback"]\ntoken = "${oc.env:TOKEN}"  # ours\n'
+    text = convert(write(MODEL + resources + callback))
+    assert resources in text and callback in text
+
+
+def test_empty_table_that_gets_a_key(write):
+    text = convert(write(MODEL + '[monarch]\n[job]\ndescription = "mine"\n'))
+    assert tomli.loads(text)["monarch"] == {"description": "mine"}
 
 
 def test_comments_and_order_are_kept(write):

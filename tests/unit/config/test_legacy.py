@@ -493,10 +493,27 @@ def test_new_name_wins_within_one_file_and_the_old_one_is_reported(write, order)
     assert ignored == [("training.dataset", "dataloader.dataset overrides it")]
 
 
-def test_old_learning_rate_on_the_command_line_over_the_groups_of_the_file(write):
-    group = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = 'AdamW'\noptimizer_kwargs = {lr = 1.0}\n"
-    config = load(write(MODEL + group), "optimizer.lr=0.5")
-    assert config.optimizer.param_groups[0].optimizer_kwargs["lr"] == 0.5
+GROUPS = "[[optimizer.param_groups]]\npattern = '.*'\noptimizer_name = 'AdamW'\noptimizer_kwargs = {lr = 1.0}\n"
+
+
+@pytest.mark.parametrize("old", ["optimizer.lr", "optimizer.beta1"])
+def test_old_name_over_the_groups_of_the_file_is_refused(write, old):
+    message = rf"command line: {old} must be set in the list optimizer\.param_groups \(from .*run.toml.*\), got 0\.5"
+    with pytest.raises(ConfigError, match=message):
+        load(write(MODEL + GROUPS), f"{old}=0.5")
+
+
+def test_groups_replace_the_old_names_of_earlier_sources(write):
+    write(MODEL + "[optimizer]\nlr = 0.5\nbeta1 = 0.5\n", "base.toml")
+    file, rate = write(f"extends = 'base.toml'\n{GROUPS}"), "optimizer.param_groups.0.optimizer_kwargs.lr"
+    assert load(file).optimizer.param_groups[0].optimizer_kwargs == {"lr": 1.0}
+    assert load(file, "optimizer.lr=1.0").optimizer.param_groups[0].optimizer_kwargs == {"lr": 1.0}
+    assert load(file, "optimizer.lr=0.5", f"{rate}=0.25").optimizer.param_groups[0].optimizer_kwargs == {"lr": 0.25}
+
+
+def test_key_that_still_sets_one_option_is_applied():
+    given = find(FILES / "flux.toml", ["encoder.t5_encoder=a", f"{legacy_options.ENCODERS['encoder.t5_encoder']}=b"])
+    assert [row.status for row in legacy.translate(given).rows if row.old == "encoder.t5_encoder"] == ["applied"]
 
 
 def test_keys_with_dots_stay_whole(write):

@@ -83,6 +83,12 @@ def test_point_that_waited_for_a_replica_is_drawn_when_that_leaves():
     assert found["curves"]["run_loss"] == [(1, 3.0), (10, 1.0), (20, 0.5)]
 
 
+def test_point_keeps_the_loss_of_a_replica_that_leaves_after_it():
+    left = ReplicaLeft(time=START + 2, replica=1, attempt=0)
+    found = page(begun(), step(0, 1, 2.0), step(1, 1, 4.0), left, step(0, 2, 1.0))
+    assert found["curves"]["run_loss"] == [(1, 3.0), (2, 1.0)]
+
+
 def test_step_that_is_repeated_with_the_same_loss_keeps_its_point():
     back = Restarted(time=START + 21, source="checkpoint", step=10, outer_step=0, replicas=[0], stopped=[])
     found = page(begun(1), step(0, 10, 2.0), step(0, 20, 1.0), back, step(0, 20, 1.0), step(0, 30, 0.5))
