@@ -20,7 +20,7 @@ from monarch_titan.config.loader import load_given
 from monarch_titan.config.sources import gather, parse, with_overrides
 from monarch_titan.config.toml_text import inline
 from monarch_titan.errors import ConfigError
-from monarch_titan.options.given import OptionStatus, joined, lookup, parts
+from monarch_titan.options.given import OptionStatus, key_path, lookup, split_path
 from monarch_titan.released import new_path
 from monarch_titan.titan import installed
 
@@ -98,9 +98,9 @@ class _Converter:
                 continue
             elif isinstance(item, Table):
                 self._comments(section, above)
-                self._walk(item, f"{joined(prefix, key.key)}.")
+                self._walk(item, f"{key_path(prefix, key.key)}.")
             else:
-                section = self._key(new_path(joined(prefix, key.key)), item, above, section)
+                section = self._key(new_path(key_path(prefix, key.key)), item, above, section)
         self._comments(section, above)
 
     def _key(self, old: str, item: Item, above: list[str], section: str) -> str:
@@ -142,7 +142,7 @@ def _body(table: Any) -> list[tuple[Key | None, Item]]:
 
 
 def _split(path: str) -> tuple[str, str]:
-    *section, key = parts(path)
+    *section, key = split_path(path)
     return ".".join(section), key
 
 

@@ -99,7 +99,7 @@ class Tracker:
         self._write_mean(name, metric)
 
     def _write_means(self, last: bool = False) -> None:
-        """Write the means that have waited for a replica which will not report their steps."""
+        """Write each metric's newest mean. It may have waited for a replica that will not report its step."""
         for name, metric in self._metrics.items():
             self._write_mean(name, metric, last)
 

@@ -19,7 +19,7 @@ NO_EFFECT = "it has no effect"
 FREE_TABLES = ("monarch.callback_options.", "monarch.kubernetes.resources.", "monarch.kubernetes.controller_resources.")
 """Tables whose keys may have dots, such as ``"amd.com/gpu"``. A path quotes such a key, as TOML does."""
 
-QUOTED = r'"(?:\\.|[^"\\])*"'
+QUOTED_KEY = r'"(?:\\.|[^"\\])*"'
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -121,31 +121,32 @@ def _raised(given: SourcedValue, by: int) -> SourcedValue:
     return dataclasses.replace(given, value=value, layer=given.layer + by)
 
 
-def joined(prefix: str, key: str) -> str:
+def key_path(prefix: str, key: str) -> str:
     """Return the path of a key. ``prefix`` is the path of its table with a final dot, or empty."""
     needs_quotes = prefix.startswith(FREE_TABLES) and not re.fullmatch(r"[\w-]+", key, re.ASCII)
     return prefix + (json.dumps(key, ensure_ascii=False) if needs_quotes else key)
 
 
-def parts(path: str) -> list[str]:
+def split_path(path: str) -> list[str]:
     """Split a path into its keys, which keep their quotes."""
-    return re.findall(rf"{QUOTED}|[^.]+", path) if path.startswith(FREE_TABLES) else path.split(".")
+    return re.findall(rf"{QUOTED_KEY}|[^.]+", path) if path.startswith(FREE_TABLES) else path.split(".")
 
 
-def _keys(path: str) -> list[str]:
-    return [json.loads(part) if path.startswith(FREE_TABLES) and part[0] == '"' else part for part in parts(path)]
+def _unquoted_keys(path: str) -> list[str]:
+    may_be_quoted = path.startswith(FREE_TABLES)
+    return [json.loads(key) if may_be_quoted and key[0] == '"' else key for key in split_path(path)]
 
 
 def nested(path: str, item: SourcedValue) -> SourcedValue:
     """Return the tables that hold a value at a dotted path."""
-    for name in reversed(_keys(path)):
+    for name in reversed(_unquoted_keys(path)):
         item = SourcedValue(value={name: item}, source=item.source, line=item.line)
     return item
 
 
 def lookup(tree: Any, path: str, default: Any = None) -> Any:
     """Return the item at a dotted path through tables, lists and attributes. A SourcedValue gives a SourcedValue."""
-    for name in _keys(path):
+    for name in _unquoted_keys(path):
         owner = tree.value if isinstance(tree, SourcedValue) else tree
         if isinstance(owner, list):
             owner = {str(index): item for index, item in enumerate(owner)}
@@ -194,7 +195,7 @@ class OptionStatus:
 def leaves(given: SourcedValue, prefix: str = "") -> Iterator[tuple[str, SourcedValue]]:
     """Yield each value or empty table with its dotted path."""
     for name, item in given.value.items():
-        path = joined(prefix, name)
+        path = key_path(prefix, name)
         if isinstance(item.value, dict) and item.value:
             yield from leaves(item, f"{path}.")
         else:

@@ -22,7 +22,7 @@ class Settings:
     """Values by dotted path. If several keys set a path, the one from the source with the highest precedence wins.
 
     Args:
-        last_wins: whether one source may give a path different values under two names.
+        last_wins: whether the last ``put`` wins if one source gives a path two values, instead of raising ConfigError.
     """
 
     def __init__(self, source: str, *, last_wins: bool = False) -> None:
