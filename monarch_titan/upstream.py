@@ -14,6 +14,7 @@ import importlib
 import importlib.machinery
 import importlib.util
 import logging
+import math
 import multiprocessing
 import os
 import re
@@ -439,47 +440,23 @@ def as_unfinished(state: dict[str, Any]) -> dict[str, Any]:
     return state | fetcher | {"_iterator_finished": False}
 
 
-def disarm_stale_timers() -> None:
-    """Disarm TorchFT's timers when the operation that they guard has ended.
-
-    TorchFT 0.2 leaves the timer of a failed collective running, and it then aborts the next, healthy group.
-    """
-    from torchft import futures
-
-    manager = futures._TIMEOUT_MANAGER
-    begin = manager.context_timeout
-    if begin.__module__ == __name__:
-        return
-
-    @contextlib.contextmanager
-    def context_timeout(callback: Callable[[], None], timeout: timedelta) -> Generator[None]:
-        armed = True
-        try:
-            with begin(lambda: callback() if armed else None, timeout):
-                yield
-        finally:
-            armed = False
-
-    manager.context_timeout = context_timeout  # type: ignore[method-assign]
-
-
 @contextlib.contextmanager
 def nonfatal_nccl_errors() -> Generator[None]:
-    """Keep errors of NCCL groups created in this context from ending the process.
+    """Keep errors of NCCL groups created in this context from ending the process, or from delaying it.
 
     A group reads its error handling from the environment when it is created. TorchTitan 0.3 makes errors fatal, which
-    is right within a replica, but a replica must survive the failure of a peer.
+    is right within a replica, but a replica must survive the failure of a peer. After an error, the watchdog of torch
+    2.13 also sleeps for 60 s, to let others write their flight records, and the group's destructor waits for it.
     """
-    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-    before = os.environ.get(name)
-    os.environ[name] = "0"
+    settings = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0"}
+    before = {name: os.environ[name] for name in settings if name in os.environ}
+    os.environ.update(settings)
     try:
         yield
     finally:
-        if before is None:
+        for name in settings.keys() - before.keys():
             del os.environ[name]
-        else:
-            os.environ[name] = before
+        os.environ.update(before)
 
 
 def disable_nccl_monitor() -> None:
@@ -491,22 +468,49 @@ def disable_nccl_monitor() -> None:
     os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
 
 
-def device_backend(group: Any) -> Any:
-    """Return the backend of a process group for this host's GPUs. Only it has ``get_error``."""
+def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: str, ranks: list[int]) -> Any:
+    """Return an NCCL group that is connected on the current GPU, and whose calls another thread can abort.
+
+    TorchFT 0.2 makes such a group too, but leaves it to torch 2.16 to guess the GPU from the rank among the replicas.
+
+    Args:
+        timeout: for connecting. Torch's watchdog allows a collective twice as long, so that our own abort is first.
+        name, ranks: the group's name and its members' global ranks, for the flight recorder.
+    """
     import torch
 
-    return group._get_backend(torch.device(accelerator() or "cuda"))
+    dist: Any = torch.distributed
+    device, options = torch.device("cuda", torch.cuda.current_device()), dist.ProcessGroupNCCL.Options()
+    options.config.blocking, options._timeout = False, timeout
+    options.group_name, options.global_ranks_in_group = name, ranks
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))  # for torch 2.13
+    binding = {"device_id": device} if "device_id" in dist.ProcessGroupNCCL.__init__.__doc__ else {}
+    backend = dist.ProcessGroupNCCL(store, rank, size, options, **binding)
+    try:
+        backend.eager_connect_single_device(device)
+    except RuntimeError:
+        backend.abort()
+        raise
+    backend.set_timeout(2 * timeout)
+    group = dist.ProcessGroup(store, rank, size)
+    group._set_default_backend(dist.ProcessGroup.BackendType.NCCL)
+    group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
+    return group
 
 
-def wrapped_group(wrapper: Any) -> Any:
-    """Return torch's process group inside one of TorchFT's, or None while there is none."""
-    return wrapper._pg
+def nccl_error(group: Any) -> str:
+    """Return the error of an NCCL group's communicator, or "". No other thread may be calling the group.
 
+    Torch 2.13 stops looking for errors once NCCL has answered "in progress", but looks again for ``_comm_ptr``.
+    """
+    import torch
 
-def is_completed(work: Any) -> bool:
-    """Return whether a collective of TorchFT's NCCL group has ended. Its wrapper in TorchFT 0.2 always says no."""
-    inner = getattr(work, "_work", work)
-    return inner is not None and inner.is_completed()
+    backend = group._get_backend(torch.device("cuda"))
+    try:
+        backend._comm_ptr()
+    except RuntimeError:
+        return "COMM_ERROR"
+    return backend.get_error().name.removeprefix("SUCCESS")
 
 
 class FsdpGroup:

@@ -107,7 +107,7 @@ class PairWire:
 
 
 class GroupWire:
-    """Native collectives of a process group: for NCCL and RCCL, and for gloo with GPU tensors.
+    """Native collectives of a process group, for gloo with GPU tensors.
 
     Args:
         group: a TorchFT process group.

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan import versions
+from monarch_titan import upstream, versions
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.gpu_check import table as markdown
@@ -114,7 +114,8 @@ def _findings(
             yield host.against_plan(rates())
             yield guarded("to the host", host.transfers)
         if count > 1:
-            for backend in ("nccl", "gloo") if table else ():
+            backends = ("nccl", "gloo") if upstream.accelerator() == "cuda" else ("gloo",)
+            for backend in backends if table else ():
                 yield guarded(backend, functools.partial(host.sums, backend, rates()))
             yield host.lost_peer(table=table)
     trainings = Trainings(host.runner(), count, host.gpu, rates(), has_float8=not fault)

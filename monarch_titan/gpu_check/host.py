@@ -174,17 +174,17 @@ class HostCheck:
             f"the sum of {size / 1e9:.2g} GB of two GPUs",
             {"gloo": size / on_wire} if backend == "gloo" else {},
         )
-        return Finding(subject=_library(backend), message=message, rows=rows, rates=measured)
+        return Finding(subject=nccl.library_name(backend), message=message, rows=rows, rates=measured)
 
     def _exchanged_bytes(self, *, table: bool) -> int:
         return min(OUTER_STEP_BYTES, self.gpu.memory // 16) if table else min(2**28, self.gpu.memory // 64)
 
     def lost_peer(self, *, table: bool) -> Finding:
-        """Kill one of two processes during a sum, with the backend that replicas use by default."""
-        store, backend = nccl.new_store(), backend_of(FaultTolerance(), on_gpus=True)
+        """Kill one of two processes before a sum, with the backend that replicas use by default."""
+        store, backend = nccl.new_store(), backend_of(FaultTolerance(), on_gpus=upstream.accelerator() == "cuda")
         arguments, library = (
             (0, f"{store.host}:{store.port}", backend, self._exchanged_bytes(table=table)),
-            _library(backend),
+            nccl.library_name(backend),
         )
         survivor, other = (self._probers[index] for index in self.healthy[:2])
         survivor.submit(nccl.run_survivor, *arguments)
@@ -202,7 +202,7 @@ class HostCheck:
             message = f"{library} between two processes: {error}; the peer: {peer_status}."
             remedy = " To avoid it between replicas, set fault_tolerance.process_group=gloo."
             return Finding(subject="exchange", wrong=True, message=message + remedy * (backend == "nccl"))
-        message = f"{library} sums {recovery.gigabytes:.3g} GB/s, drops a process that fails in a sum in "
+        message = f"{library} sums {recovery.gigabytes:.3g} GB/s, gives up a sum with a dead process in "
         message += f"{recovery.let_go:.1f} s and joins its replacement in {recovery.reconnected:.1f} s"
         return Finding(subject="exchange", message=message, figures=asdict(recovery))
 
@@ -216,10 +216,6 @@ class HostCheck:
     def runner(self) -> Runner:
         """Return the means to train on all healthy GPUs."""
         return Runner(self._folder, {**os.environ, **self._environment(self.healthy)})
-
-
-def _library(backend: str) -> str:
-    return "gloo" if backend == "gloo" else "RCCL" if torch.version.hip else "NCCL"
 
 
 def _on_all(probers: Sequence[Prober], function: Callable[..., T], arguments: Sequence[tuple[Any, ...]]) -> list[T]:

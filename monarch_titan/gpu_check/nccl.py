@@ -9,23 +9,23 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import AllreduceOptions
+from torchft.process_group import create_store_client
 
 from monarch_titan import upstream
 from monarch_titan.float8 import collectives
 from monarch_titan.float8.format import Format
 from monarch_titan.gpu_check import devices
-from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.sync.process_groups import (
     AbortableGloo,
     AbortableNCCL,
     QuorumPeers,
     member_name,
-    process_group,
 )
 
 SURVIVOR, VICTIM, SUCCESSOR = member_name(0, 0), member_name(1, 0), member_name(1, 1)
@@ -33,7 +33,9 @@ NOTIFY_SECONDS = 1.0
 """Delay before the survivor is notified of the failure, as it would be by the controller."""
 WATCH_SECONDS = 40.0
 """Time for which the survivor must stay alive afterwards."""
-TIMEOUT_MS = 120_000
+TIMEOUT = timedelta(seconds=120)
+SUMMED = "summed"
+"""The key in the store that says that the survivor has its last sum with the victim."""
 
 Group = AbortableGloo | AbortableNCCL
 
@@ -50,12 +52,17 @@ class Recovery:
     """Seconds to connect to the replacement process."""
 
 
-def new_store() -> torch.distributed.TCPStore:
-    """Create a rendezvous store that listens on loopback only."""
-    listener = socket.create_server((upstream.LOOPBACK, 0))
+def new_store(address: str = upstream.LOOPBACK) -> torch.distributed.TCPStore:
+    """Create a rendezvous store that listens only on this address."""
+    listener = socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
     port = listener.getsockname()[1]
     options: dict[str, Any] = {"is_master": True, "wait_for_workers": False, "master_listen_fd": listener.detach()}
-    return torch.distributed.TCPStore(upstream.LOOPBACK, port, **options)
+    return torch.distributed.TCPStore(address, port, **options)
+
+
+def library_name(backend: str) -> str:
+    """Return the name of the library behind ``gloo`` or ``nccl`` in this build of torch."""
+    return "gloo" if backend == "gloo" else "RCCL" if torch.version.hip else "NCCL"
 
 
 def time_sums(index: int, store: str, backend: str, rank: int, size: int) -> tuple[float, float]:
@@ -70,54 +77,54 @@ def time_sums(index: int, store: str, backend: str, rank: int, size: int) -> tup
     def in_float8(wire: Any) -> None:
         collectives.all_reduce_with_feedback(numbers, residual, wire, Format()).read(numbers)
 
-    seconds = min(_sum(group, numbers) for _ in range(3))
-    return seconds, min(_sum(group, numbers, lambda: group.run(in_float8)) for _ in range(2))
+    seconds = min(time_sum(group, numbers) for _ in range(3))
+    return seconds, min(time_sum(group, numbers, lambda: group.run(in_float8)) for _ in range(2))
 
 
 def run_survivor(index: int, store: str, backend: str, size: int) -> Recovery:
-    """All-reduce with a peer until it is killed in the middle of that, then with its replacement.
+    """All-reduce with a peer, start another sum after its death, then all-reduce with its replacement.
 
-    Raises ValueError if a sum is wrong, or if a cancelled one looks complete.
+    Raises ValueError if a sum is wrong, or if the one without the peer reports no error.
     """
     device, members = devices.select(index), QuorumPeers()
     _start_default_group(device)
     group = _join(members, [SURVIVOR, VICTIM], store, backend, rank=0, quorum=1)
     numbers = torch.empty(size // 4, device=device)
-    seconds = min(_sum(group, numbers) for _ in range(5))
+    seconds = min(time_sum(group, numbers) for _ in range(5))
+    create_store_client(store, TIMEOUT).set(SUMMED, "")
     begin = time.monotonic()
-    with contextlib.suppress(RuntimeError):  # expected: the peer has failed
-        work = group.allreduce([numbers.fill_(1.0)], AllreduceOptions())
+    with contextlib.suppress(RuntimeError):  # gloo raises the error
+        work = group.allreduce([numbers], AllreduceOptions())
         time.sleep(NOTIFY_SECONDS)
         begin = time.monotonic()
         members.gone(VICTIM)
         work.wait()
-        torch.accelerator.synchronize(device)
-        if group.errored() is None and not bool((numbers == 2).all()):
-            raise ValueError("a cancelled sum reports no error, so an outer step could commit it")
+        if group.errored() is None:
+            raise ValueError("a sum without the peer reports no error, so an outer step could commit it")
     group.abort()
     let_go = time.monotonic() - begin
     begin = time.monotonic()
     members.enter([SURVIVOR, SUCCESSOR])
     _configure(group, store, rank=0, quorum=2)
     reconnected = time.monotonic() - begin
-    _sum(group, numbers)
+    time_sum(group, numbers)
     return Recovery(gigabytes=numbers.nbytes / seconds / 1e9, let_go=let_go, reconnected=reconnected)
 
 
 def run_victim(index: int, store: str, backend: str, size: int) -> None:
-    """Run the peer: all-reduce five times, then kill this process in the sixth."""
+    """Run the peer: all-reduce five times, and kill this process instead of joining the sixth sum."""
     numbers = torch.empty(size // 4, device=devices.select(index))
     group = _join(QuorumPeers(), [SURVIVOR, VICTIM], store, backend, rank=1, quorum=1)
-    seconds = min(_sum(group, numbers) for _ in range(5))
-    group.allreduce([numbers.fill_(1.0)], AllreduceOptions())
-    time.sleep(seconds / 4)
+    for _ in range(5):
+        time_sum(group, numbers)
+    create_store_client(store, TIMEOUT).wait([SUMMED])  # our last bytes may still be on their way
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 def run_successor(index: int, store: str, backend: str, size: int) -> None:
     """Run the peer's replacement: join the next quorum and all-reduce once."""
     numbers = torch.empty(size // 4, device=devices.select(index))
-    _sum(_join(QuorumPeers(), [SURVIVOR, SUCCESSOR], store, backend, rank=1, quorum=2), numbers)
+    time_sum(_join(QuorumPeers(), [SURVIVOR, SUCCESSOR], store, backend, rank=1, quorum=2), numbers)
 
 
 def _start_default_group(device: torch.device) -> None:
@@ -137,7 +144,7 @@ def _start_default_group(device: torch.device) -> None:
 def _join(members: QuorumPeers, names: list[str], store: str, backend: Any, *, rank: int, quorum: int) -> Group:
     upstream.bind_to_loopback()
     members.enter(names)
-    group = process_group(FaultTolerance(process_group=backend, process_group_timeout_ms=TIMEOUT_MS), members)
+    group = (AbortableGloo if backend == "gloo" else AbortableNCCL)(TIMEOUT, members)
     _configure(group, store, rank=rank, quorum=quorum)
     return group
 
@@ -146,8 +153,8 @@ def _configure(group: Group, store: str, *, rank: int, quorum: int) -> None:
     group.configure(f"{store}/{quorum}", "check", rank, 2, quorum)
 
 
-def _sum(group: Group, numbers: torch.Tensor, start: Callable[[], Any] | None = None) -> float:
-    """Time a sum of ones, by default an all-reduce, in seconds. Raises ValueError if the result is wrong."""
+def time_sum(group: Group, numbers: torch.Tensor, start: Callable[[], Any] | None = None) -> float:
+    """Time a sum of ones, by default an all-reduce, in seconds. Raises ValueError if it fails or is wrong."""
     numbers.fill_(1.0)
     torch.accelerator.synchronize(numbers.device)
     begin = time.monotonic()
@@ -155,6 +162,8 @@ def _sum(group: Group, numbers: torch.Tensor, start: Callable[[], Any] | None = 
         work.wait()
     torch.accelerator.synchronize(numbers.device)
     seconds = time.monotonic() - begin
-    if wrong := int((~((numbers - 2).abs() <= (1e-5 if start else 0))).sum()):  # FP8's scales are rounded
+    if (error := group.errored()) is not None:
+        raise ValueError(str(error))
+    if wrong := int((~((numbers - group.size()).abs() <= (1e-5 if start else 0))).sum()):  # FP8's scales are rounded
         raise ValueError(f"{wrong:,} of {numbers.numel():,} sums are wrong")
     return seconds

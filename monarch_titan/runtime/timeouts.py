@@ -182,6 +182,12 @@ LAST_ANSWER_SECONDS = 0.25
 FAILURE_REPORT_SECONDS = 3.0
 """Wait for the controller's failure report after the connection to a peer breaks."""
 
+NCCL_POLL_SECONDS = 0.05
+"""Interval at which a running exchange over NCCL is checked for errors and failed members."""
+
+NCCL_CALL_SECONDS = 0.5
+"""Wait of an abort for another thread's call of NCCL. Queueing a collective takes microseconds."""
+
 PEER_STATUS_SECONDS = 3.0
 """Timeout for a peer to tell a returning replica its step. A peer that misses it is not asked again."""
 

@@ -88,8 +88,7 @@ class ReplicaContext:
         """Pass an order of the controller to the training thread. Orders for the actor are ignored."""
         match order:
             case PeerGone(replica, attempt):
-                # Aborting takes NCCL seconds, during which this thread must keep sending heartbeats.
-                await asyncio.to_thread(self.members.gone, member_name(replica, attempt))
+                self.members.gone(member_name(replica, attempt))
             case EndEarly():
                 self.end_requested = self.save_now = True
             case SaveNow():

@@ -67,6 +67,19 @@ def _side_stream(device: int) -> torch.Stream:
     return torch.Stream(device)
 
 
+def on_this_device(call: Callable[[], T]) -> Callable[[], T]:
+    """Wrap ``call`` for another thread, which would start on device 0, to run on this thread's device."""
+    if upstream.accelerator() is None:
+        return call
+    device = torch.accelerator.current_device_index()
+
+    def run() -> T:
+        torch.accelerator.set_device_index(device)
+        return call()
+
+    return run
+
+
 def on_side_stream(call: Callable[[], T]) -> Callable[[], T]:
     """Wrap ``call`` to run on a side stream, after the GPU work queued so far and concurrently with later work.
 
@@ -74,18 +87,16 @@ def on_side_stream(call: Callable[[], T]) -> Callable[[], T]:
     """
     if upstream.accelerator() is None:
         return call
-    device = torch.accelerator.current_device_index()
-    stream = _side_stream(device)
+    stream = _side_stream(torch.accelerator.current_device_index())
     stream.wait_stream(torch.accelerator.current_stream())
 
     def run() -> T:
-        torch.accelerator.set_device_index(device)
         with stream:
             result = call()
         stream.synchronize()
         return result
 
-    return run
+    return on_this_device(run)
 
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:

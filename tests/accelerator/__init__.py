@@ -1,7 +1,6 @@
 """An accelerator for tests, ``sim``, made of the host's memory: see ``device.cpp``.
 
-``python -m tests.accelerator FOLDER`` builds it there. Torch then loads it by itself in each process that has the
-folder and the repository's root in ``PYTHONPATH``, and a number of devices in ``SIM_DEVICES``.
+``python -m tests.accelerator`` builds it, and prints the variables with which torch loads it by itself.
 """
 
 from __future__ import annotations

@@ -150,38 +150,19 @@ class _WithTorchFT(MetaPathFinder):
 
 
 def _adapt() -> None:
-    """TorchFT 0.2 asks for NCCL by its name, and knows streams of CUDA and XPU only."""
+    """TorchFT 0.2 knows only CUDA and XPU: their streams, and gloo for their tensors."""
     import torchft
     from torchft import collectives, futures, manager, process_group, utils
 
     from monarch_titan.float8 import checks
     from tests.accelerator.group import chosen
 
-    class Group(chosen()):
-        """Its own backend."""
-
-        def _get_backend(self, device: torch.device) -> Any:
-            return self
-
-        def set_timeout(self, timeout: Any) -> None:
-            return
-
-    class ProcessGroupNCCL(process_group.ProcessGroupNCCL):
-        def __init__(self, timeout: Any) -> None:
-            process_group.ProcessGroupWrapper.__init__(self, timeout)
-            self._use_abort, self._errored = True, None
-
-        def _create_pg(self, store: Any, rank: int, world_size: int) -> Group:
-            self._errored = None
-            return Group(store, rank, world_size, self._timeout)
-
     class ProcessGroupGloo(process_group.ProcessGroupGloo):
-        """Gloo, too, moves a GPU's tensors through the host."""
+        """Gloo moves a GPU's tensors through the host."""
 
-        def _create_pg(self, store: Any, rank: int, world_size: int) -> Group:
-            return Group(store, rank, world_size, self._timeout)
+        def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
+            return chosen()(store, rank, world_size, self._timeout)
 
-    torchft.ProcessGroupNCCL = process_group.ProcessGroupNCCL = ProcessGroupNCCL
     torchft.ProcessGroupGloo = ProcessGroupGloo
     for module in (utils, collectives, futures, manager, process_group):
         for name, function in (("get_stream_context", stream), ("synchronize", synchronize)):

@@ -1,7 +1,6 @@
-"""A process group for the device's tensors: gloo, with the manners of NCCL that gloo lacks.
+"""A process group for the device's tensors: gloo, on copies in the host's memory.
 
-What a collective gives is there when it is over and not before, as whoever does not wait sees. An abort ends all that
-runs, at once.
+A collective's result is there when it is over and not before, so a missing wait shows. NCCL is in ``tests/cuda``.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ import sys
 import threading
 from collections.abc import Callable
 from datetime import timedelta
-from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import torch
@@ -24,30 +22,19 @@ class Work(dist.Work):
     def __init__(self, run: Callable[[], None], results: Any) -> None:
         super().__init__()
         self._future: torch.futures.Future[Any] = torch.futures.Future()
-        self._lock, self._over = threading.Lock(), threading.Event()
-        self._ended, self._error = False, None
+        self._over, self._error = threading.Event(), None
 
         def run_to_its_end() -> None:
             try:
                 run()
             except Exception as error:  # noqa: BLE001 (raised where it is waited for)
-                self.end(error, results)
+                self._error = error
+                self._future.set_exception(error)
             else:
-                self.end(None, results)
+                self._future.set_result(results)
+            self._over.set()
 
         threading.Thread(target=run_to_its_end, name="sim", daemon=True).start()
-
-    def end(self, error: Exception | None, results: Any = None) -> None:
-        """Say how it ended; whoever is first is right. Who waits goes on when the future is done."""
-        with self._lock:
-            if self._ended:
-                return
-            self._ended, self._error = True, error
-        if error is None:
-            self._future.set_result(results)
-        else:
-            self._future.set_exception(error)
-        self._over.set()
 
     def is_completed(self) -> bool:
         return self._over.is_set()
@@ -69,14 +56,10 @@ class Group(dist.ProcessGroup):
     """Made as torch makes backends."""
 
     device = "sim"
-    error = SimpleNamespace(name="SUCCESS")
-    """What NCCL's watchdog has found."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         super().__init__(rank, size)
         self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
-        self._running: list[Work] = []
-        self._aborted = False
 
     def getBackendName(self) -> str:  # noqa: N802
         return "sim"
@@ -90,22 +73,11 @@ class Group(dist.ProcessGroup):
     def group_name(self) -> str:
         return dist.distributed_c10d._world.pg_names[self]
 
-    def abort(self) -> None:
-        """End all that runs, and whatever is asked for later."""
-        self._aborted = True
-        for work in self._running:
-            work.end(RuntimeError("the process group was aborted"))
-
     def get_backend(self, device: torch.device) -> Group:
         return self
 
-    def get_error(self) -> Any:
-        return self.error
-
     def _start(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], call: Callable[..., Any]) -> Work:
         """Call gloo with copies of both, and give outputs what is in theirs at the end."""
-        if self._aborted:
-            raise RuntimeError("the process group was aborted")
         for tensor in (*outputs, *inputs):
             assert tensor.device.type == "sim", f"a tensor on {tensor.device} in a collective of sim"
         given, taken = [tensor.cpu() for tensor in inputs], [tensor.cpu() for tensor in outputs]
@@ -119,9 +91,7 @@ class Group(dist.ProcessGroup):
                 for tensor, result in zip(outputs, taken, strict=True):
                     tensor.data.copy_(result)  # as in NCCL, the version of the tensor stays
 
-        self._running = [other for other in self._running if not other.is_completed()]
-        self._running.append(started := Work(run, outputs))
-        return started
+        return Work(run, outputs)
 
     def allreduce(self, tensors: list[torch.Tensor], opts: Any = None) -> Work:
         opts = opts or dist.AllreduceOptions()
@@ -211,7 +181,7 @@ class HollowGroup(Group):
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         dist.ProcessGroup.__init__(self, rank, size)
         self.monitors.append(os.environ.get("TORCH_NCCL_ENABLE_MONITORING"))
-        self.counts, self._running = size > 1, []
+        self.counts = size > 1
 
     def _start(self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], call: Callable[..., Any]) -> Work:
         if self.counts:

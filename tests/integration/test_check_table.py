@@ -15,7 +15,7 @@ from tests.support.runs import warm
 pytestmark = pytest.mark.integration
 
 TESTS = [
-    *("GPU 0", "GPU 1", "links", "FP8", "FP8 experts", "rates", "to the host", "NCCL", "gloo", "exchange"),
+    *("GPU 0", "GPU 1", "links", "FP8", "FP8 experts", "rates", "to the host", "gloo", "exchange"),
     *("one replica", "two replicas", "kill, own copy", "kill, peer", "DeepSeek"),
 ]
 

@@ -11,10 +11,12 @@ import torch
 import torch.distributed as dist
 from torch.nn.attention.flex_attention import AuxOutput
 
-from monarch_titan import titan
+from monarch_titan import titan, upstream
 from monarch_titan.float8 import kernels, ops
 from monarch_titan.training.checkpoints import files, save
+from monarch_titan.training.sync import process_groups
 from monarch_titan.training.sync.process_groups import member_name
+from tests.accelerator.group import HollowGroup
 from tests.titan4.float8_numbers import CAPABILITY
 
 
@@ -46,7 +48,10 @@ def peers(replicas, ranks):
             ManagerServer=lambda **_: SimpleNamespace(address=lambda: "here", shutdown=lambda: None),
             ManagerClient=lambda *_, **__: client,
         ),
-        mock.patch("torchft.process_group.create_store_client", lambda *_, **__: store),
+        mock.patch.multiple(process_groups, create_store_client=lambda *_: store, backend_of=lambda *_, **__: "nccl"),
+        mock.patch.multiple(
+            upstream, connect_nccl=lambda *where, timeout, **_: HollowGroup(*where, timeout), nccl_error=lambda _: ""
+        ),
         mock.patch.multiple(
             dist,
             init_process_group=functools.partial(dist.init_process_group, store=store, rank=0, world_size=ranks),

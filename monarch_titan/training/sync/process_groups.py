@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 import torchft
-from torchft.process_group import ProcessGroup
+from torchft.process_group import ProcessGroup, create_store_client
 
 from monarch_titan import upstream
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.float8.collectives import GroupWire, PairWire, Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance
+from monarch_titan.runtime import tasks
+from monarch_titan.training.sync.communicator import Communicator
+from monarch_titan.training.tensors import on_this_device
 
 T = TypeVar("T")
 
@@ -40,31 +42,22 @@ class MemberLost(RuntimeError):
         super().__init__("a replica of the quorum failed")
 
 
-def _connect_unless_lost(members: QuorumPeers, connect: Callable[[], T]) -> T:
+def _connect_unless_lost(
+    members: QuorumPeers, connect: Callable[[], T], discard: Callable[[T], None] | None = None
+) -> T:
     """Run ``connect`` on a thread and return its result.
 
-    Raises MemberLost if a member fails first. The thread is then abandoned.
+    Raises MemberLost if a member fails first. The thread is then abandoned, and ``discard`` gets its result, if any.
     """
-    result: Future[T] = Future()
-    settled = threading.Event()
-    device = torch.accelerator.current_device_index() if torch.accelerator.is_available() else None
-
-    def run() -> None:
-        try:
-            if device is not None:
-                torch.accelerator.set_device_index(device)  # a new thread starts on device 0
-            result.set_result(connect())
-        except Exception as error:  # noqa: BLE001 (raised again in the waiting thread)
-            result.set_exception(error)
-        finally:
-            settled.set()
-
-    threading.Thread(target=run, name="connect", daemon=True).start()
+    result, settled = tasks.start(on_this_device(connect), "connect"), threading.Event()
+    result.add_done_callback(lambda _: settled.set())
     members.watch(settled.set)
     settled.wait()
-    if members.lost:
-        raise MemberLost
-    return result.result()
+    if not members.lost:
+        return result.result()
+    if discard is not None:
+        result.add_done_callback(lambda _: result.exception() or discard(result.result()))
+    raise MemberLost
 
 
 class AbortableGloo(ProcessGroup):
@@ -204,69 +197,85 @@ class _Exchange:
         return True
 
 
-class AbortableNCCL(torchft.ProcessGroupNCCL):
-    """NCCL (RCCL on AMD), which can be aborted from another thread."""
+class AbortableNCCL(ProcessGroup):
+    """NCCL (RCCL on AMD), with a new ``Communicator`` for each quorum.
+
+    Collectives are only queued on the current stream, and raise nothing: ``errored`` tells whether they have succeeded.
+    """
 
     def __init__(self, timeout: timedelta, members: QuorumPeers) -> None:
-        upstream.disarm_stale_timers()
-        super().__init__(timeout)
-        self._members = members
-        self._connecting_thread: threading.Thread | None = None
-        """The thread that is connecting, or has connected, to the current quorum."""
+        super().__init__(0, 1)
+        self._timeout, self._members = timeout, members
+        self._communicator: Communicator | None = None
 
-    def configure(self, *args: Any, **kwargs: Any) -> None:
+    def configure(
+        self,
+        store_addr: str,
+        replica_id: str,
+        rank: int,
+        world_size: int,
+        quorum_id: int | None = None,
+        group_rank: int | None = None,
+        group_world_size: int | None = None,
+        global_ranks: list[int] | None = None,
+    ) -> None:
         """Connect to the members of the current quorum. Raises MemberLost if one fails meanwhile."""
-        connect = super().configure
+        self.abort()
+        self._communicator, timeout = None, self._timeout
 
-        def register_and_connect() -> None:
-            self._connecting_thread = threading.current_thread()
-            connect(*args, **kwargs)
+        def connect() -> Communicator:
+            store, name = create_store_client(store_addr, timeout), f"quorum_{quorum_id}_rank_{group_rank}"
+            group = upstream.connect_nccl(store, rank, world_size, timeout=timeout, name=name, ranks=global_ranks or [])
+            return Communicator(group, timeout)
 
-        _connect_unless_lost(self._members, register_and_connect)
+        with upstream.nonfatal_nccl_errors():  # not on the thread, which may be abandoned
+            self._communicator = _connect_unless_lost(self._members, connect, lambda late: late.abort("abandoned"))
 
-    def _create_pg(self, store: Any, rank: int, world_size: int) -> Any:
-        self._require_current_thread()
-        with upstream.nonfatal_nccl_errors():
-            group = super()._create_pg(store, rank, world_size)
-        self._require_current_thread()
-        upstream.device_backend(group).set_timeout(2 * self._timeout)  # so that our abort comes before the watchdog
-        return group
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> dist.Work:
+        """Reduce in place. The current stream waits for it, so the returned work is complete."""
+        self.run(lambda communicator: communicator.all_reduce(tensors, opts).wait())
+        return _Done()
 
-    def _require_current_thread(self) -> None:
-        """Keep an abandoned thread from clearing its successor's error, and from replacing its group."""
-        if self._connecting_thread is not threading.current_thread():
+    def run(self, exchange: Callable[[Communicator], object]) -> None:
+        """Queue a multi-message collective. Raises MemberLost if the quorum was never connected."""
+        if self._communicator is None:
             raise MemberLost
-
-    def allreduce(self, tensors: list[Any], opts: Any) -> Any:
-        works: list[Any] = []
-        self._members.watch(lambda: None if works and upstream.is_completed(works[0]) else self.abort())
-        works.append(super().allreduce(tensors, opts))
-        return works[0]
-
-    def run(self, exchange: Callable[[Wire], None]) -> None:
-        """Queue a multi-message collective on the stream. As with other collectives, ``errored`` shows an abort."""
-        over: list[torch.Event] = []
-        self._members.watch(lambda: None if over and over[0].query() else self.abort())
-        exchange(GroupWire(self, self.parent.rank(), self.size()))
-        end = torch.Event(enable_timing=False)
-        end.record()
-        over.append(end)
+        self._members.watch(self._communicator.lost.set)
+        self._communicator.run(exchange)
 
     def errored(self) -> Exception | None:
-        """Return the group's error, which is MemberLost if it was aborted because a member failed.
+        """Wait for the current stream, and return the group's error: MemberLost if a member has failed."""
+        torch.accelerator.current_stream().synchronize()
+        if self._communicator is None or not self._communicator.failure:
+            return None
+        return MemberLost() if self._members.lost else RuntimeError(self._communicator.failure)
 
-        NCCL's watchdog cancels collectives without telling TorchFT, and their results are then undefined.
-        """
-        group = upstream.wrapped_group(self)
-        error = super().errored()  # waits for the device
-        if error is None and group is not None:
-            state = upstream.device_backend(group).get_error().name
-            error = None if state == "SUCCESS" else RuntimeError(f"NCCL has cancelled a collective: {state}")
-        return MemberLost() if error is not None and self._members.lost else error
+    def abort(self) -> None:
+        """End all collectives. This closes the connections, which the peers' NCCL notices."""
+        if self._communicator is not None:
+            self._communicator.abort("aborted")
+
+    def size(self) -> int:
+        return 1 if self._communicator is None else self._communicator.size
+
+    def getBackendName(self) -> str:  # noqa: N802
+        return "monarch-titan-nccl"
+
+
+class _Done(dist.Work):
+    """The work handle of a collective that needs no further wait."""
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        return True
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        future: torch.futures.Future[Any] = torch.futures.Future()
+        future.set_result(None)
+        return future
 
 
 def backend_of(config: FaultTolerance, *, on_gpus: bool) -> str:
-    """Return the backend between replicas, given whether the exchanged buffers are in the memory of GPUs."""
+    """Return the backend between replicas, given whether the exchanged buffers are in the memory of CUDA or ROCm GPUs."""
     if config.process_group != "auto":
         return config.process_group
     return "nccl" if on_gpus and not config.replicas_per_region and not upstream.nccl_abort_may_exit() else "gloo"
@@ -281,7 +290,7 @@ def process_group(
         offloaded: whether the parameters, and thus the exchanged buffers, are in CPU memory.
     """
     timeout = timedelta(milliseconds=config.process_group_timeout_ms)
-    if backend_of(config, on_gpus=upstream.accelerator() is not None and not offloaded) == "gloo":
+    if backend_of(config, on_gpus=upstream.accelerator() == "cuda" and not offloaded) == "gloo":
         return AbortableGloo(timeout, members, config.replicas_per_region)
     return AbortableNCCL(timeout, members)
 

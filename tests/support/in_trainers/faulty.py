@@ -27,7 +27,7 @@ from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.process_groups import AbortableGloo, AbortableNCCL
 from tests.support.clusters.network import INTERFACE
 
-GROUP: Any = AbortableGloo if upstream.accelerator() is None else AbortableNCCL
+GROUP: Any = AbortableNCCL if upstream.accelerator() == "cuda" else AbortableGloo
 """What replicas are joined by."""
 
 FAULT = re.compile(

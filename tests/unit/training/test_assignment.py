@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import pickle
 import sys
@@ -16,7 +15,6 @@ import torch
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan.actors.trainer import TrainerActor, _cause
-from monarch_titan.control.contracts import PeerGone
 from monarch_titan.control.events import Event, Step, WriteFailed
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
@@ -158,22 +156,3 @@ def test_what_is_no_exception_to_its_library_is_told_all_the_same():
     )
     actor._build = lambda _: sys.exit("no such data")
     assert TrainerActor._train(actor).text == "SystemExit: no such data"
-
-
-def test_trainer_says_that_it_lives_while_it_lets_go_of_a_peer():
-    """That takes NCCL up to minutes, and whoever is silent for so long is killed as hung."""
-    let_go, told = threading.Event(), []
-
-    def gone(name: str) -> None:
-        told.append((name, let_go.wait(5)))
-
-    context: Any = SimpleNamespace(members=SimpleNamespace(gone=gone))
-
-    async def ask_meanwhile() -> None:
-        telling = asyncio.create_task(ReplicaContext.obey(context, PeerGone(1, 0)))
-        await asyncio.sleep(0)  # the loop, which sends the heartbeats, is free
-        let_go.set()
-        await telling
-
-    asyncio.run(ask_meanwhile())
-    assert told == [("attempt_0_replica_1", True)]

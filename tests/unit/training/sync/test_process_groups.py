@@ -1,23 +1,21 @@
-"""Word of peers that are gone, and groups whose collectives end with it: real gloo, and a peer that never comes."""
+"""Word of peers that are gone, and groups whose collectives end with it: real gloo, and a peer that never comes.
 
-import contextlib
+The tests of NCCL are in ``tests/cuda``.
+"""
+
 import gc
-import os
 import threading
 import time
 import weakref
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 import torchft
 from torch.distributed import AllreduceOptions, ReduceOp
-from torchft import futures
 from torchft.manager import extract_trailing_digits
 
-from monarch_titan import upstream
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.sync import process_groups
 from monarch_titan.training.sync.process_groups import AbortableGloo, MemberLost, QuorumPeers, member_name
@@ -222,105 +220,6 @@ def test_exchange_that_failed_holds_no_memory():
     assert held[0]() is None
 
 
-@pytest.mark.parametrize("ours", [False, True])
-def test_timer_of_what_has_failed_does_nothing(ours, monkeypatch):
-    """Contract: when TorchFT's own does nothing either, ours can go."""
-    monkeypatch.setattr(futures, "_TIMEOUT_MANAGER", futures._TimeoutManager())
-    if ours:
-        upstream.disarm_stale_timers()
-    expired = threading.Event()
-    with contextlib.suppress(RuntimeError), futures.context_timeout(expired.set, timedelta(seconds=0.01)):
-        raise RuntimeError
-    assert expired.wait(0.5) != ours
-
-
-class Nccl:
-    """What AbortableNCCL finds in TorchFT, which cannot make one of its own without a GPU."""
-
-    def __init__(self, monkeypatch):
-        self.work_is_over, self.aborted, self.connected = False, threading.Event(), threading.Event()
-        self.error = None
-        self.handling = []
-        """How errors are treated, by the environment, each time that a group is made."""
-
-        def create(_, *where):
-            self.handling.append(os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"])
-            assert self.connected.wait(TIMEOUT)
-            return where
-
-        of_torchft = torchft.ProcessGroupNCCL
-        monkeypatch.setattr(of_torchft, "_create_pg", create)
-        self.timeouts, self.state = [], torch._C._distributed_c10d.ErrorType.SUCCESS
-        backend = SimpleNamespace(set_timeout=self.timeouts.append, get_error=lambda: self.state)
-        monkeypatch.setattr(upstream, "device_backend", lambda _: backend)
-        work = SimpleNamespace(is_completed=lambda: self.work_is_over)
-        wrap = torchft.process_group._WorkAcceleratorTimeout
-        monkeypatch.setattr(of_torchft, "allreduce", lambda group, *_: wrap(group, work, group._timeout))
-        monkeypatch.setattr(of_torchft, "abort", lambda *_, **__: self.aborted.set())
-        monkeypatch.setattr(of_torchft, "errored", lambda _: self.error)
-        self.group = process_groups.AbortableNCCL.__new__(process_groups.AbortableNCCL)
-        self.group._members = self.members = QuorumPeers()
-        self.group._timeout, self.group._pg = timedelta(seconds=TIMEOUT), None
-        self.members.enter([A, B])
-
-
-@pytest.fixture
-def nccl(monkeypatch):
-    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "3")  # as TorchTitan does
-    return Nccl(monkeypatch)
-
-
-def test_nccl_that_connects_with_a_lost_replica_is_left_to_itself(nccl, store):
-    threading.Timer(0.1, nccl.members.gone, [B]).start()
-    with pytest.raises(MemberLost):
-        nccl.group.configure(f"127.0.0.1:{store.port}/1", "us", 0, 2, 1)
-    late = nccl.group._connecting_thread
-    nccl.members.enter([A, C])
-    threading.Timer(0.1, nccl.connected.set).start()
-    nccl.group.configure(f"127.0.0.1:{store.port}/2", "us", 1, 3, 2)
-    late.join(TIMEOUT)
-    assert nccl.group._pg[1:] == (1, 3), "not that of the first quorum, which is there, too"
-
-
-def test_nccl_waits_for_no_store_that_went_with_its_replica(nccl):
-    begin = time.monotonic()
-    threading.Timer(0.1, nccl.members.gone, [B]).start()
-    with pytest.raises(MemberLost):
-        nccl.group.configure("127.0.0.1:1/quorum", "us", 0, 2, 1)
-    assert time.monotonic() - begin < TIMEOUT / 3
-
-
-def test_errors_across_replicas_do_not_end_the_process(nccl, store):
-    nccl.connected.set()
-    nccl.group.configure(f"127.0.0.1:{store.port}/1", "us", 0, 2, 1)
-    assert nccl.handling == ["0"] and os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "3"
-    assert nccl.timeouts == [timedelta(seconds=2 * TIMEOUT)], "our abort comes before the watchdog's"
-
-
-@pytest.mark.parametrize("state", ["TIMEOUT", "COMM_ERROR", "REMOTE_ERROR"])
-def test_collective_that_the_watchdog_has_cancelled_is_an_error_although_torchft_knows_of_none(nccl, store, state):
-    nccl.connected.set()
-    nccl.group.configure(f"127.0.0.1:{store.port}/1", "us", 0, 2, 1)
-    assert nccl.group.errored() is None
-    nccl.state = getattr(type(nccl.state), state)
-    assert str(nccl.group.errored()) == f"NCCL has cancelled a collective: {state}"
-
-
-@pytest.mark.parametrize("over", [True, False])
-def test_a_sum_that_is_over_is_not_undone_by_a_later_loss(nccl, over):
-    nccl.group.allreduce([], None)
-    nccl.work_is_over = over
-    nccl.members.gone(B)
-    assert nccl.aborted.is_set() != over
-
-
-def test_what_is_wrong_with_an_aborted_group_is_the_lost_member(nccl):
-    nccl.error = RuntimeError("aborted")
-    assert str(nccl.group.errored()) == "aborted"
-    nccl.members.gone(B)
-    assert isinstance(nccl.group.errored(), MemberLost)
-
-
 # Which one
 
 
@@ -330,6 +229,7 @@ def test_what_is_wrong_with_an_aborted_group_is_the_lost_member(nccl):
         ("2.14.1", "auto", None, False, "gloo"),
         ("2.14.1", "auto", "cuda", False, "nccl"),
         ("2.14.1", "auto", "cuda", True, "gloo"),
+        ("2.14.1", "auto", "xpu", False, "gloo"),
         ("2.14.1", "gloo", "cuda", False, "gloo"),
         ("2.14.1", "nccl", None, False, "nccl"),
         ("2.15.0", "auto", "cuda", False, "gloo"),

@@ -1,0 +1,130 @@
+"""One quorum's NCCL communicator (RCCL on AMD), and the only code that calls it once it is connected.
+
+A collective is a kernel that waits for its peers until the communicator is aborted, and then ends as if it had
+succeeded. Nothing in NCCL or torch aborts it without also ending the process, so a thread watches each exchange. It
+aborts when a member is reported as failed, when NCCL has noticed an error, or after the timeout.
+
+The abort frees the communicator. Neither NCCL nor torch 2.16 survives a second abort, a later collective, or a wait for
+a collective whose group is gone, so each call takes one lock and first checks for an abort.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+from torch.distributed import ProcessGroup
+from torch.distributed.distributed_c10d import AllgatherOptions, AllToAllOptions
+
+from monarch_titan import upstream
+from monarch_titan.errors import one_line
+from monarch_titan.float8.collectives import Waitable
+from monarch_titan.runtime import tasks
+from monarch_titan.runtime.timeouts import NCCL_CALL_SECONDS, NCCL_POLL_SECONDS
+from monarch_titan.training.tensors import on_this_device
+
+T = TypeVar("T")
+
+
+class Communicator:
+    """A ``Wire`` with an all-reduce, for use within ``run``.
+
+    Args:
+        group: from ``upstream.connect_nccl``.
+        timeout: the longest that one exchange may take.
+    """
+
+    def __init__(self, group: ProcessGroup, timeout: timedelta) -> None:
+        self.rank, self.size = group.rank(), group.size()
+        self._group: ProcessGroup | None = group
+        self._timeout = timeout
+        self.lost = threading.Event()
+        """Set it when a member of the quorum has failed. An exchange that is over by then still counts."""
+        self._calling, self._aborting = threading.Lock(), threading.Lock()
+        self.failure = ""
+        """Why the communicator was aborted. Text, because an exception's traceback would hold the buffers."""
+
+    def run(self, exchange: Callable[[Communicator], object]) -> None:
+        """Queue an exchange on the current stream. Its result counts if ``failure`` is empty when the stream is done."""
+        end, queued = torch.Event(enable_timing=False), threading.Event()
+        tasks.start(on_this_device(lambda: self._watch(lambda: queued.is_set() and end.query())), "NCCL watch")
+        try:
+            exchange(self)
+            end.record()
+            queued.set()
+        except Exception as error:  # noqa: BLE001 (as in TorchFT: an aborted group can raise anything)
+            self.abort(one_line(error))
+
+    def _watch(self, is_over: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + self._timeout.total_seconds()
+        while not self.failure and not is_over():
+            if self.lost.is_set():
+                self.abort("a member has failed")
+            elif error := self._nccl_error():
+                self.abort(f"NCCL has lost a connection or cancelled a collective: {error}")
+            elif time.monotonic() > deadline:
+                self.abort(f"no result within fault_tolerance.process_group_timeout_ms ({self._timeout})")
+            else:
+                self.lost.wait(NCCL_POLL_SECONDS)
+
+    def _nccl_error(self) -> str:
+        """Return NCCL's error, if any. While another thread is in a call, that thread gets the error."""
+        if not self._calling.acquire(blocking=False):
+            return ""
+        try:
+            group = self._group
+            return "" if self.failure else upstream.nccl_error(group)
+        finally:
+            self._calling.release()
+
+    def abort(self, reason: str) -> None:
+        """End all collectives and free the communicator, unless that is done. Any thread may call it."""
+        with self._aborting:
+            if self._group is None:
+                return
+            self.failure = reason  # before any kernel ends
+            # A call that takes longer is waiting for a peer to connect, and only the abort ends it.
+            if self._calling.acquire(timeout=NCCL_CALL_SECONDS):
+                self._calling.release()
+            group, self._group = self._group, None
+            group.abort()
+
+    def _call(self, call: Callable[[Any], T]) -> T:
+        """Call torch's group, which stays alive meanwhile. Raises RuntimeError once an abort is due."""
+        with self._calling:
+            group = self._group
+            if self.failure or self.lost.is_set():
+                raise RuntimeError(self.failure or "a member has failed")
+            return call(group)
+
+    def _start(self, collective: Callable[[Any], Any]) -> Waitable:
+        work = self._call(collective)
+        return _Queued(lambda: self._call(lambda _: work.wait()))
+
+    # Collectives -----------------------------------------------------------------------------------------------------
+
+    def all_reduce(self, tensors: list[torch.Tensor], options: Any) -> Waitable:
+        return self._start(lambda group: group.allreduce(tensors, options))
+
+    def expect(self, received: torch.Tensor, rows: torch.Tensor) -> None:
+        """Do nothing: collectives have no receives to post."""
+
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor) -> Waitable:
+        # With single tensors, torch 2.13 takes NCCL's "in progress" for an error. With lists, it polls.
+        return self._start(lambda group: group.alltoall(list(received), list(sent), AllToAllOptions()))
+
+    def all_gather(self, rows: torch.Tensor) -> Waitable:
+        return self._start(lambda group: group.all_gather_single(rows.view(-1), rows[self.rank], AllgatherOptions()))
+
+
+@dataclass(frozen=True, slots=True)
+class _Queued:
+    """A collective on NCCL's stream."""
+
+    wait: Callable[[], Any]
+    """Makes the current stream wait for it."""

@@ -1,0 +1,109 @@
+"""Random failures within sums over NCCL: ``python -m tests.cuda.failures --count 500 --seed 0``.
+
+In each quorum of three or four peers, one or two fail: while they connect, in their first sum, which opens NCCL's
+connections, or in a later one. The survivors go on to the next quorum with new peers. The seed fixes that schedule,
+but not the timing of the threads.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import random
+import statistics
+import sys
+import time
+from dataclasses import dataclass
+
+from monarch_titan.gpu_check.nccl import new_store
+from monarch_titan.training.sync.process_groups import member_name
+from tests.cuda.build import environment
+from tests.cuda.peers import KINDS, Outcome, Peer
+
+LIMIT_SECONDS = 5.0
+"""From the moment at which a failure is known until the last survivor can vote."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Failure:
+    size: int
+    kind: str
+    victims: list[int]
+    frozen: bool
+    """A frozen peer closes no connection, so only the controller notices it, as with RDMA."""
+    after_first_sum: bool
+    delays: list[float]
+    """Seconds before each victim fails."""
+    report: float | None
+    """Seconds from the last failure to its report. None: only NCCL notices, as when a connection breaks."""
+
+    @classmethod
+    def draw(cls, draws: random.Random) -> Failure:
+        size, count = draws.choice((3, 4)), draws.choice((1, 1, 2))
+        frozen, after_first_sum = draws.random() < 0.4, draws.random() < 0.8
+        unreported = after_first_sum and not frozen and draws.random() < 0.5
+        return cls(
+            size=size,
+            kind=draws.choice(list(KINDS)),
+            victims=draws.sample(range(size), count),
+            frozen=frozen,
+            after_first_sum=after_first_sum,
+            delays=[draws.uniform(0, 0.2 if after_first_sum else 0.8), draws.uniform(0, 0.3)][:count],
+            report=None if unreported else draws.choice((0.0, draws.uniform(0, 1.5))),
+        )
+
+
+def play(failure: Failure, peers: list[Peer], store: str) -> tuple[list[Peer], float, int]:
+    """Return the survivors, the seconds that the last of them has waited, and the sums that were compared."""
+    names, victims = [peer.name for peer in peers], [peers[index] for index in failure.victims]
+    survivors = [peer for peer in peers if peer not in victims]
+    for peer in peers:
+        peer.join(store, names, failure.kind, sums=10**9)
+    for peer in peers if failure.after_first_sum else ():
+        peer.expect(str)
+    for victim, delay in zip(victims, failure.delays, strict=True):
+        time.sleep(delay)
+        victim.freeze() if failure.frozen else victim.kill()
+    time.sleep(failure.report or 0)
+    known = time.monotonic()
+    for victim, peer in itertools.product(victims, survivors if failure.report is not None else ()):
+        peer.report(victim.name)
+    outcomes = [peer.expect(Outcome) for peer in survivors]
+    for victim in victims:
+        victim.kill()
+    check(outcomes)
+    waited = max(0, *(outcome.ended - known for outcome in outcomes))
+    assert waited < LIMIT_SECONDS, f"a survivor has waited for {waited:.1f} s: {outcomes}"
+    return survivors, waited, sum(len(outcome.sums) for outcome in outcomes)
+
+
+def check(outcomes: list[Outcome]) -> None:
+    assert not any(outcome.wrong for outcome in outcomes), "a wrong sum would have committed"
+    assert all(len(set(filter(None, sums))) == 1 for sums in itertools.zip_longest(*(each.sums for each in outcomes)))
+    assert max(outcome.memory for outcome in outcomes) < 2**16, f"a failed sum still holds its buffers: {outcomes}"
+
+
+def main(count: int, seed: int) -> None:
+    draws, attempts, store = random.Random(seed), itertools.count(), new_store()
+    peers, waits, sums, within = [], [], 0, 0
+    while within < count:
+        number, failure = len(waits), Failure.draw(draws)
+        within += failure.after_first_sum
+        peers += [Peer(member_name(0, next(attempts))) for _ in range(failure.size - len(peers))]
+        draws.shuffle(peers)
+        print(number, failure, flush=True)
+        peers, waited, compared = play(failure, peers, f"{store.host}:{store.port}/{number}")
+        waits, sums = [*waits, waited], sums + compared
+    print(f"{count} failures within sums and {len(waits) - count} around the start of a quorum; {sums} right sums")
+    print(f"the last survivor has waited {statistics.median(waits):.2f} s in the median, at most {max(waits):.2f} s")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--count", type=int, default=500, help="failures after the first sum of a quorum")
+    parser.add_argument("--seed", type=int, default=0)
+    options = parser.parse_args()
+    if "STAND_IN_GPUS" not in os.environ:
+        os.execve(sys.executable, sys.orig_argv, os.environ | environment(1))
+    main(**vars(options))

@@ -1,0 +1,175 @@
+"""Processes that sum with each other as the ranks of several replicas do, and obey a test that plays the controller.
+
+They are forks of the calling process, which must have the stand-in's variables and must not have used a GPU.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import multiprocessing
+import os
+import signal
+import threading
+import time
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+
+import torch
+import torch._dynamo  # the first FP8 operation of each fork would import it
+import torch.distributed as dist
+import xxhash
+
+from monarch_titan import upstream
+from monarch_titan.float8 import collectives
+from monarch_titan.options.sections import FaultTolerance, Float8Comm
+from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.sync.process_groups import QuorumPeers, process_group
+
+KINDS = {
+    "float32": None,
+    "float8": Float8Comm(between_replicas=True, min_numel=1, error_feedback=False),
+    "float8 with feedback": Float8Comm(between_replicas=True, min_numel=1, error_feedback=True),
+}
+NUMEL, TAIL = 1_000_003, 16
+"""Elements of a sum that may be quantized, and exact ones after them."""
+CHUNK = 2**16
+"""In the place of ``GPU_CHUNK``: 16 chunks fill the pipeline and reuse its buffers."""
+
+
+@dataclass(kw_only=True)
+class Outcome:
+    """What a peer has seen of one quorum."""
+
+    sums: list[str] = field(default_factory=list)
+    """A hash of each sum that it would have committed."""
+    wrong: int = 0
+    """How many of these were not the sum of the inputs."""
+    error: str = ""
+    ended: float = 0.0
+    """``time.monotonic()`` when it was free to vote."""
+    memory: int = 0
+    """Bytes of its GPU that tensors still took then."""
+
+
+class Peer:
+    """The test's end of a process."""
+
+    def __init__(self, name: str, timeout: float = 30) -> None:
+        self.name = name
+        self._pipe, other = multiprocessing.Pipe()
+        self.process = multiprocessing.get_context("fork").Process(target=_serve, args=(other, timeout), daemon=True)
+        self.process.start()
+        other.close()
+
+    def join(self, store: str, names: list[str], kind: str, sums: int) -> None:
+        """Connect to a quorum, say "summing" after the first sum, and send the ``Outcome`` after an error or all."""
+        self._pipe.send((store, names, names.index(self.name), kind, sums))
+
+    def report(self, name: str) -> None:
+        self._pipe.send(name)
+
+    def expect(self, kind: type, seconds: float = 60):
+        """Return its next message of a type."""
+        deadline = time.monotonic() + seconds
+        try:
+            while self._pipe.poll(max(0, deadline - time.monotonic())):
+                if isinstance(message := self._pipe.recv(), kind):
+                    return message
+                assert not isinstance(message, Outcome), f"{self.name} has ended early: {message.error}"
+        except (EOFError, ConnectionError):
+            self.process.join(5)
+            raise AssertionError(f"{self.name} has crashed with {self.process.exitcode}") from None
+        for peer in multiprocessing.active_children():
+            os.kill(peer.pid, signal.SIGUSR1)  # prints its stacks
+            time.sleep(0.1)
+        raise AssertionError(f"{self.name} ({self.process.pid}) has been silent for {seconds} s")
+
+    def freeze(self) -> None:
+        os.kill(self.process.pid, signal.SIGSTOP)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.join()
+        self._pipe.close()
+
+
+class _Manager:
+    """What ``Exchange`` uses of TorchFT's manager, which also records errors instead of raising them."""
+
+    def __init__(self, group) -> None:
+        self.group, self.error, self._work = group, None, None
+
+    def allreduce(self, tensor, reduce_op):
+        self._work = self.guarded(self.group.allreduce, [tensor], dist.AllreduceOptions())
+        return self
+
+    def wait(self) -> None:
+        if self._work is not None:
+            self.guarded(self._work.wait)
+        self._work = None
+
+    def exchange(self, run) -> None:
+        self.guarded(self.group.run, run)
+
+    def guarded(self, call, *arguments):
+        try:
+            return call(*arguments) if self.error is None else None
+        except Exception as error:  # noqa: BLE001
+            self.error = error
+            return None
+
+
+def _serve(pipe, timeout: float) -> None:
+    faulthandler.register(signal.SIGUSR1)
+    collectives.GPU_CHUNK = CHUNK
+    _start_default_group()
+    members, quorums = QuorumPeers(), SimpleQueue()
+    group = process_group(FaultTolerance(process_group_timeout_ms=int(1000 * timeout)), members)
+
+    def listen() -> None:
+        while True:
+            if isinstance(message := pipe.recv(), str):
+                threading.Thread(target=members.gone, args=(message,)).start()
+            else:
+                quorums.put(message)
+
+    threading.Thread(target=listen, daemon=True).start()
+    while True:
+        store, names, rank, kind, sums = quorums.get()
+        manager, outcome = _Manager(group), Outcome()
+        members.enter(names)
+        manager.guarded(group.configure, store, "test", rank, len(names), 1)
+        while len(outcome.sums) < sums and _sum(manager, outcome, KINDS[kind], rank, len(names)):
+            if len(outcome.sums) == 1:
+                pipe.send("summing")
+        outcome.ended, outcome.memory = time.monotonic(), torch.cuda.memory_allocated()
+        if manager.error is not None:
+            group.abort()  # as before a vote
+            outcome.error, outcome.ended = str(manager.error).partition("\n")[0], time.monotonic()
+            print(f"{names[rank]}: {outcome.error}", flush=True)
+        pipe.send(outcome)
+
+
+def _start_default_group() -> None:
+    """Have the replica's own group, with the settings of TorchTitan, under which an error ends the process."""
+    upstream.disable_nccl_monitor()
+    os.environ.update(TORCH_NCCL_ASYNC_ERROR_HANDLING="3", TORCH_NCCL_DUMP_ON_TIMEOUT="1")
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    dist.all_reduce(torch.empty(1, device="cuda"))
+
+
+def _sum(manager: _Manager, outcome: Outcome, float8, rank: int, size: int) -> bool:
+    """Take one sum, and return whether it would commit. Inputs change with each, so that stale bytes are wrong."""
+    base = (torch.arange(NUMEL + TAIL) + 7 * len(outcome.sums)).remainder_(61).sub_(30).float()
+    buffer, exchange = (base * (rank + 1)).cuda(), Exchange(manager, float8)
+    pending = exchange.sum(buffer, NUMEL, exchange.new_residual(NUMEL, buffer.device))
+    manager.error = manager.error or manager.group.errored()
+    if manager.error is not None:
+        return False
+    pending.commit()
+    total, expected = buffer.cpu(), base * (size * (size + 1) // 2)
+    tolerance = 0.15 if float8 else 0  # e4m3 has 3 bits of mantissa, and values are rounded twice
+    close = torch.allclose(total, expected, rtol=tolerance, atol=0) and total[NUMEL:].equal(expected[NUMEL:])
+    outcome.wrong += not close
+    outcome.sums.append(xxhash.xxh3_64_hexdigest(total.numpy()))
+    return True
