@@ -25,11 +25,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 KERNELS = Path(__file__).resolve().parent
-INCLUDE = f"-I{KERNELS / 'include'}"
 LIBRARY = "libmonarch_titan_cpu.so"
 PACKAGE = KERNELS.parent if KERNELS.parent.name == "monarch_titan" else KERNELS.parent / "monarch_titan"
 """The package folder: this folder's parent when installed, its sibling in a clone."""
 DEFAULT_OUTPUT = PACKAGE / "float8" / "lib"
+
+ABI = "abi2"
+"""Suffix of every kernel's symbol. Change it with the kernels' arguments or grid: code that was built from other
+sources then lacks the symbols, and cannot run with arguments that it would misread."""
+
+SOURCE_FLAGS = (f"-I{KERNELS / 'include'}", f"-DMT_ABI={ABI}")
 
 # No fusing or reassociation, so that every variant gives the same bits. Only floating-point exceptions and errno, which
 # nothing reads, are disabled.
@@ -118,7 +123,7 @@ def build_cpu(output: Path, more_flags: Sequence[str] = ()) -> list[Path]:
 
         def compile_variant(name: str) -> Path:
             target = Path(scratch) / f"{name}.o"
-            flags = (*VARIANTS[name], f"-DMT_VARIANT={name}", INCLUDE)
+            flags = (*VARIANTS[name], f"-DMT_VARIANT={name}", *SOURCE_FLAGS)
             run(cxx, *common, *flags, "-c", KERNELS / "cpu" / "variant.cpp", "-o", target)
             return target
 
@@ -176,7 +181,7 @@ def build_with_ziglang(arch: str, source: Path, folder: Path, listings: Path) ->
     zig = (sys.executable, "-m", "ziglang")
     assembly, linked = listings / f"{source.stem}.s", folder / f"{source.stem}.hsaco"
     target = listings / f"{source.stem}.o"
-    flags = (f"--offload-arch={arch}", *HIP_FLAGS, *BARE_FLAGS, INCLUDE)
+    flags = (f"--offload-arch={arch}", *HIP_FLAGS, *BARE_FLAGS, *SOURCE_FLAGS)
     remarks = run(*zig, "clang", *flags, "-S", source, "-o", assembly)
     assembly.with_suffix(".remarks").write_text(remarks.stderr)
     machine = ("-target", "amdgcn-amd-amdhsa", f"-mcpu={arch}", "-x", "assembler")
@@ -187,14 +192,15 @@ def build_with_ziglang(arch: str, source: Path, folder: Path, listings: Path) ->
 
 def build_with_hipcc(arch: str, source: Path, folder: Path, listings: Path) -> Path:
     linked = folder / f"{source.stem}.hsaco"
-    flags = (f"--offload-arch={arch}", "--no-gpu-bundle-output", *HIP_FLAGS, INCLUDE)
+    flags = (f"--offload-arch={arch}", "--no-gpu-bundle-output", *HIP_FLAGS, *SOURCE_FLAGS)
     run("hipcc", *flags, source, "-o", linked)
     return linked
 
 
 def build_with_nvcc(arch: str, source: Path, folder: Path, listings: Path) -> Path:
     ptx = folder / f"{source.stem}.ptx"
-    run(nvcc() or "nvcc", f"-arch={arch.replace('sm', 'compute')}", *CUDA_FLAGS, INCLUDE, "-ptx", source, "-o", ptx)
+    flags = (f"-arch={arch.replace('sm', 'compute')}", *CUDA_FLAGS, *SOURCE_FLAGS)
+    run(nvcc() or "nvcc", *flags, "-ptx", source, "-o", ptx)
     code = ptx.read_text()
     ptx.write_text(re.sub(r"^\.version .*", f".version {PTX[arch]}", code, count=1, flags=re.MULTILINE))
     return ptx

@@ -2,11 +2,9 @@
 //
 // In:    rows, uint8 [rows, columns + columns / 32].
 // Out:   out, f32 or bf16 [rows, columns].
-// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. Rows are 4-byte aligned, which is enough for
-//        16-byte accesses on AMD GPUs.
+// Lanes: 8 per block, runs of 4 (f32) or 8 (bf16) elements. Rows are 4-byte aligned.
 // Bytes per element: 5.03 to f32, 3.03 to bf16.
-// VGPRs: at most 64, for 8 waves per SIMD; no scratch, no spills.
-// Speed: see README.md for CPUs; not measured on a GPU.
+// Speed, write requests and waves: see README.md.
 #include "block.h"
 
 template <class T, class E>
@@ -21,8 +19,8 @@ struct DequantizeRows {
         const uint8_t* start = rows + row * (uint64_t(row_blocks) * (kBlock + 4));
         const float scale = read_scale(start + uint64_t(row_blocks) * kBlock, at);
         float values[kElements];
-        dequantize<E>(load_codes(start + uint64_t(at) * kBlock), scale, values);
-        store(out + uint64_t(block) * kBlock, kBlock, values);
+        dequantize<E>(load_codes<kRun<T>>(start + uint64_t(at) * kBlock), scale, values);
+        store(out + uint64_t(block) * kBlock, uint64_t(blocks - 1 - block) * kBlock + kBlock, values);
     }
 };
 

@@ -2,11 +2,10 @@
 //
 // In:    x, f32 or bf16 [numel], contiguous; segment w holds x[w * segment_numel ...] (format.Layout).
 // Out:   wire, uint8 [segments, stride]: codes, scales, zeros. Every byte is written.
-// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. One pass, no shared memory; amax by three DPP maxima.
-//        A block that is partial or not 16-byte aligned is read element by element.
+// Lanes: 8 per block, 16 adjacent elements each. One pass; amax by three exchanges between lanes.
+//        A partial block is read element by element, and on NVIDIA also one that is not 16-byte aligned.
 // Bytes per element: 5.03 from f32, 3.03 from bf16.
-// VGPRs: at most 72, for 7 waves per SIMD; no scratch, no spills.
-// Speed: see README.md for CPUs; not measured on a GPU.
+// Speed, write requests and waves: see README.md.
 #include "block.h"
 
 template <class T, class E>
@@ -21,10 +20,10 @@ struct QuantizePack {
     MT_METHOD void run(uint32_t block) const {
         const Position position = find_block(block, segment, segment_numel, numel);
         float values[kElements];
-        load(x + position.start, position.count, values);
+        load<kElements>(x + position.start, position.count, values);
         const float scale = block_scale<E>(values);
         const Codes codes = quantize<E>(values, scale);
-        write_block(wire + position.segment * segment.stride(), segment, position.block, codes, scale);
+        write_block<kElements>(wire + position.segment * segment.distance, segment, position.block, codes, scale);
     }
 };
 

@@ -2,10 +2,9 @@
 //
 // In:    x, f32 or bf16 [numel]; residual, f32 [numel]: the rounding error of earlier rounds, added to x.
 // Out:   wire as in quantize_pack; residual, in place: (x + residual) - its quantized value; 0 in a non-finite block.
-// Lanes: as quantize_pack.
+// Lanes: 8 per block, runs of 4 elements, for the residual's stores. The lanes exchange their codes to store 16 each.
 // Bytes per element: 13.03 from f32, 11.03 from bf16.
-// VGPRs: at most 96, for 5 waves per SIMD; no scratch, no spills.
-// Speed: see README.md for CPUs; not measured on a GPU.
+// Speed, write requests and waves: see README.md.
 #include "block.h"
 
 template <class T, class E>
@@ -21,9 +20,9 @@ struct QuantizePackEf {
     MT_METHOD void run(uint32_t block) const {
         const Position position = find_block(block, segment, segment_numel, numel);
         float values[kElements], scale;
-        load(x + position.start, position.count, values);
+        load<kRun<float>>(x + position.start, position.count, values);
         const Codes codes = quantize_with_feedback<E>(values, residual + position.start, position.count, scale);
-        write_block(wire + position.segment * segment.stride(), segment, position.block, codes, scale);
+        write_block<kRun<float>>(wire + position.segment * segment.distance, segment, position.block, codes, scale);
     }
 };
 

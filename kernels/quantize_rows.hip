@@ -2,11 +2,9 @@
 //
 // In:    x, f32 or bf16 [rows, columns], contiguous; columns is a multiple of 128.
 // Out:   out, uint8 [rows, columns + columns / 32]: a row's codes, then its scales.
-// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. Rows are 4-byte aligned, which is enough for
-//        16-byte accesses on AMD GPUs.
+// Lanes: 8 per block, 16 adjacent elements each. Rows are 4-byte aligned.
 // Bytes per element: 5.03 from f32, 3.03 from bf16.
-// VGPRs: at most 64, for 8 waves per SIMD; no scratch, no spills.
-// Speed: see README.md for CPUs; not measured on a GPU.
+// Speed, write requests and waves: see README.md.
 #include "block.h"
 
 template <class T, class E>
@@ -19,10 +17,10 @@ struct QuantizeRows {
     MT_METHOD void run(uint32_t block) const {
         const uint32_t row = block / row_blocks, at = block - row * row_blocks;
         float values[kElements];
-        load(x + uint64_t(block) * kBlock, kBlock, values);
+        load<kElements>(x + uint64_t(block) * kBlock, kBlock, values);
         const float scale = block_scale<E>(values);
         uint8_t* start = out + row * (uint64_t(row_blocks) * (kBlock + 4));
-        store_codes(start + uint64_t(at) * kBlock, quantize<E>(values, scale));
+        store_codes<kElements>(start + uint64_t(at) * kBlock, quantize<E>(values, scale));
         if (lane() == 0) write_scale(start + uint64_t(row_blocks) * kBlock, at, scale);
     }
 };

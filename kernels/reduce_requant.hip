@@ -2,10 +2,9 @@
 //
 // In:    wire, uint8 [ranks, stride].
 // Out:   out, uint8 [stride]: the sum of reduce_segments, quantized as by quantize_pack.
-// Lanes: 8 per block, 16 elements each, in registers throughout; 32 blocks per workgroup.
+// Lanes: 8 per block, 16 adjacent elements each, in registers throughout.
 // Bytes per element: 1.031 per rank + 1.031.
-// VGPRs: at most 64, for 8 waves per SIMD; no scratch, no spills.
-// Speed: see README.md for CPUs; not measured on a GPU.
+// Speed, write requests and waves: see README.md.
 #include "block.h"
 
 template <class E>
@@ -18,9 +17,9 @@ struct ReduceRequant {
 
     MT_METHOD void run(uint32_t block) const {
         float total[kElements];
-        sum_ranks<E>(wire, ranks, segment, block, total);
+        sum_ranks<E, kElements>(wire, ranks, segment, block, total);
         const float scale = block_scale<E>(total);
-        write_block(out, segment, block, quantize<E>(total, scale), scale);
+        write_block<kElements>(out, segment, block, quantize<E>(total, scale), scale);
     }
 };
 

@@ -2,11 +2,9 @@
 //
 // In:    wire, uint8 [segments, stride].
 // Out:   out, f32 or bf16 [numel]; code * scale rounded to f32, and then to bf16 if needed.
-// Lanes: 8 per block, 16 elements each; 32 blocks per workgroup. A block that is partial or not 16-byte aligned
-//        is written element by element.
+// Lanes: 8 per block, runs of 4 (f32) or 8 (bf16) elements. A partial block is written element by element.
 // Bytes per element: 5.03 to f32, 3.03 to bf16.
-// VGPRs: at most 96, for 5 waves per SIMD; no scratch, no spills.
-// Speed: see README.md for CPUs; not measured on a GPU.
+// Speed, write requests and waves: see README.md.
 #include "block.h"
 
 template <class T, class E>
@@ -21,7 +19,7 @@ struct Unpack {
     MT_METHOD void run(uint32_t block) const {
         const Position position = find_block(block, segment, segment_numel, numel);
         float values[kElements];
-        read_block<E>(wire + position.segment * segment.stride(), segment, position.block, values);
+        read_block<E, kRun<T>>(wire + position.segment * segment.distance, segment, position.block, values);
         store(out + position.start, position.count, values);
     }
 };

@@ -55,7 +55,7 @@ MT_DEVICE __m512i round_to_bf16(__m512 value) {
     return _mm512_mask_srli_epi32(_mm512_set1_epi32(0x7fc0), _mm512_cmp_ps_mask(value, value, _CMP_ORD_Q), rounded, 16);
 }
 
-MT_DEVICE void store_all(Bf16* x, const float (&values)[kElements]) {
+MT_DEVICE void store_whole(Bf16* x, const float (&values)[kElements]) {
     MT_UNROLL for (uint32_t i = 0; i < kElements; i += 32) {
         const __m512i packed = _mm512_packus_epi32(round_to_bf16(_mm512_loadu_ps(values + i)),
                                                    round_to_bf16(_mm512_loadu_ps(values + i + 16)));

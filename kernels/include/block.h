@@ -1,94 +1,15 @@
-// Loading, quantizing and storing one block in the wire format (monarch_titan/float8/format.py).
+// Quantizing one block, and its place in the wire format (monarch_titan/float8/format.py).
 #pragma once
-#include "codes.h"
+#include "access.h"
 
 // The layout of a segment: codes, then scales, then zero padding to a multiple of 16 bytes.
 struct Segment {
+    uint64_t distance;  // bytes from its start to the next segment's; those after its padding are not touched
     uint32_t blocks;
-    uint32_t reserved;  // always 0, so that a library built from older sources still reads the same arguments
 
     MT_METHOD uint64_t used_bytes() const { return uint64_t(blocks) * (kBlock + 4); }
-    MT_METHOD uint64_t stride() const { return (used_bytes() + 15) & ~uint64_t(15); }
+    MT_METHOD uint64_t padded_bytes() const { return (used_bytes() + 15) & ~uint64_t(15); }
 };
-
-MT_DEVICE uint32_t first_element() { return lane() * kElements; }
-
-#if defined(MT_GPU)
-
-template <class T>
-MT_DEVICE bool is_aligned(const T* address) {
-    return (uint64_t(address) & 15u) == 0;
-}
-
-// Copies 16 bytes at a time; both addresses must be aligned.
-MT_DEVICE void copy(void* to, const void* from, uint32_t bytes) {
-#if defined(__CUDACC__)
-    MT_UNROLL for (uint32_t i = 0; i < bytes / 16; i++) static_cast<uint4*>(to)[i] = static_cast<const uint4*>(from)[i];
-#else
-    __builtin_memcpy(__builtin_assume_aligned(to, 16), __builtin_assume_aligned(from, 16), bytes);
-#endif
-}
-
-template <class T>
-MT_DEVICE void load_all(const T* x, float (&values)[kElements]) {
-    alignas(16) T raw[kElements];
-    copy(raw, x, sizeof raw);
-    MT_UNROLL for (uint32_t i = 0; i < kElements; i++) values[i] = to_float(raw[i]);
-}
-
-template <class T>
-MT_DEVICE void store_all(T* x, const float (&values)[kElements]) {
-    alignas(16) T raw[kElements];
-    MT_UNROLL for (uint32_t i = 0; i < kElements; i++) from_float(values[i], raw[i]);
-    copy(x, raw, sizeof raw);
-}
-
-#else
-
-template <class T>
-MT_DEVICE bool is_aligned(const T*) {
-    return true;  // CPUs need no alignment
-}
-
-template <class T>
-MT_DEVICE void load_all(const T* x, float (&values)[kElements]) {
-    // Prefetch 16 blocks ahead: one block takes more instructions than the CPU's out-of-order window holds.
-    const uintptr_t ahead = uintptr_t(x) + 16 * kBlock * sizeof(T);
-    for (uint32_t i = 0; i < kBlock * sizeof(T); i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
-    for (uint32_t i = 0; i < kElements; i++) values[i] = to_float(x[i]);
-}
-
-template <class T>
-MT_DEVICE void store_all(T* x, const float (&values)[kElements]) {
-    for (uint32_t i = 0; i < kElements; i++) from_float(values[i], x[i]);
-}
-
-#endif
-
-// Loads the lane's elements of the block at `x`. Elements from `count` on are zero; `count` may exceed a block.
-template <class T>
-MT_DEVICE void load(const T* x, uint64_t count, float (&values)[kElements]) {
-    if (count >= kBlock && is_aligned(x)) {
-        load_all(x + first_element(), values);
-    } else {
-        MT_UNROLL for (uint32_t i = 0; i < kElements; i++) {
-            const uint32_t at = first_element() + i;
-            values[i] = at < count ? to_float(x[at]) : 0.0f;
-        }
-    }
-}
-
-template <class T>
-MT_DEVICE void store(T* x, uint64_t count, const float (&values)[kElements]) {
-    if (count >= kBlock && is_aligned(x)) {
-        store_all(x + first_element(), values);
-    } else {
-        MT_UNROLL for (uint32_t i = 0; i < kElements; i++) {
-            const uint32_t at = first_element() + i;
-            if (at < count) from_float(values[i], x[at]);
-        }
-    }
-}
 
 // Returns the block's scale on all lanes of the team, or NaN if an element is not finite.
 //
@@ -142,60 +63,20 @@ MT_DEVICE float read_scale(const uint8_t* scales, uint32_t block) {
     return scale;
 }
 
-#if defined(MT_GPU) && !defined(__CUDACC__)
-// A 16-byte access. AMD GPUs need only 4-byte alignment for it, which is all that rows have.
-typedef uint32_t CodeWords __attribute__((vector_size(16), aligned(4), may_alias));
-#endif
-
-// Loads the lane's codes of the block at `from`.
-#if defined(MT_GPU)
-MT_DEVICE Codes load_codes(const uint8_t* from) {
-#if defined(__CUDACC__)
-    const uint32_t* words = reinterpret_cast<const uint32_t*>(from + first_element());
-    if (is_aligned(from)) return *reinterpret_cast<const Codes*>(words);
-    return Codes{{words[0], words[1], words[2], words[3]}};  // rows are only 4-byte aligned
-#else
-    const CodeWords words = *reinterpret_cast<const CodeWords*>(from + first_element());
-    return Codes{{words[0], words[1], words[2], words[3]}};
-#endif
-}
-#else
-MT_DEVICE const Codes& load_codes(const uint8_t* from) {
-    const uintptr_t ahead = uintptr_t(from) + 16 * kBlock;  // as in load_all
-    for (uint32_t i = 0; i < kBlock; i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
-    return *reinterpret_cast<const Codes*>(from);
-}
-#endif
-
-MT_DEVICE void store_codes(uint8_t* to, const Codes& codes) {
-#if defined(__CUDACC__)
-    uint32_t* words = reinterpret_cast<uint32_t*>(to + first_element());
-    if (is_aligned(to)) {
-        *reinterpret_cast<Codes*>(words) = codes;
-    } else {
-        MT_UNROLL for (uint32_t i = 0; i < kElements / 4; i++) words[i] = codes.words[i];
-    }
-#elif defined(MT_GPU)
-    const CodeWords words = {codes.words[0], codes.words[1], codes.words[2], codes.words[3]};
-    *reinterpret_cast<CodeWords*>(to + first_element()) = words;
-#else
-    for (uint32_t i = 0; i < kElements; i++) to[i] = codes.bytes[i];
-#endif
-}
-
 // Writes one block of a segment, and the padding after the last block. On a GPU, segments are 4-byte aligned.
+template <uint32_t run>
 MT_DEVICE void write_block(uint8_t* wire, Segment segment, uint32_t block, const Codes& codes, float scale) {
-    store_codes(wire + uint64_t(block) * kBlock, codes);
+    store_codes<run>(wire + uint64_t(block) * kBlock, codes);
     if (lane() != 0) return;
     write_scale(wire + uint64_t(segment.blocks) * kBlock, block, scale);
     if (block + 1 < segment.blocks) return;
-    for (uint64_t at = segment.used_bytes(); at < segment.stride(); at++) wire[at] = 0;
+    for (uint64_t at = segment.used_bytes(); at < segment.padded_bytes(); at++) wire[at] = 0;
 }
 
-template <class E>
+template <class E, uint32_t run>
 MT_DEVICE void read_block(const uint8_t* wire, Segment segment, uint32_t block, float (&values)[kElements]) {
     const float scale = read_scale(wire + uint64_t(segment.blocks) * kBlock, block);
-    dequantize<E>(load_codes(wire + uint64_t(block) * kBlock), scale, values);
+    dequantize<E>(load_codes<run>(wire + uint64_t(block) * kBlock), scale, values);
 }
 
 // The position of a block in a segmented tensor (format.Layout).
@@ -218,13 +99,13 @@ MT_DEVICE Position find_block(uint32_t block, Segment segment, uint64_t segment_
 }
 
 // Sums one block over all ranks' segments, in rank order.
-template <class E>
+template <class E, uint32_t run>
 MT_DEVICE void sum_ranks(const uint8_t* wire, uint32_t ranks, Segment segment, uint32_t block,
                          float (&total)[kElements]) {
     MT_UNROLL for (uint32_t i = 0; i < kElements; i++) total[i] = 0.0f;
     for (uint32_t rank = 0; rank < ranks; rank++) {
         float values[kElements];
-        read_block<E>(wire + rank * segment.stride(), segment, block, values);
+        read_block<E, run>(wire + rank * segment.distance, segment, block, values);
         MT_UNROLL for (uint32_t i = 0; i < kElements; i++) total[i] += values[i];
     }
 }
@@ -233,7 +114,7 @@ MT_DEVICE void sum_ranks(const uint8_t* wire, uint32_t ranks, Segment segment, u
 template <class E>
 MT_DEVICE Codes quantize_with_feedback(float (&values)[kElements], float* residual, uint64_t count, float& scale) {
     float error[kElements];
-    load(residual, count, error);
+    load<kRun<float>>(residual, count, error);
     MT_UNROLL for (uint32_t i = 0; i < kElements; i++) values[i] += error[i];
     scale = block_scale<E>(values);
     const Codes codes = quantize<E>(values, scale);

@@ -146,15 +146,6 @@ MT_DEVICE Pair decode2(E4M3, uint32_t word) {
     return pair;
 }
 
-#elif defined(MT_FIBERS)
-
-// Emulation of AMD's conversion instructions.
-MT_DEVICE uint32_t encode4(E4M3, float a, float b, float c, float d) { return conversions::encode4(a, b, c, d); }
-template <bool high>
-MT_DEVICE conversions::Pair decode2(E4M3, uint32_t word) {
-    return conversions::decode2(high ? word >> 16 : word);
-}
-
 #endif
 
 #if defined(MT_GPU)

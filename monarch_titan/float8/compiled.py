@@ -52,10 +52,14 @@ def check(architecture: str) -> None:
 
 
 def images(folder: Path, architecture: str) -> dict[str, bytes]:
-    """Read each operation's code object from the matching architecture subfolder; empty if none matches."""
+    """Read each operation's code object from the matching architecture subfolder.
+
+    The result is empty if none matches, or if its code was built for other arguments, as in an updated checkout.
+    """
     target = _target(architecture, architectures(folder))
     paths = [path for path in (folder / target).glob("*") if path.suffix in SUFFIXES] if target else []
-    return {path.stem: path.read_bytes() for path in paths}
+    objects = {path.stem: path.read_bytes() for path in paths}
+    return objects if all(build.ABI.encode() in image for image in objects.values()) else {}
 
 
 def architectures(folder: Path) -> list[str]:

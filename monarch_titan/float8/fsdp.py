@@ -108,12 +108,11 @@ class Message:
 
     def pack(self, rows: torch.Tensor) -> torch.Tensor:
         """Encode (rows, numel) values as uint8 (rows, stride). The result does not alias the input."""
-        codes = ops.quantize_pack(rows, rows.shape[0], self.format.element)
-        if not self.exact:
-            return codes
-        wire = codes.new_zeros(rows.shape[0], self.stride)
-        wire[:, : self._codes] = codes
-        torch.cat([rows[:, start : start + count] for start, count in self.exact], 1, out=self._values(wire))
+        wire = rows.new_empty(rows.shape[0], self.stride, dtype=torch.uint8)
+        ops.quantize_pack_out(rows, wire[:, : self._codes], rows.shape[0], self.format.element)
+        if self.exact:
+            torch.cat([rows[:, start : start + count] for start, count in self.exact], 1, out=self._values(wire))
+            wire[:, self._codes + self._exact_bytes :].zero_()
         return wire
 
     def unpack(self, wire: torch.Tensor, out: torch.Tensor) -> None:
@@ -123,11 +122,7 @@ class Message:
 
     def reduce(self, wire: torch.Tensor, out: torch.Tensor) -> None:
         """Write the sum of all rows, added in their order in float32, into ``out``, contiguous (numel,)."""
-        codes, element = wire[:, : self._codes], self.format.element
-        if out.dtype == torch.float32:
-            ops.reduce_segments_out(codes, out, element)
-        else:
-            out.copy_(ops.reduce_segments(codes, self.numel, element))
+        ops.reduce_segments_out(wire[:, : self._codes], out, self.format.element)
         if self.exact:
             self._restore(self._values(wire).sum(0, keepdim=True, dtype=torch.float32), out.unsqueeze(0))
 

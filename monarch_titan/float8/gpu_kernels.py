@@ -14,13 +14,15 @@ import torch
 
 from monarch_titan.float8 import compiled
 from monarch_titan.float8.driver import CudaDriver, Driver, HipDriver
+from monarch_titan.float8.format import BLOCK
 from monarch_titan.float8.kernels import Kernels, Operation
+from monarch_titan.kernels.build import ABI
 
-# Threads per workgroup, and the blocks it processes at a time. Must match kernels/include/target.h.
+# Threads per workgroup, and the blocks it processes. Must match kernels/include/target.h.
 THREADS, TEAMS = 256, 32
 
-GROUPS_PER_UNIT = 8
-"""Resident workgroups per compute unit (2,048 threads); more would only queue."""
+MAX_BLOCKS = (2**32 - 1) // THREADS * TEAMS
+"""Blocks of the largest grid: AMD's dispatch packet counts its threads in 32 bits."""
 
 
 class Launcher(Kernels):
@@ -29,11 +31,11 @@ class Launcher(Kernels):
     Args:
         driver: the device's driver.
         architecture: ``gfx942``, ``sm_90``, ...
-        units: the device's compute units or multiprocessors.
+        units: the device's compute units or multiprocessors. The grid does not depend on them.
         stream: returns the handle of the stream to launch on.
         images: operation -> its code object for the architecture.
 
-    Raises DriverError for a call that the driver refuses.
+    Raises DriverError for a call that the driver refuses, and ValueError for more than ``MAX_BLOCKS`` blocks.
     """
 
     def __init__(
@@ -69,12 +71,17 @@ class Launcher(Kernels):
 
     @functools.cache  # noqa: B019
     def function(self, operation: str, kernel: str) -> c_void_p:
-        return self.driver.find(self.module(operation), kernel)
+        return self.driver.find(self.module(operation), f"{kernel}_{ABI}")
 
     def launch(self, kernel: str, operation: Operation) -> None:
         if operation.blocks == 0:
             return  # drivers reject an empty grid
-        groups = min(-(-operation.blocks // TEAMS), self.units * GROUPS_PER_UNIT)
+        if operation.blocks > MAX_BLOCKS:
+            raise ValueError(
+                f"{operation.name} takes at most {MAX_BLOCKS * BLOCK:,} elements on a GPU, got "
+                f"{operation.blocks * BLOCK:,} with the padding of its blocks."
+            )
+        groups = -(-operation.blocks // TEAMS)
         with self.driver.selected(kernel):
             function = self.function(operation.name, kernel)
             self.driver.launch(function, groups, THREADS, operation, self.stream(), kernel)

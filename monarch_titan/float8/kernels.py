@@ -1,7 +1,8 @@
 """Kernel calls: output allocation and argument packing for all devices, and the CPU library.
 
 The structures mirror the ``.hip`` files field by field. Arguments are not checked here: ``ops`` ensures that they are
-valid, contiguous, aligned and on the right device. Results are written to ``out`` if it is given.
+valid, contiguous, aligned and on the right device. Only the segments of a wire buffer may have gaps between them.
+Results are written to ``out`` if it is given.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import ClassVar
 import torch
 
 from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
+from monarch_titan.kernels.build import ABI
 
 U32, U64, POINTER = ctypes.c_uint32, ctypes.c_uint64, ctypes.c_void_p
 
@@ -30,7 +32,7 @@ class Operation(ctypes.Structure):
 
 
 class Segment(ctypes.Structure):
-    _fields_ = (("blocks", U32), ("reserved", U32))
+    _fields_ = (("distance", U64), ("blocks", U32))
 
 
 class QuantizePack(Operation):
@@ -94,8 +96,8 @@ class Kernels(ABC):
         self, x: torch.Tensor, segments: int, format: Format, out: torch.Tensor | None = None
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=x.numel(), segments=segments)
-        wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out
-        sizes = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
+        wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out.view(layout.shape)
+        sizes = (layout.numel, layout.segment, Segment(wire.stride(0), layout.blocks), segments * layout.blocks)
         self.run(QuantizePack(x.data_ptr(), wire.data_ptr(), *sizes), DTYPES[x.dtype], format.element)
         return wire
 
@@ -108,8 +110,8 @@ class Kernels(ABC):
         out: torch.Tensor | None = None,
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=x.numel(), segments=segments)
-        wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out
-        sizes = (layout.numel, layout.segment, Segment(layout.blocks), segments * layout.blocks)
+        wire = x.new_empty(layout.shape, dtype=torch.uint8) if out is None else out.view(layout.shape)
+        sizes = (layout.numel, layout.segment, Segment(wire.stride(0), layout.blocks), segments * layout.blocks)
         self.run(
             QuantizePackEf(x.data_ptr(), residual.data_ptr(), wire.data_ptr(), *sizes), DTYPES[x.dtype], format.element
         )
@@ -120,14 +122,14 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         out = wire.new_empty(numel, dtype=torch.float32) if out is None else out
         blocks = Layout(format=format, numel=numel).blocks
-        sizes = (numel, Segment(blocks), len(wire), blocks)
-        self.run(ReduceSegments(wire.data_ptr(), out.data_ptr(), *sizes), format.element)
+        sizes = (numel, Segment(wire.stride(0), blocks), len(wire), blocks)
+        self.run(ReduceSegments(wire.data_ptr(), out.data_ptr(), *sizes), DTYPES[out.dtype], format.element)
         return out
 
     def reduce_requant(self, wire: torch.Tensor, format: Format, out: torch.Tensor | None = None) -> torch.Tensor:
         out = wire.new_empty(wire.shape[1]) if out is None else out
         blocks = wire.shape[1] // BLOCK_BYTES
-        sizes = (Segment(blocks), len(wire), blocks)
+        sizes = (Segment(wire.stride(0), blocks), len(wire), blocks)
         self.run(ReduceRequant(wire.data_ptr(), out.data_ptr(), *sizes), format.element)
         return out
 
@@ -136,7 +138,7 @@ class Kernels(ABC):
     ) -> torch.Tensor:
         layout = Layout(format=format, numel=numel, segments=len(wire))
         out = wire.new_empty(numel, dtype=dtype) if out is None else out
-        sizes = (numel, layout.segment, Segment(layout.blocks), len(wire) * layout.blocks)
+        sizes = (numel, layout.segment, Segment(wire.stride(0), layout.blocks), len(wire) * layout.blocks)
         self.run(Unpack(wire.data_ptr(), out.data_ptr(), *sizes), DTYPES[dtype], format.element)
         return out
 
@@ -166,22 +168,28 @@ class Kernels(ABC):
 class Library(Kernels):
     """The CPU kernels for one instruction set: ``avx512``, ``avx2`` or ``portable``; by default the best supported.
 
-    Raises OSError if ``kernels/build.py`` has not built the library, and AttributeError for an unknown variant.
+    Raises OSError if ``kernels/build.py`` has not built the library, or has built it for other arguments, and
+    AttributeError for an unknown variant.
     """
 
     path: ClassVar[Path] = Path(__file__).parent / "lib" / "libmonarch_titan_cpu.so"
 
     def __init__(self, variant: str | None = None) -> None:
         self.library = ctypes.CDLL(str(self.path))
+        if not hasattr(self.library, f"portable_reduce_requant_e4m3_{ABI}"):
+            raise OSError(
+                f"{self.path} was built from another version of the FP8 kernels: install monarch_titan again, or run "
+                "`python kernels/build.py` in a checkout."
+            )
         self.library.mt_best_variant.restype = ctypes.c_char_p
         self.library.mt_launch.argtypes = (POINTER, POINTER, U32, U32)
         self.library.mt_launch.restype = None
         self.variant = variant or self.library.mt_best_variant().decode()
-        self.kernel("reduce_segments_e4m3")
+        self.kernel("reduce_requant_e4m3")
 
     @functools.cache  # noqa: B019 (the few instances live as long as the process)
     def kernel(self, name: str) -> int:
-        return ctypes.cast(getattr(self.library, f"{self.variant}_{name}"), POINTER).value or 0
+        return ctypes.cast(getattr(self.library, f"{self.variant}_{name}_{ABI}"), POINTER).value or 0
 
     def launch(self, kernel: str, operation: Operation) -> None:
         """Run a kernel on as many threads as torch would use, and return when it is done."""

@@ -100,7 +100,7 @@ def _(
 def reduce_segments(wire: torch.Tensor, numel: int, element: str = "e4m3", scale: str = "fp32") -> torch.Tensor:
     """Sum one segment per rank, uint8 (ranks, stride), in rank order into float32 (numel,)."""
     layout = checks.reduce_segments(wire, numel, element, scale)
-    return kernels(layout.format, wire=wire).reduce_segments(aligned(wire), numel, layout.format)
+    return kernels(layout.format, wire=wire).reduce_segments(in_segments(wire), numel, layout.format)
 
 
 @reduce_segments.register_fake
@@ -113,7 +113,7 @@ def _(wire: torch.Tensor, numel: int, element: str = "e4m3", scale: str = "fp32"
 def reduce_requant(wire: torch.Tensor, element: str = "e4m3", scale: str = "fp32") -> torch.Tensor:
     """Sum like :func:`reduce_segments` and quantize the result: uint8 (ranks, stride) to (stride,)."""
     format = checks.reduce_requant(wire, element, scale)
-    return kernels(format, wire=wire).reduce_requant(aligned(wire), format)
+    return kernels(format, wire=wire).reduce_requant(in_segments(wire), format)
 
 
 @reduce_requant.register_fake
@@ -128,7 +128,7 @@ def unpack(
 ) -> torch.Tensor:
     """Dequantize a wire buffer, uint8 (segments, stride), into float32 or bfloat16 (numel,)."""
     layout = checks.unpack(wire, numel, dtype, element, scale)
-    return kernels(layout.format, wire=wire).unpack(aligned(wire), numel, dtype, layout.format)
+    return kernels(layout.format, wire=wire).unpack(in_segments(wire), numel, dtype, layout.format)
 
 
 @unpack.register_fake
@@ -201,10 +201,10 @@ def quantize_pack_ef_out(
 
 @torch.library.custom_op("monarch_titan::reduce_segments_out", mutates_args=("out",))
 def reduce_segments_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4m3", scale: str = "fp32") -> None:
-    """Run :func:`reduce_segments` into a tensor of any shape, float32."""
-    checks.check_out(out, out.shape, checks.FLOATS[:1])
+    """Run :func:`reduce_segments` into a tensor of any shape: float32, or bfloat16 to round the sum."""
+    checks.check_out(out, out.shape, checks.FLOATS)
     format = checks.reduce_segments(wire, out.numel(), element, scale).format
-    write(out, kernels(format, wire=wire, out=out).reduce_segments, aligned(wire), out.numel(), format)
+    write(out, kernels(format, wire=wire, out=out).reduce_segments, in_segments(wire), out.numel(), format)
 
 
 @torch.library.custom_op("monarch_titan::reduce_requant_out", mutates_args=("out",))
@@ -212,7 +212,7 @@ def reduce_requant_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4
     """Run :func:`reduce_requant` into a segment, uint8 (stride,)."""
     format = checks.reduce_requant(wire, element, scale)
     checks.check_out(out, wire.shape[1:], (torch.uint8,))
-    write(out, kernels(format, wire=wire, out=out).reduce_requant, aligned(wire), format)
+    write(out, kernels(format, wire=wire, out=out).reduce_requant, in_segments(wire), format)
 
 
 @torch.library.custom_op("monarch_titan::unpack_out", mutates_args=("out",))
@@ -220,7 +220,7 @@ def unpack_out(wire: torch.Tensor, out: torch.Tensor, element: str = "e4m3", sca
     """Run :func:`unpack` into a tensor of any shape, float32 or bfloat16."""
     checks.check_out(out, out.shape, checks.FLOATS)
     format = checks.unpack(wire, out.numel(), out.dtype, element, scale).format
-    write(out, kernels(format, wire=wire, out=out).unpack, aligned(wire), out.numel(), out.dtype, format)
+    write(out, kernels(format, wire=wire, out=out).unpack, in_segments(wire), out.numel(), out.dtype, format)
 
 
 @quantize_pack_out.register_fake
@@ -234,7 +234,7 @@ def _(*args: object, **kwargs: object) -> None:
 
 def write(out: torch.Tensor, operation: Callable[..., torch.Tensor], *args: object) -> None:
     """Run an operation into ``out``, through a copy only if it cannot write there directly."""
-    if operation.__module__ == reference.__name__ or aligned(out) is not out:
+    if operation.__module__ == reference.__name__ or not is_direct(out):
         out.copy_(operation(*args).view(out.shape))
     else:
         operation(*args, out=out)
@@ -244,8 +244,24 @@ def empty_wire(like: torch.Tensor, layout: Layout) -> torch.Tensor:
     return like.new_empty(layout.shape, dtype=torch.uint8)
 
 
+def is_direct(tensor: torch.Tensor) -> bool:
+    """Return whether kernels can use floats or a wire buffer in place.
+
+    Floats must be contiguous. A wire's segments may have gaps between them, but GPUs need each to be 4-byte aligned.
+    """
+    if tensor.dtype != torch.uint8:
+        return tensor.is_contiguous()
+    apart = tensor.ndim == 2 and tensor.stride(1) == 1 and tensor.stride(0) >= tensor.shape[1]
+    return tensor.data_ptr() % 4 == 0 and (tensor.is_contiguous() or (apart and tensor.stride(0) % 4 == 0))
+
+
+def in_segments(wire: torch.Tensor) -> torch.Tensor:
+    """Return a wire buffer, copied only if kernels cannot read it in place."""
+    return wire if is_direct(wire) else aligned(wire)
+
+
 def aligned(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the tensor, copied if necessary to be contiguous and 4-byte aligned, as GPUs require."""
+    """Return the tensor, copied if necessary to be contiguous and 4-byte aligned, as GPUs require of codes."""
     if tensor.is_contiguous() and tensor.data_ptr() % 4 == 0:
         return tensor
     return tensor.clone(memory_format=torch.contiguous_format)

@@ -9,6 +9,7 @@ import pytest
 
 from monarch_titan.float8 import compiled
 from monarch_titan.float8.compiled import NoCodeObjects
+from monarch_titan.kernels.build import ABI
 from tests.kernels.stand_in import OPERATIONS
 
 
@@ -26,20 +27,26 @@ def without_compilers(tmp_path, monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
 
 
-def put(folder, *architectures, suffix="ptx"):
+def put(folder, *architectures, suffix="ptx", abi=ABI):
     for architecture in architectures:
         (folder / architecture).mkdir(parents=True)
         for operation in OPERATIONS:
-            (folder / architecture / f"{operation}.{suffix}").write_text(architecture)
+            (folder / architecture / f"{operation}.{suffix}").write_text(f"{architecture} {abi}")
 
 
 def test_code_of_the_package_comes_first(cache):
     put(compiled.PACKAGE, "sm_80", "sm_89")
     put(compiled.cache(), "sm_89", "gfx942")
-    assert set(compiled.code("gfx942").values()) == {b"gfx942"}
-    for gpu, expected in {"sm_86": b"sm_80", "sm_89": b"sm_89", "sm_90": b"sm_89", "sm_120": b"sm_89"}.items():
-        assert compiled.code(gpu) == dict.fromkeys(OPERATIONS, expected)
+    assert set(compiled.code("gfx942").values()) == {f"gfx942 {ABI}".encode()}
+    for gpu, expected in {"sm_86": "sm_80", "sm_89": "sm_89", "sm_90": "sm_89", "sm_120": "sm_89"}.items():
+        assert compiled.code(gpu) == dict.fromkeys(OPERATIONS, f"{expected} {ABI}".encode())
     assert not compiled.images(compiled.PACKAGE, "sm_75")
+
+
+def test_code_that_an_older_build_left_in_the_package_is_not_taken(cache):
+    put(compiled.PACKAGE, "gfx942", abi="")
+    put(compiled.cache(), "gfx942")
+    assert set(compiled.code("gfx942").values()) == {f"gfx942 {ABI}".encode()}
 
 
 def test_code_of_other_sources_is_not_taken(cache, monkeypatch, without_compilers):

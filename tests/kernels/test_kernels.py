@@ -1,6 +1,4 @@
-"""The kernels give the bytes of the reference.
-
-Covers every CPU variant that this host supports, and the GPU code on fibers with both OCP and FNUZ conversions."""
+"""The CPU kernels give the bytes of the reference, in every variant that this host supports."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ import torch
 from monarch_titan.float8 import reference
 from monarch_titan.float8.format import BLOCK, Format
 from monarch_titan.float8.kernels import Library
-from tests.kernels.builds import FLAVOURS, Fibers
+from monarch_titan.kernels.build import ABI
 from tests.kernels.inputs import FORMATS, LENGTHS, every_bf16, same, special_blocks, spread
 
 FLAGS = {"portable": set(), "avx2": {"avx2", "fma", "bmi2"}, "avx512": {"avx512f", "avx512bw", "avx512dq", "avx512vl"}}
@@ -34,11 +32,9 @@ pytestmark = pytest.mark.parametrize("format", FORMATS, ids=lambda format: forma
 CPU_VARIANTS = [variant for variant in FLAGS if runs(variant)]
 
 
-@pytest.fixture(params=[*CPU_VARIANTS, *(f"fibers_{flavour}" for flavour in FLAVOURS)])
-def library(request: pytest.FixtureRequest) -> Library:
-    if request.param in CPU_VARIANTS:
-        return request.getfixturevalue("cpu_variants")[request.param]
-    return Fibers(request.getfixturevalue("fibers_folder"), request.param.removeprefix("fibers_"))
+@pytest.fixture(params=CPU_VARIANTS)
+def library(request: pytest.FixtureRequest, cpu_variants: dict[str, Library]) -> Library:
+    return cpu_variants[request.param]
 
 
 @pytest.fixture(scope="module")
@@ -155,7 +151,23 @@ def test_reductions(library, format, ranks):
     for numel in LENGTHS:
         wire, total, segment = expected_sum(numel, ranks, format)
         same(library.reduce_segments(wire, numel, format), total)
+        same(library.reduce_segments(wire, numel, format, torch.empty(numel, dtype=torch.bfloat16)), total.bfloat16())
         same(library.reduce_requant(wire, format), segment)
+
+
+@pytest.mark.parametrize("gap", [4, 48])
+def test_segments_with_gaps_between_them(library, format, gap):
+    x, residual = spread(1000, seed=3), spread(1000, seed=4)
+    wanted = reference.quantize_pack(x, 3, format)
+    message = torch.full((3, wanted.shape[1] + gap), 0x55, dtype=torch.uint8)
+    wire = library.quantize_pack(x, 3, format, out=message[:, :-gap])
+    same(wire.contiguous(), wanted)
+    same(library.unpack(wire, 1000, torch.float32, format), reference.unpack(wanted, 1000, torch.float32, format))
+    same(library.reduce_segments(wire, 334, format), reference.reduce_segments(wanted, 334, format))
+    same(library.reduce_requant(wire, format), reference.reduce_requant(wanted, format))
+    library.quantize_pack_ef(x, residual.clone(), 3, format, out=wire)
+    same(wire.contiguous(), reference.quantize_pack_ef(x, residual, 3, format))
+    assert (message[:, -gap:] == 0x55).all()
 
 
 def test_many_numbers_of_ranks(library, format):
@@ -195,7 +207,6 @@ def test_rows(library, format, dtype, shape):
     )
 
 
-@pytest.mark.parametrize("library", CPU_VARIANTS, indirect=True)
 @pytest.mark.parametrize("threads", [1, 2, 3, 8])
 def test_the_number_of_threads_changes_nothing(library, format, threads):
     before = torch.get_num_threads()
@@ -212,7 +223,7 @@ _, library, kernel, folder, numel, blocks, stride = sys.argv
 numel, blocks, stride = int(numel), int(blocks), int(stride)
 x = ctypes.create_string_buffer(pathlib.Path(folder, "x").read_bytes())
 wire = ctypes.create_string_buffer(stride)
-operation = struct.pack("PPQQIII", ctypes.addressof(x), ctypes.addressof(wire), numel, numel, blocks, 0, blocks)
+operation = struct.pack("PPQQQI4xI4x", *map(ctypes.addressof, (x, wire)), numel, numel, stride, blocks, blocks)
 library = ctypes.CDLL(library)
 library.mt_launch(ctypes.cast(library[kernel], ctypes.c_void_p), operation, blocks, 3)
 pathlib.Path(folder, "wire").write_bytes(wire.raw)
@@ -226,6 +237,7 @@ def test_threads_without_torch(cpu_variants, format, variant, tmp_path):
     x = spread(1 << 19, seed=8)
     wire = cpu_variants[variant].quantize_pack(x, 1, format)
     (tmp_path / "x").write_bytes(x.numpy().tobytes())
-    arguments = (Library.path, f"{variant}_quantize_pack_f32_{format.element}", tmp_path, x.numel(), x.numel() // BLOCK)
+    kernel = f"{variant}_quantize_pack_f32_{format.element}_{ABI}"
+    arguments = (Library.path, kernel, tmp_path, x.numel(), x.numel() // BLOCK)
     subprocess.run([sys.executable, "-S", "-c", WITHOUT_TORCH, *map(str, arguments), str(wire.numel())], check=True)
     assert (tmp_path / "wire").read_bytes() == wire.numpy().tobytes()

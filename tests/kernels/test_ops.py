@@ -145,7 +145,7 @@ def test_compiles():
         (lambda: ops.unpack(WIRE, 300, torch.float16), "dtype must be float32 or bfloat16, got float16."),
         (lambda: ops.quantize_pack_out(X, WIRE), "out must have the shape (1, 400), got (2, 272)."),
         (lambda: ops.unpack_out(WIRE, X.half()), "out must be float32 or bfloat16, got float16."),
-        (lambda: ops.reduce_segments_out(WIRE, X.bfloat16()), "out must be float32, got bfloat16."),
+        (lambda: ops.reduce_segments_out(WIRE, X.half()), "out must be float32 or bfloat16, got float16."),
         (lambda: ops.quantize_pack_ef_out(X, X.clone(), WIRE), "out must have the shape (1, 400), got (2, 272)."),
         (lambda: ops.reduce_requant_out(WIRE, WIRE), "out must have the shape (272,), got (2, 272)."),
         (lambda: ops.quantize_rows(X.view(3, 100)), "x must have the shape (rows, a multiple of 128), got (3, 100)."),
