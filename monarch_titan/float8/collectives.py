@@ -260,13 +260,15 @@ class _Round:
         self._gathered.append(self._wire.all_gather(sums))
 
     def _sum_with_feedback(self, chunk: int, received: torch.Tensor, segment: torch.Tensor) -> None:
-        numel, rank = self._layouts[chunk].segment, self._wire.rank
-        element = self._format.element
-        total = ops.reduce_segments(received, numel, element)
-        error = self._values[chunk][rank * numel : (rank + 1) * numel]
-        padded = F.pad(error, (0, numel - error.numel()))  # the last segments may be shorter, or empty
+        layout, rank, element = self._layouts[chunk], self._wire.rank, self._format.element
+        error = self._values[chunk][rank * layout.segment : (rank + 1) * layout.segment]
+        # The last segments may be shorter. The kernel pads a block with zeros, but adds no block.
+        has_all_blocks = Layout(format=self._format, numel=len(error)).blocks == layout.blocks
+        padded = error if has_all_blocks else F.pad(error, (0, layout.segment - len(error)))
+        total = ops.reduce_segments(received, len(padded), element)
         ops.quantize_pack_ef_out(total, padded, segment.unsqueeze(0), 1, element)
-        error.copy_(padded[: error.numel()])
+        if not has_all_blocks:
+            error.copy_(padded[: len(error)])
 
     def _finish(self, chunk: int) -> None:
         """Wait for all sums of a chunk and, without feedback, dequantize them."""

@@ -91,11 +91,13 @@ class RegionalSum:
         """Dequantize the sum into ``out``: flat, float32 or bfloat16, of the input's size."""
         for segments, bucket in zip(self.buckets, out.split(BUCKET), strict=True):
             size = -(-bucket.numel() // len(segments))
-            padded = segments[0].chunks[0].new_empty(size, dtype=out.dtype)
             for index, segment in enumerate(segments):
                 part = bucket[index * size : (index + 1) * size]
-                segment.read(padded)
-                part.copy_(padded[: part.numel()])
+                if len(part) == size:
+                    segment.read(part)
+                else:  # the last segments may be shorter
+                    segment.read(padded := part.new_empty(size))
+                    part.copy_(padded[: len(part)])
 
 
 def all_reduce(values: torch.Tensor, residual: torch.Tensor | None, wire: Regions, format: Format) -> RegionalSum:

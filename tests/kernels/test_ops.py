@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 
-from monarch_titan.float8 import checks, ops, reference
-from monarch_titan.float8.format import Format
+from monarch_titan.float8 import checks, kernels, ops, reference
+from monarch_titan.float8.format import BLOCK, Format
+from monarch_titan.float8.gpu_kernels import MAX_BLOCKS, Launcher
 from monarch_titan.float8.kernels import Library
+from monarch_titan.kernels import build
 from tests.kernels.inputs import same, spread
 
 E4M3 = Format()
@@ -63,6 +66,24 @@ def test_wires_and_rows_may_be_unaligned():
     same(ops.quantize_rows(square.T), reference.quantize_rows(square.T.contiguous(), E4M3))
 
 
+@pytest.mark.parametrize("gap", [1, 2, 4, 16])
+def test_segments_may_have_gaps_between_them(gap):
+    message = torch.full((2, WIRE.shape[1] + gap), 0x55, dtype=torch.uint8)
+    wire = message[:, :-gap]
+    assert ops.is_direct(wire) == (gap % 4 == 0), "a GPU needs each segment to be 4-byte aligned"
+    ops.quantize_pack_out(X, wire, 2)
+    same(wire.contiguous(), WIRE)
+    assert (message[:, -gap:] == 0x55).all()
+    same(ops.unpack(wire, 300), ops.unpack(WIRE, 300))
+    same(ops.reduce_segments(wire, 150), ops.reduce_segments(WIRE, 150))
+    same(ops.reduce_requant(wire), ops.reduce_requant(WIRE))
+
+
+def test_rows_with_gaps_and_a_repeated_segment():
+    same(ops.dequantize_rows(torch.cat([ROWS, ROWS], 1)[:, : ROWS.shape[1]]), ops.dequantize_rows(ROWS))
+    same(ops.reduce_requant(WIRE[:1].expand(3, -1)), ops.reduce_requant(WIRE[:1].repeat(3, 1)))
+
+
 @pytest.mark.parametrize("strided", [False, True])
 def test_out_forms(strided):
     def buffer(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
@@ -81,6 +102,9 @@ def test_out_forms(strided):
     total = buffer((10, 15), torch.float32)
     ops.reduce_segments_out(WIRE, total)
     same(total.flatten(), reference.reduce_segments(WIRE, 150, E4M3))
+    rounded = buffer((10, 15), torch.bfloat16)
+    ops.reduce_segments_out(WIRE, rounded)
+    same(rounded.flatten(), total.flatten().bfloat16())
     back = buffer((30, 10), torch.bfloat16)
     ops.unpack_out(WIRE, back)
     same(back.flatten(), reference.unpack(WIRE, 300, torch.bfloat16, E4M3))
@@ -179,6 +203,25 @@ def test_which_implementation_runs_is_logged_once(caplog, monkeypatch, tmp_path)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert str(tmp_path) in caplog.text
     same(wires[0], WIRE)
+
+
+def test_a_library_that_was_built_for_other_arguments_is_refused(monkeypatch):
+    if not Library.path.exists():
+        pytest.skip("there is no C++ compiler to build the library with")
+    monkeypatch.setattr(kernels, "ABI", "abi0")
+    with pytest.raises(OSError, match=r"\.so was built from another version of the FP8 kernels: install monarch_titan"):
+        Library()
+
+
+def test_the_largest_grid():
+    driver = MagicMock()
+    launcher = Launcher(driver, "gfx942", 304, lambda: 0, {"quantize_pack": b""})
+    launcher.quantize_pack(torch.empty(MAX_BLOCKS * BLOCK, device="meta"), 1, E4M3)
+    assert driver.find.call_args.args[1] == f"quantize_pack_f32_e4m3_{build.ABI}"
+    _, groups, threads, *_ = driver.launch.call_args.args
+    assert groups * threads == 2**32 - threads
+    with pytest.raises(ValueError, match=r"^quantize_pack takes at most 68,719,472,640 elements on a GPU, got 68,"):
+        launcher.quantize_pack(torch.empty(MAX_BLOCKS * BLOCK + 1, device="meta"), 1, E4M3)
 
 
 RELEASED = {
