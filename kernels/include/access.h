@@ -121,23 +121,27 @@ MT_DEVICE uint32_t element(uint32_t i) {
 
 MT_DEVICE bool allows_wide(const void*) { return true; }
 
+// Prefetches 16 blocks ahead: one block takes more instructions than the CPU's out-of-order window holds.
+MT_DEVICE void prefetch(const void* block, uint32_t item_bytes) {
+    const uintptr_t ahead = uintptr_t(block) + 16 * kBlock * item_bytes;
+    for (uint32_t i = 0; i < kBlock * item_bytes; i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
+}
+
 template <uint32_t run, class T>
 MT_DEVICE void load_whole(const T* x, float (&values)[kElements]) {
-    // Prefetch 16 blocks ahead: one block takes more instructions than the CPU's out-of-order window holds.
-    const uintptr_t ahead = uintptr_t(x) + 16 * kBlock * sizeof(T);
-    for (uint32_t i = 0; i < kBlock * sizeof(T); i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
+    prefetch(x, sizeof(T));
     for (uint32_t i = 0; i < kElements; i++) values[i] = to_float(x[i]);
 }
 
 template <class T>
 MT_DEVICE void store_whole(T* x, const float (&values)[kElements]) {
+    if constexpr (sizeof(T) == 4) prefetch(x, sizeof(T));  // bf16 is bound by its rounding, and gains nothing
     for (uint32_t i = 0; i < kElements; i++) from_float(values[i], x[i]);
 }
 
 template <uint32_t run>
 MT_DEVICE const Codes& load_codes(const uint8_t* from) {
-    const uintptr_t ahead = uintptr_t(from) + 16 * kBlock;  // as in load_whole
-    for (uint32_t i = 0; i < kBlock; i += 64) __builtin_prefetch(reinterpret_cast<const void*>(ahead + i));
+    prefetch(from, 1);
     return *reinterpret_cast<const Codes*>(from);
 }
 
