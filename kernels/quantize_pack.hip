@@ -1,7 +1,7 @@
 // quantize_pack: a tensor of any shape -> a wire buffer of segments (reduce-scatter, all-reduce; all-gather with one).
 //
 // In:    x, f32 or bf16 [numel], contiguous; segment w holds x[w * segment_numel ...] (format.Layout).
-// Out:   wire, uint8 [segments, stride]: codes, scales, zeros. Every byte is written.
+// Out:   wire, uint8 [segments, stride]: codes, scales, zeros. Every byte is written, but none between segments.
 // Lanes: 8 per block, 16 adjacent elements each. One pass; amax by three exchanges between lanes.
 //        A partial block is read element by element, and on NVIDIA also one that is not 16-byte aligned.
 // Bytes per element: 5.03 from f32, 3.03 from bf16.

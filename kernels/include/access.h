@@ -183,8 +183,8 @@ MT_DEVICE void load(const T* x, uint64_t count, float (&values)[kElements]) {
     }
 }
 
-// Stores the lane's elements, in runs of kRun<T>, in the block at `x`. `count` elements lie between `x` and the end of
-// its segment. All teams that have a block must call it together.
+// Stores the lane's elements, in runs of kRun<T>, in the block at `x`. `count` elements follow from `x` on, in this
+// block and the next ones of its segment. All teams that have a block must call it together.
 template <class T>
 MT_DEVICE void store(T* x, uint64_t count, const float (&values)[kElements]) {
 #if defined(__CUDACC__)
