@@ -8,14 +8,23 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 
 from monarch_titan.float8 import ops, reference
-from monarch_titan.float8.format import ELEMENTS, Format
+from monarch_titan.float8.format import BLOCK, ELEMENTS, Format, Layout
+from monarch_titan.float8.kernels import DTYPES, Kernels
 from monarch_titan.gpu_check import devices
+from monarch_titan.gpu_check.float8_inputs import FILLER, Case, hard_cases
 
 COLUMNS = 4096
 RANKS = 4
-"""Number of ranks in the reductions."""
+"""Number of ranks in the reductions that are timed."""
+
+TIMED = 2**28
+"""Elements of a timed call. Their codes alone exceed the largest cache, the 256 MiB of an MI300X."""
+
+SHORT_ROW = 3 * BLOCK
+"""Columns with which the rows of codes and scales are only 4-byte aligned."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -28,35 +37,77 @@ class Call:
 
     @property
     def name(self) -> str:
-        """Label such as ``unpack, bf16``; reductions show the number of ranks instead of a dtype."""
+        """Label such as ``unpack, bf16``; reductions show the number of ranks, and their dtype only if it is bf16."""
+        is_bf16 = any(tensor.dtype == torch.bfloat16 for tensor in (*self.inputs, self.out))
         if self.operation.startswith("reduce"):
-            return f"{self.operation}, {RANKS} ranks"
-        dtypes = [tensor.dtype for tensor in (*self._tensors, self.out)]
-        return f"{self.operation}, {'bf16' if torch.bfloat16 in dtypes else 'f32'}"
+            return f"{self.operation}, {len(self.inputs[0])} ranks{', bf16' if is_bf16 else ''}"
+        return f"{self.operation}, {'bf16' if is_bf16 else 'f32'}"
+
+    @property
+    def inputs(self) -> list[torch.Tensor]:
+        """The tensors that the operation reads."""
+        return [argument for argument in self.arguments if isinstance(argument, torch.Tensor)]
+
+    @property
+    def outputs(self) -> list[torch.Tensor]:
+        """The tensors that the operation writes: ``out``, and the residual if it has one."""
+        return [self.out, *self.inputs[1:]]
 
     @property
     def moved(self) -> int:
         """Bytes that the operation must read and write."""
-        written = self.arguments[1].nbytes if self.operation == "quantize_pack_ef" else 0  # the residual
-        return sum(tensor.nbytes for tensor in self._tensors) + written + self.out.nbytes
+        return sum(tensor.nbytes for tensor in (*self.inputs, *self.outputs))
 
-    @property
-    def _tensors(self) -> list[torch.Tensor]:
-        return [argument for argument in self.arguments if isinstance(argument, torch.Tensor)]
+    def run(self, kernels: Kernels | None = None) -> None:
+        """Run the operation into ``out``; by default with the kernels of its device."""
+        getattr(kernels or ops.implementation(self.out.device), self.operation)(*self.arguments, out=self.out)
 
-    def run(self) -> None:
-        """Run the operation into ``out``."""
-        getattr(ops.implementation(self.out.device), self.operation)(*self.arguments, out=self.out)
+    def matches_reference(self, kernels: Kernels | None = None) -> bool:
+        """Run the operation and compare its bytes with the reference's on the CPU. All NaNs count as equal."""
+        copies = [arg.cpu().clone() if isinstance(arg, torch.Tensor) else arg for arg in self.arguments]
+        expected = getattr(reference, self.operation)(*copies).to(self.out.dtype).view(self.out.shape)
+        on_cpu = Call(operation=self.operation, arguments=tuple(copies), out=expected)
+        self.run(kernels)
+        pairs = zip(self.outputs, on_cpu.outputs, strict=True)
+        return all(torch.equal(_bytes(got), _bytes(wanted)) for got, wanted in pairs)
 
-    def matches_reference(self) -> bool:
-        """Run the operation and compare its bytes with the reference's on the CPU."""
-        cpu_arguments = [arg.cpu().clone() if isinstance(arg, torch.Tensor) else arg for arg in self.arguments]
-        expected = getattr(reference, self.operation)(*cpu_arguments)
-        self.run()
-        pairs = [(self.out, expected.view(self.out.shape))]
-        if self.operation == "quantize_pack_ef":
-            pairs.append((self.arguments[1], cpu_arguments[1]))
-        return all(torch.equal(got.cpu().view(torch.uint8), wanted.view(torch.uint8)) for got, wanted in pairs)
+
+def _bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor's bytes on the CPU, with one pattern for all NaNs: devices differ in those."""
+    tensor = tensor.cpu().contiguous()
+    return tensor.masked_fill(tensor.isnan(), torch.nan).view(torch.uint8) if tensor.is_floating_point() else tensor
+
+
+def calls_of(case: Case, dtype: torch.dtype, format: Format, device: torch.device) -> Iterator[Call]:
+    """Yield a call of each operation on a case. The reference makes their inputs, so no call depends on another."""
+
+    def output(*shape: int, dtype: torch.dtype = torch.uint8, is_wire: bool = False) -> torch.Tensor:
+        return case.place(torch.full(shape, FILLER, dtype=dtype), device, is_wire=is_wire)
+
+    def call(operation: str, *arguments: object, out: torch.Tensor) -> Call:
+        return Call(operation=operation, arguments=(*arguments, format), out=out)
+
+    values, segments = case.values.to(dtype), case.segments
+    layout = Layout(format=format, numel=len(values), segments=segments)
+    x, residual = case.place(values, device), case.place(case.values.flip(0).nan_to_num() / 64, device)
+    yield call("quantize_pack", x, segments, out=output(*layout.shape, is_wire=True))
+    yield call("quantize_pack_ef", x, residual, segments, out=output(*layout.shape, is_wire=True))
+    wire = case.place(reference.quantize_pack(values, segments, format), device, is_wire=True)
+    yield call("unpack", wire, layout.numel, dtype, out=output(layout.numel, dtype=dtype))
+    yield call("reduce_segments", wire, layout.segment, out=output(layout.segment, dtype=dtype))
+    yield call("reduce_requant", wire, out=output(layout.stride))
+    matrix = F.pad(values, (0, -len(values) % SHORT_ROW)).view(-1, SHORT_ROW)
+    rows = reference.quantize_rows(matrix, format)
+    yield call("quantize_rows", case.place(matrix, device), out=output(*rows.shape))
+    yield call("dequantize_rows", case.place(rows, device), dtype, out=output(*matrix.shape, dtype=dtype))
+
+
+def hard_calls(device: torch.device) -> Iterator[tuple[str, Call]]:
+    """Yield a call of every kernel on every hard case, each with a label such as ``e4m3, empty segments``."""
+    for element, dtype in itertools.product(ELEMENTS, DTYPES):
+        format = Format(element=element)
+        for case in hard_cases(format):
+            yield from ((f"{element}, {case.name}", call) for call in calls_of(case, dtype, format, device))
 
 
 def calls(x: torch.Tensor, format: Format) -> Iterator[Call]:
@@ -82,21 +133,24 @@ def sums(x: torch.Tensor, format: Format) -> Iterator[Call]:
 
 
 def wrong(index: int) -> list[str]:
-    """List the operations whose results on this GPU differ from the reference."""
-    device, random, numel = devices.select(index), torch.Generator().manual_seed(0), 16 * COLUMNS
-    x = torch.randn(numel, generator=random) * torch.exp2(torch.randint(-20, 20, (numel,), generator=random))
-    mismatches = []
-    for element, dtype in itertools.product(ELEMENTS, (torch.float32, torch.bfloat16)):
-        values, format = x.to(device, dtype), Format(element=element)
-        all_calls = itertools.chain(calls(values, format), sums(values, format))
-        mismatches += [f"{call.name} ({element})" for call in all_calls if not call.matches_reference()]
-    return mismatches
+    """List the operations whose results on this GPU differ from the reference, each with the first case that does."""
+    mismatches: dict[str, str] = {}
+    for label, call in hard_calls(devices.select(index)):
+        if call.operation not in mismatches and not call.matches_reference():
+            mismatches[call.operation] = f"{call.name} ({label})"
+    return list(mismatches.values())
+
+
+def timed_numel(memory: int) -> int:
+    """Return the elements of a timed call on a GPU with that many bytes, of which the calls take about a tenth."""
+    return min(TIMED, memory // 256) // COLUMNS * COLUMNS
 
 
 def rates(index: int) -> dict[str, float]:
     """Return each operation's memory throughput as a fraction of a copy's on the same GPU."""
     device = devices.select(index)
-    x = torch.randn(devices.copied_bytes(device) // 16 // COLUMNS * COLUMNS, device=device)
+    memory = torch.get_device_module(device.type).get_device_properties(device).total_memory
+    x = torch.randn(timed_numel(memory), device=device)
     copied = torch.empty_like(x)
     copy = 2 * x.nbytes / devices.seconds_of(lambda: copied.copy_(x), device)
     all_calls = itertools.chain(calls(x, Format()), calls(x.bfloat16(), Format()), sums(x, Format()))

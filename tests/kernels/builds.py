@@ -1,49 +1,48 @@
-"""Test builds of the kernels, and their Python wrappers."""
+"""Test builds of the kernels."""
 
 from __future__ import annotations
 
-import ctypes
 import functools
+import re
 import runpy
 import subprocess
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-import torch
-
-from monarch_titan.float8.kernels import POINTER, U32, Library, Operation
+from tests.kernels.machine import tools
 
 HERE = Path(__file__).parent
 KERNELS = HERE.parents[1] / "kernels"
 BUILD = runpy.run_path(str(KERNELS / "build.py"))
 
-FLAVOURS = {"ocp": (), "fnuz": ("-DMT_FNUZ",)}
-"""Compiler flags for the FP8 conversion instructions of gfx950 (OCP) and gfx942 (FNUZ)."""
+ARCHITECTURES = BUILD["ARCHITECTURES"]
+AMD = [architecture for architecture in ARCHITECTURES if architecture not in BUILD["PTX"]]
 
-SOFT = "soft"
-"""The flavour of GPUs without FP8 instructions."""
+OPERATIONS = [path.stem for path in BUILD["operations"]()]
+
+
+def names(operation: str) -> list[str]:
+    """The kernels that a file defines."""
+    return re.findall(r"^MT_KERNEL\((\w+),", (KERNELS / f"{operation}.hip").read_text(), flags=re.MULTILINE)
+
+
+KERNEL_NAMES = sorted(name for operation in OPERATIONS for name in names(operation))
 
 SANITIZERS = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-g1", "-O0")
 
-# Little optimization: it compiles faster, and the fibers identify calls by address, so calls must not be merged.
-FIBER_FLAGS = ("-Og", "-DMT_FIBERS", "-DMT_VARIANT=fibers", f"-I{HERE}", f"-I{KERNELS / 'include'}", "-shared")
+
+def gpu_compiler(architecture: str, build: dict[str, Any] = BUILD) -> Callable[[str, Path, Path, Path], Path]:
+    """Return the function of a build script that compiles one file, or end the test if the compiler is missing."""
+    try:
+        return build["gpu_compiler"](architecture)
+    except build["NoCompiler"] as error:
+        tools.missing(str(error))
 
 
-def fibers_library(folder: Path, flavour: str) -> Path:
-    return folder / f"fibers_{flavour}.so"
-
-
-def build_fibers(folder: Path, flags: Sequence[str] = (), flavours: Sequence[str] = (*FLAVOURS, SOFT)) -> None:
-    """Compile the GPU code for fibers, one library per flavour. Raises BuildError."""
-
-    def build(flavour: str) -> None:
-        options = (*BUILD["CPU_FLAGS"], *FIBER_FLAGS, *FLAVOURS.get(flavour, ("-DMT_SOFT",)), *flags)
-        BUILD["run"](BUILD["compiler"](), *options, HERE / "fibers.cpp", "-o", fibers_library(folder, flavour))
-
-    folder.mkdir(parents=True, exist_ok=True)
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(build, flavours))
+def compile_file(architecture: str, source: Path, folder: Path, build: dict[str, Any] = BUILD) -> bytes:
+    """Return the code object of one file, compiled in ``folder`` with the headers beside a build script."""
+    return gpu_compiler(architecture, build)(architecture, source, folder, folder).read_bytes()
 
 
 def sanitizer_runtime() -> Path | None:
@@ -53,39 +52,6 @@ def sanitizer_runtime() -> Path | None:
     )
     runtime = Path(result.stdout.strip())
     return runtime if runtime.is_absolute() else None
-
-
-class Divergence(Exception):
-    """Threads diverged at a team operation or barrier; the message says where."""
-
-
-class Fibers(Library):
-    """The operations as a GPU of that flavour runs them: ``launch`` raises Divergence."""
-
-    groups = 2
-    """Number of workgroups, small enough that each loops over several blocks."""
-
-    def __init__(self, folder: Path, flavour: str) -> None:
-        self.library = ctypes.CDLL(str(fibers_library(folder, flavour)))
-        self.variant = f"fibers_{flavour}"
-
-    def launch(self, name: str, operation: Operation) -> None:
-        kernel = getattr(self.library, name)
-        kernel.argtypes, kernel.restype = (POINTER, U32), ctypes.c_char_p
-        fault = kernel(ctypes.byref(operation), self.groups)
-        if fault is not None:
-            raise Divergence(fault.decode())
-
-    def encode(self, values: torch.Tensor) -> torch.Tensor:
-        """Apply the emulated conversion instruction to fp32 values."""
-        convert = self.library.encode_e4m3
-        convert.argtypes, convert.restype = (ctypes.c_float,), ctypes.c_uint8
-        return torch.tensor([convert(value) for value in values.tolist()], dtype=torch.uint8)
-
-    def decode(self, codes: torch.Tensor) -> torch.Tensor:
-        convert = self.library.decode_e4m3
-        convert.argtypes, convert.restype = (ctypes.c_uint8,), ctypes.c_float
-        return torch.tensor([convert(code) for code in codes.tolist()])
 
 
 @functools.cache

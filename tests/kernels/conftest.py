@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import torch
 
+from monarch_titan.float8 import compiled
 from monarch_titan.float8.kernels import Library
 from tests.kernels import builds, stand_in
+from tests.kernels.machine.gpu import Gpu, Interpreter
 
 BUILT = os.environ.get("MONARCH_TITAN_TEST_LIBRARIES")
 """Folder of prebuilt libraries, with which test_sanitizers.py reruns other tests."""
@@ -29,15 +33,23 @@ def cpu_library() -> None:
 
 
 @pytest.fixture(scope="session")
-def fibers_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the fiber builds of all flavours."""
-    if BUILT:
-        return Path(BUILT)
-    if not builds.has_compiler():
-        pytest.skip("there is no C++ compiler to build the kernels with")
-    folder = tmp_path_factory.mktemp("fibers")
-    builds.build_fibers(folder)
-    return folder
+def built(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """A function that compiles for a GPU, once, and returns a folder like the package's ``lib``, with listings."""
+    folder = tmp_path_factory.mktemp("gpu")
+
+    @functools.cache
+    def build(architecture: str) -> Path:
+        builds.gpu_compiler(architecture)
+        builds.BUILD["build_gpu"](architecture, folder, listings=folder)
+        return folder
+
+    return build
+
+
+@pytest.fixture(scope="session")
+def gpu(request: pytest.FixtureRequest, built: Callable[[str], Path]) -> Gpu:
+    """The machine code of the architecture that is its parameter, in an interpreter."""
+    return Gpu(Interpreter(request.param), compiled.images(built(request.param), request.param))
 
 
 @pytest.fixture(scope="session")

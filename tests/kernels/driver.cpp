@@ -35,13 +35,13 @@ bool add(const char* name, size_t size, void (*run)(const void*, uint32_t)) {
 }  // namespace
 
 // Like the GPU entry point in target.h, but with one lane per team.
-#undef MT_KERNEL
-#define MT_KERNEL(NAME, ...)                                                                                  \
-    static const bool NAME##_added = add(#NAME, sizeof(__VA_ARGS__), [](const void* argument, uint32_t groups) { \
-        __VA_ARGS__ operation;                                                                                \
-        memcpy(&operation, argument, sizeof operation);                                                       \
-        for (uint32_t team = 0; team < groups * 32; team++)                                                   \
-            for (uint32_t block = team; block < operation.blocks; block += groups * 32) operation.run(block); \
+#undef MT_ENTRY
+#define MT_TEXT(NAME) #NAME
+#define MT_ENTRY(NAME, OPERATION)                                                                                 \
+    static const bool MT_JOIN(NAME, added) = add(MT_TEXT(NAME), sizeof(OPERATION), [](auto argument, auto groups) { \
+        OPERATION operation;                                                                                      \
+        memcpy(&operation, argument, sizeof operation);                                                           \
+        for (uint32_t block = 0; block < groups * 32 && block < operation.blocks; block++) operation.run(block);  \
     });
 
 #include "../../kernels/cpu/variant.cpp"

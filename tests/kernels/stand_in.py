@@ -1,12 +1,11 @@
 """The real launcher on a fake GPU driver, which runs kernels on the CPU.
 
-Its modules may be ELF images with the kernels' names and nothing else, or the real code objects.
+It tests the calls of both drivers through a C library. Its modules are ELF images with only the kernels' names.
 """
 
 from __future__ import annotations
 
 import ctypes
-import re
 import shutil
 from pathlib import Path
 
@@ -14,24 +13,17 @@ from monarch_titan.float8 import driver
 from monarch_titan.float8.compiled import images
 from monarch_titan.float8.driver import CudaDriver, HipDriver
 from monarch_titan.float8.gpu_kernels import Launcher
-from tests.kernels.builds import BUILD, HERE, KERNELS
-
-OPERATIONS = sorted(path.stem for path in KERNELS.glob("*.hip"))
+from tests.kernels.builds import BUILD, HERE, OPERATIONS, names
 
 STREAM = 0x7F00_1234_5678_9ABC
 """A stream handle that needs all 64 bits, to detect truncation."""
-
-
-def names(operation: str) -> list[str]:
-    """The kernels that a file defines."""
-    return re.findall(r"^MT_KERNEL\((\w+),", (KERNELS / f"{operation}.hip").read_text(), flags=re.MULTILINE)
 
 
 def build_driver(folder: Path) -> ctypes.CDLL:
     """Build the fake driver under the name of HIP's library."""
     flags = ("-std=c++17", "-O0", "-fPIC", "-shared", "-ffp-contract=off", "-Wall", "-Wextra", "-Wno-unknown-pragmas")
     target = folder / driver.HIP_LIBRARY
-    BUILD["run"](BUILD["compiler"](), *flags, BUILD["INCLUDE"], HERE / "driver.cpp", "-o", target)
+    BUILD["run"](BUILD["compiler"](), *flags, *BUILD["SOURCE_FLAGS"], HERE / "driver.cpp", "-o", target)
     library = ctypes.CDLL(str(target))
     library.driver_take_record.restype = ctypes.c_char_p
     return library
@@ -40,7 +32,7 @@ def build_driver(folder: Path) -> ctypes.CDLL:
 def build_images(folder: Path) -> None:
     """Fill a folder like the package's ``lib``, for three architectures, with images that have nothing but names."""
     for operation in OPERATIONS:
-        symbols = [symbol for name in names(operation) for symbol in (name, f"{name}.kd")]
+        symbols = [f"{name}_{BUILD['ABI']}{suffix}" for name in names(operation) for suffix in ("", ".kd")]
         assembly, image = folder / f"{operation}.s", folder / f"{operation}.so"
         assembly.write_text("".join(f'.globl "{symbol}"\n"{symbol}": .quad 0\n' for symbol in symbols))
         BUILD["run"](BUILD["compiler"](), "-shared", "-nostdlib", "-x", "assembler", assembly, "-o", image)
@@ -52,13 +44,13 @@ def build_images(folder: Path) -> None:
 class StandIn:
     """A launcher on the fake driver's second device, with a record of the driver calls."""
 
-    def __init__(self, library: ctypes.CDLL, architecture: str, folder: Path, units: int = 304) -> None:
+    def __init__(self, library: ctypes.CDLL, architecture: str, folder: Path) -> None:
         self.library, self.path = library, library._name
         library.driver_recover()
         make = CudaDriver if architecture.startswith("sm_") else HipDriver
         self.stream = STREAM
         self.launcher = Launcher(
-            make(1, self.path), architecture, units, lambda: self.stream, images(folder, architecture)
+            make(1, self.path), architecture, 304, lambda: self.stream, images(folder, architecture)
         )
         self.record()
 

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kernels.builds import BUILD
-from tests.kernels.stand_in import OPERATIONS
+from tests.kernels.builds import BUILD, OPERATIONS
 
 
 @pytest.fixture

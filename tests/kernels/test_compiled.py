@@ -1,4 +1,4 @@
-"""Lookup of GPU code objects in the package and the cache. test_isa.py tests compilation on first use."""
+"""Lookup of GPU code objects in the package and the cache. test_gpu_builds.py tests compilation on first use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from monarch_titan.float8 import compiled
 from monarch_titan.float8.compiled import NoCodeObjects
-from tests.kernels.stand_in import OPERATIONS
+from tests.kernels.builds import OPERATIONS
 
 
 @pytest.fixture

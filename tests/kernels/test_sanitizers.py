@@ -1,7 +1,7 @@
-"""The kernels make no out-of-bounds accesses and have no undefined behaviour.
+"""The CPU kernels make no out-of-bounds accesses and have no undefined behaviour.
 
-The CPU library and the fiber builds run under AddressSanitizer, which also guards torch's allocations, and
-UndefinedBehaviorSanitizer. The first report ends the process; mistakes.py checks that it does.
+They run under AddressSanitizer, which also guards torch's allocations, and UndefinedBehaviorSanitizer. The first report
+ends the process; mistakes.py checks that it does. The interpreters check the accesses of the GPU code.
 """
 
 from __future__ import annotations
@@ -20,14 +20,13 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Build the sanitized libraries and return the environment for a process that uses them."""
+    """Build the sanitized library and return the environment for a process that uses it."""
     if not builds.has_compiler():
         pytest.skip("there is no C++ compiler to build the kernels with")
     runtime = builds.sanitizer_runtime()
     if runtime is None:
         pytest.skip("the C++ compiler comes without AddressSanitizer")
     folder = tmp_path_factory.mktemp("sanitized")
-    builds.build_fibers(folder, builds.SANITIZERS, ["ocp", builds.SOFT])
     builds.BUILD["build_cpu"](folder, builds.SANITIZERS)
     return os.environ | {
         "MONARCH_TITAN_TEST_LIBRARIES": str(folder),
@@ -45,10 +44,7 @@ def run(environment: dict[str, str], *arguments: str) -> subprocess.CompletedPro
 
 
 REDUNDANT = (
-    "fnuz",
-    "both_flavours",
     "every_bf16",
-    "all_values",
     "numbers_of_ranks",
     "number_of_threads",
     "(int8 and (any_length or reductions or without_torch))",
@@ -57,7 +53,7 @@ REDUNDANT = (
 
 
 def test_kernel_tests_run_clean(environment):
-    tests = [str(Path(__file__).with_name(name)) for name in ("test_kernels.py", "test_fibers.py", "mistakes.py")]
+    tests = [str(Path(__file__).with_name(name)) for name in ("test_kernels.py", "mistakes.py")]
     plugins = ("-p", "no:cacheprovider", "-p", "pytest_timeout")
     done = run(environment, "-m", "pytest", "-q", *plugins, "-k", f"not ({' or '.join(REDUNDANT)})", *tests)
     assert done.returncode == 0, (done.stdout + done.stderr)[-5000:]

@@ -1,0 +1,86 @@
+"""What limits the kernels' speed on a GPU, counted in the interpreters: bytes, write requests and waves."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+import torch
+
+from monarch_titan.float8 import collectives, compiled
+from monarch_titan.float8.format import BLOCK, Format
+from monarch_titan.float8.kernels import DTYPES
+from monarch_titan.gpu_check.float8_inputs import Case, spread
+from monarch_titan.gpu_check.float8_kernels import SHORT_ROW, Call, calls_of
+from tests.kernels.builds import AMD, ARCHITECTURES, KERNEL_NAMES, KERNELS
+from tests.kernels.inputs import FORMATS
+from tests.kernels.machine import code_object
+from tests.kernels.machine.memory import PIECE
+
+CPU = torch.device("cpu")
+
+every_gpu = pytest.mark.parametrize("gpu", ARCHITECTURES, indirect=True)
+every_dtype = pytest.mark.parametrize("dtype", DTYPES, ids=DTYPES.get)
+
+
+def stated_bytes(operation: str, dtype: torch.dtype, ranks: int) -> float:
+    """Evaluate a header's line such as ``5.03 to f32, 3.03 to bf16`` or ``1.031 per rank + 1.031``."""
+    line = re.search(r"^// Bytes per element: (.*)\.$", (KERNELS / f"{operation}.hip").read_text(), re.MULTILINE)[1]
+    per_rank = re.match(r"([\d.]+) per rank", line)
+    once = re.search(rf"([\d.]+)(?: (?:from|to) {DTYPES[dtype]}|$)", line)
+    return float(once[1]) + (ranks * float(per_rank[1]) if per_rank else 0)
+
+
+@every_gpu
+@every_dtype
+@pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
+def test_each_byte_is_moved_once_as_the_headers_say(gpu, dtype, format):
+    ranks, segment = 2, 8 * SHORT_ROW
+    case = Case(name="whole blocks", values=spread(ranks * segment, seed=1), segments=ranks)
+    for call in calls_of(case, dtype, format, CPU):
+        traffic = gpu.traffic(call)
+        assert traffic.read == sum(tensor.nbytes for tensor in call.inputs), call.name
+        assert traffic.written == sum(tensor.nbytes for tensor in call.outputs), call.name
+        elements = segment if call.operation.startswith("reduce") else ranks * segment
+        stated = stated_bytes(call.operation, dtype, ranks)
+        assert (traffic.read + traffic.written) / elements == pytest.approx(stated, abs=0.005), call.name
+
+
+def calls_of_a_chunk(replicas: int, dtype: torch.dtype) -> list[Call]:
+    """Return the calls that write floats, on shorter segments that are aligned like those of a GPU's chunk."""
+    real = collectives.layouts(collectives.GPU_CHUNK, replicas, Format(), on_gpu=True)[0].segment
+    segment = 128 * BLOCK + real % BLOCK
+    case = Case(name="a chunk", values=spread(replicas * segment, seed=replicas), segments=replicas)
+    calls = calls_of(case, dtype, Format(), CPU)
+    return [call for call in calls if any(tensor.is_floating_point() for tensor in call.outputs)]
+
+
+@every_gpu
+@every_dtype
+@pytest.mark.parametrize("replicas", range(2, 9))
+def test_stores_of_floats_are_coalesced(gpu, dtype, replicas):
+    ratios = {}
+    for call in calls_of_a_chunk(replicas, dtype):
+        fewest = sum(tensor.nbytes for tensor in call.outputs) / PIECE
+        ratios[call.operation] = gpu.traffic(call).write_requests / fewest
+    assert list(ratios) == ["quantize_pack_ef", "unpack", "reduce_segments", "dequantize_rows"]
+    assert all(1 <= ratio <= 1.5 for ratio in ratios.values()), ratios
+
+
+def descriptors(built, architecture: str) -> dict[str, code_object.Descriptor]:
+    images = compiled.images(built(architecture), architecture).values()
+    found = {name: descriptor for image in images for name, _, descriptor in code_object.descriptors(image)}
+    assert len(found) == len(KERNEL_NAMES)
+    return found
+
+
+@pytest.mark.parametrize("architecture", AMD)
+def test_no_kernel_spills_or_needs_shared_memory(built, architecture):
+    for name, descriptor in descriptors(built, architecture).items():
+        assert descriptor.scratch_bytes == descriptor.shared_bytes == 0, name
+
+
+@pytest.mark.parametrize("architecture", ["gfx942", "gfx950"])
+def test_every_kernel_reaches_8_waves(built, architecture):
+    waves = {name: descriptor.waves for name, descriptor in descriptors(built, architecture).items()}
+    assert waves == dict.fromkeys(waves, 8)
