@@ -12,7 +12,7 @@ struct Sample {
     MT_METHOD void run(uint32_t block) const {
         const uint32_t at = block * kLanes + lane();
         if constexpr (kind == kMaximum) out[at] = team_max(in[at]);
-        if constexpr (kind == kScatter) out[at % 16 * 16 + at / 16] = in[0];
+        if constexpr (kind == kScatter) out[at % 16 * 16 + at / 16] = in[lane()];
         if constexpr (kind == kLoadBeyond) out[at] = in[at + 1];
         if constexpr (kind == kStoreBefore) (out - 1)[at] = 0;
         if constexpr (kind == kStoreToInput) in[at] = 0;

@@ -1,6 +1,6 @@
 """The GPU launcher, from the torch ops down to a fake driver that runs kernels on the CPU.
 
-The modules here are ELF images that contain only the kernels' names. test_isa.py loads real code objects.
+The modules here are ELF images that contain only the kernels' names. test_machine_code.py runs real code objects.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import torch
 
 from monarch_titan.float8 import checks, compiled, ops, reference
 from monarch_titan.float8.driver import CudaDriver, DriverError
-from monarch_titan.float8.format import Format, Layout
+from monarch_titan.float8.format import Format
 from monarch_titan.float8.gpu_kernels import Launcher
-from tests.kernels.inputs import FORMATS, same, special_blocks, spread
+from monarch_titan.gpu_check import float8_kernels
+from monarch_titan.kernels.build import ABI
+from tests.kernels.inputs import same, spread
 from tests.kernels.stand_in import STREAM, StandIn, build_images
 
 E4M3 = Format()
@@ -42,45 +43,15 @@ def gpu(request: pytest.FixtureRequest, driver_library: ctypes.CDLL, code_object
     driver_library.driver_recover()
 
 
-def results(kernels: Any, dtype: torch.dtype, format: Format, device: str = "cpu") -> list[torch.Tensor]:
-    """Run all operations of an implementation on a variety of tensors."""
-    outputs = []
-    for made in (special_blocks(dtype), spread(4097, seed=1, dtype=dtype), spread(1, seed=2, dtype=dtype)):
-        x, residual = made.to(device), spread(made.numel(), seed=3).to(device)
-        wire = kernels.quantize_pack(x, 3, format)
-        part = Layout(format=format, numel=x.numel(), segments=3).segment
-        outputs += [
-            wire,
-            kernels.unpack(wire, x.numel(), dtype, format),
-            kernels.quantize_pack_ef(x, residual, 3, format),
-        ]
-        outputs += [residual, kernels.reduce_segments(wire, part, format), kernels.reduce_requant(wire, format)]
-    rows = spread(7 * 384, seed=5, dtype=dtype).view(7, 384).to(device)
-    raw = kernels.quantize_rows(rows, format)
-    return [*outputs, raw, kernels.dequantize_rows(raw, dtype, format)]
-
-
-every_format = pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
-every_dtype = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-
-
-@every_format
-@every_dtype
-def test_every_operation_gives_the_references_bytes(gpu, format, dtype):
-    for actual, wanted in zip(results(gpu.launcher, dtype, format), results(reference, dtype, format), strict=True):
-        same(actual, wanted)
+def test_every_operation_gives_the_references_bytes(gpu):
+    calls = float8_kernels.hard_calls(torch.device("cpu"))
+    assert [(call.name, label) for label, call in calls if not call.matches_reference(gpu.launcher)] == []
 
 
 @pytest.mark.gpu
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-@every_format
-@every_dtype
-def test_a_gpu_gives_the_references_bytes(format, dtype):
-    kernels = Launcher.on(torch.device("cuda:0"))
-    for actual, wanted in zip(
-        results(kernels, dtype, format, "cuda:0"), results(reference, dtype, format), strict=True
-    ):
-        same(actual.cpu(), wanted)
+def test_a_gpu_gives_the_references_bytes():
+    assert float8_kernels.wrong(0) == []
 
 
 def test_torch_ops_on_a_gpu(driver_library, code_objects, monkeypatch, caplog):
@@ -117,7 +88,7 @@ def test_gpus_read_bytes_at_multiples_of_four(gpu, monkeypatch):
     for launch in gpu.launches():
         argument = bytes.fromhex(launch["argument"])
         wires = {"quantize_pack": [1], "unpack": [0], "reduce_requant": [0, 1], "reduce_segments": [0]}
-        for index in wires[re.sub("(_f32)?_e4m3", "", launch["kernel"])]:
+        for index in wires[re.sub("(_f32)?_e4m3.*", "", launch["kernel"])]:
             assert struct.unpack_from("<Q", argument, 8 * index)[0] % 4 == 0, launch["kernel"]
 
 
@@ -126,14 +97,14 @@ def test_the_argument_travels_by_value(gpu):
     x = spread(1000, seed=1)
     wire = gpu.launcher.quantize_pack(x, 2, E4M3)
     [launch] = gpu.launches()
-    fields = (x.data_ptr(), wire.data_ptr(), 1000, 500, 4, 0, 8)
-    assert bytes.fromhex(launch["argument"]) == struct.pack("<QQQQIII4x", *fields)
-    assert launch == launch | {"kernel": "quantize_pack_f32_e4m3", "threads": "256", "groups": "1"}
+    fields = (x.data_ptr(), wire.data_ptr(), 1000, 500, wire.stride(0), 4, 8)
+    assert bytes.fromhex(launch["argument"]) == struct.pack("<QQQQQI4xI4x", *fields)
+    assert launch == launch | {"kernel": f"quantize_pack_f32_e4m3_{ABI}", "threads": "256", "groups": "1"}
 
 
-@pytest.mark.parametrize("blocks, groups", [(1, 1), (32, 1), (33, 2), (512, 16), (513, 16), (5000, 16)])
-def test_as_many_groups_as_the_device_holds(driver_library, code_objects, blocks, groups):
-    gpu, x = StandIn(driver_library, "gfx942", code_objects, units=2), spread(blocks * 128, seed=1)
+@pytest.mark.parametrize("blocks, groups", [(1, 1), (32, 1), (33, 2), (5000, 157)])
+def test_a_workgroup_for_every_32_blocks(gpu, blocks, groups):
+    x = spread(blocks * 128, seed=1)
     same(gpu.launcher.quantize_pack(x, 1, E4M3), reference.quantize_pack(x, 1, E4M3))
     assert [launch["groups"] for launch in gpu.launches()] == [str(groups)]
 
@@ -155,7 +126,7 @@ def test_a_module_is_loaded_once_and_a_function_found_once(gpu):
     calls = [
         re.sub(r"^(hip|cu)|groups.*", "", line).strip() for line in gpu.record() if "odule" in line or "aunch" in line
     ]
-    f32, bf16 = "quantize_pack_f32_e4m3", "quantize_pack_bf16_e4m3"
+    f32, bf16 = f"quantize_pack_f32_e4m3_{ABI}", f"quantize_pack_bf16_e4m3_{ABI}"
     launch = "ModuleLaunchKernel" if gpu.launcher.driver.launch_call.startswith("hip") else "LaunchKernel"
     outputs = [f"ModuleGetFunction {f32}", f"{launch} {f32}", f"{launch} {f32}"]
     assert calls == ["ModuleLoadData", *outputs, f"ModuleGetFunction {bf16}", f"{launch} {bf16}", f"{launch} {f32}"]
@@ -201,7 +172,8 @@ def test_a_failed_call_is_one_clear_error(driver_library, code_objects, architec
     finally:
         driver_library.driver_recover()
     assert re.fullmatch(
-        rf"{call} failed for quantize_pack(_f32_e4m3)? on GPU 1 with error {code}: {reason}\.", str(error.value)
+        rf"{call} failed for quantize_pack(_f32_e4m3(_{ABI})?)? on GPU 1 with error {code}: {reason}\.",
+        str(error.value),
     )
     same(gpu.launcher.quantize_pack(torch.ones(5), 1, E4M3), reference.quantize_pack(torch.ones(5), 1, E4M3))
 
@@ -221,7 +193,7 @@ def test_a_device_that_cannot_be_opened(driver_library, call):
     "content, message",
     [
         (b"no ELF image", "LoadData failed for quantize_pack on GPU 1 with error 200: device kernel image is invalid."),
-        (None, "GetFunction failed for quantize_pack_f32_e4m3 on GPU 1 with error 500: named symbol not found."),
+        (None, f"GetFunction failed for quantize_pack_f32_e4m3_{ABI} on GPU 1 with error 500: named symbol not found."),
     ],
 )
 def test_a_code_object_of_something_else(driver_library, code_objects, tmp_path, content, message):

@@ -47,24 +47,24 @@ def test_adjacent_stores_need_the_fewest_requests(samples):
 
 
 def test_scattered_stores_need_all_requests_in_every_wave(samples):
-    """Every wave also reads one word, with all its lanes."""
+    """Every wave also reads 8 words, each with several lanes."""
     run(samples, "scatter")
     waves = 8 if samples.interpreter.architecture == "sm_89" else 4
-    assert samples.interpreter.memory.traffic() == Traffic(read=4 * waves, written=1024, write_requests=16 * waves)
+    assert samples.interpreter.memory.traffic() == Traffic(read=32 * waves, written=1024, write_requests=16 * waves)
 
 
 @pytest.mark.parametrize(
     "kernel, message",
     [
-        ("load_beyond", "a load of 4 bytes is outside the tensors"),
-        ("store_before", "a store of 4 bytes is outside the outputs"),
-        ("store_to_input", "a store of 4 bytes is outside the outputs"),
-        ("lane_leaves", "a shuffle needs a lane that does not reach it"),
-        ("unknown", "the instruction is unknown"),
+        ("load_beyond", "a load of 4 bytes is outside the tensors: (global_load|ld.global)"),
+        ("store_before", "a store of 4 bytes is outside the outputs: (global_store|st.global)"),
+        ("store_to_input", "a store of 4 bytes is outside the outputs: (global_store|st.global)"),
+        ("lane_leaves", "a shuffle needs a lane that does not reach it: (v_.*_dpp|shfl)"),
+        ("unknown", "the instruction is unknown: (v_floor_f32|cvt.rmi)"),
     ],
 )
 def test_a_fault_names_the_kernel_and_the_instruction(samples, kernel, message):
-    with pytest.raises(Fault, match=rf"^{kernel} on {samples.interpreter.architecture}: {message}: \w+"):
+    with pytest.raises(Fault, match=rf"^{kernel} on {samples.interpreter.architecture}: {message}"):
         run(samples, kernel)
 
 

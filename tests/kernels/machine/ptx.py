@@ -37,6 +37,11 @@ def permute(low: np.ndarray, high: np.ndarray, selectors: np.ndarray) -> np.ndar
     return result.astype(np.uint32)
 
 
+def insert_bits(bits: np.ndarray, into: np.ndarray, first: np.ndarray, count: np.ndarray) -> np.ndarray:
+    mask = (1 << count) - 1 << first
+    return into & ~mask | bits << first & mask
+
+
 def multiply_wide(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     return a.astype(f"{a.dtype.kind}{2 * a.itemsize}") * b
 
@@ -51,6 +56,7 @@ INTEGER = {
     "shl": operator.lshift,
     "shr": operator.rshift,
     "prmt": permute,
+    "bfi": insert_bits,
     "abs": np.abs,
     "neg": operator.neg,
     "min": np.minimum,
@@ -137,7 +143,7 @@ class Grid:
                 return
 
     def lanes(self, chosen: np.ndarray) -> np.ndarray:
-        """Return for each executing thread the mask of its warp's lanes among some threads, given as bools or indices."""
+        """Return for each executing thread the mask of the chosen threads in its warp, from bools or indices."""
         bits = np.zeros(len(self.positions), bool)
         bits[chosen] = True
         return np.packbits(bits, bitorder="little").view(np.uint32)[self.threads // WARP]

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from monarch_titan import cli
-from monarch_titan.float8 import reference
+from monarch_titan.float8 import ops, reference
 from monarch_titan.float8.format import Format
-from monarch_titan.gpu_check import float8_kernels
+from monarch_titan.gpu_check import devices, float8_kernels
 from monarch_titan.gpu_check.devices import SLOW, Measurement, measure_all, slow
 from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
 
@@ -70,11 +70,40 @@ def test_prober_continues_after_an_exception_a_crash_and_a_hang(tmp_path):
         assert prober.call(60, os.getpid) != pid
 
 
-def test_an_operation_that_writes_something_else_is_found(monkeypatch):
+@pytest.fixture
+def cpu_as_gpu(monkeypatch):
+    monkeypatch.setattr(devices, "select", lambda index: torch.device("cpu"))
+
+
+def test_right_kernels_pass_the_hard_cases(cpu_as_gpu):
+    assert float8_kernels.wrong(0) == []
+
+
+def test_an_operation_that_writes_something_else_is_named_once(cpu_as_gpu, monkeypatch):
+    unpack = reference.unpack
+    monkeypatch.setattr(reference, "unpack", lambda *arguments: unpack(*arguments).nan_to_num())
+    assert float8_kernels.wrong(0) == ["unpack, f32 (e4m3, special values)"]
+
+
+def test_a_wrong_residual_is_found(cpu_as_gpu, monkeypatch):
+    quantize = reference.quantize_pack_ef
+    monkeypatch.setattr(reference, "quantize_pack_ef", lambda x, residual, *rest: quantize(x, residual.clone(), *rest))
+    assert float8_kernels.wrong(0) == ["quantize_pack_ef, f32 (e4m3, empty segments)"]
+
+
+def test_an_operation_that_leaves_its_output_alone_is_found(cpu_as_gpu, monkeypatch):
+    monkeypatch.setattr(ops.implementation(torch.device("cpu")), "quantize_rows", lambda *arguments, out: out)
+    assert float8_kernels.wrong(0) == ["quantize_rows, f32 (e4m3, empty segments)"]
+
+
+def test_the_timed_tensors_exceed_the_cache_and_fit_into_the_memory():
+    """Each tensor of codes has a byte per element, and an MI300X has 192 GiB and a cache of 256 MiB."""
+    assert float8_kernels.timed_numel(192 * 2**30) >= 256 * 2**20
+    assert 4 * float8_kernels.timed_numel(16 * 2**30) <= 2**28
+
+
+def test_the_timed_calls_are_valid():
     x = torch.linspace(-3, 5, 2 * float8_kernels.COLUMNS)
     calls = [*float8_kernels.calls(x, Format()), *float8_kernels.sums(x, Format())]
     assert len({call.operation for call in calls}) == 7
     assert all(call.matches_reference() for call in calls)
-    unpack = reference.unpack
-    monkeypatch.setattr(reference, "unpack", lambda *arguments: unpack(*arguments).add_(1e-6))
-    assert [call.name for call in calls if not call.matches_reference()] == ["unpack, f32"]
