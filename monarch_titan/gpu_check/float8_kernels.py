@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 
 from monarch_titan.float8 import ops, reference
-from monarch_titan.float8.format import BLOCK, ELEMENTS, Format, Layout
+from monarch_titan.float8.format import ELEMENTS, Format, Layout
 from monarch_titan.float8.kernels import DTYPES, Kernels
 from monarch_titan.gpu_check import devices
 from monarch_titan.gpu_check.float8_inputs import FILLER, Case, hard_cases
@@ -21,10 +21,7 @@ RANKS = 4
 """Number of ranks in the reductions that are timed."""
 
 TIMED = 2**28
-"""Elements of a timed call. Their codes alone exceed the largest cache, the 256 MiB of an MI300X."""
-
-SHORT_ROW = 3 * BLOCK
-"""Columns with which the rows of codes and scales are only 4-byte aligned."""
+"""Elements of a timed call. Their wire buffer alone exceeds the largest cache, the 256 MiB of an MI300X."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -96,7 +93,7 @@ def calls_of(case: Case, dtype: torch.dtype, format: Format, device: torch.devic
     yield call("unpack", wire, layout.numel, dtype, out=output(layout.numel, dtype=dtype))
     yield call("reduce_segments", wire, layout.segment, out=output(layout.segment, dtype=dtype))
     yield call("reduce_requant", wire, out=output(layout.stride))
-    matrix = F.pad(values, (0, -len(values) % SHORT_ROW)).view(-1, SHORT_ROW)
+    matrix = F.pad(values, (0, -len(values) % case.columns)).view(-1, case.columns)
     rows = reference.quantize_rows(matrix, format)
     yield call("quantize_rows", case.place(matrix, device), out=output(*rows.shape))
     yield call("dequantize_rows", case.place(rows, device), dtype, out=output(*matrix.shape, dtype=dtype))

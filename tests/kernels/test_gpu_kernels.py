@@ -20,7 +20,6 @@ import torch
 from monarch_titan.float8 import checks, compiled, ops, reference
 from monarch_titan.float8.driver import CudaDriver, DriverError
 from monarch_titan.float8.format import Format
-from monarch_titan.float8.gpu_kernels import Launcher
 from monarch_titan.gpu_check import float8_kernels
 from monarch_titan.kernels.build import ABI
 from tests.kernels.inputs import same, spread
@@ -192,7 +191,10 @@ def test_a_device_that_cannot_be_opened(driver_library, call):
 @pytest.mark.parametrize(
     "content, message",
     [
-        (b"no ELF image", "LoadData failed for quantize_pack on GPU 1 with error 200: device kernel image is invalid."),
+        (
+            f"no ELF image_{ABI}".encode(),
+            "LoadData failed for quantize_pack on GPU 1 with error 200: device kernel image is invalid.",
+        ),
         (None, f"GetFunction failed for quantize_pack_f32_e4m3_{ABI} on GPU 1 with error 500: named symbol not found."),
     ],
 )

@@ -43,14 +43,15 @@ MAXIMA = [thread | 7 for thread in range(THREADS)]
 
 def test_adjacent_stores_need_the_fewest_requests(samples):
     assert run(samples, "maximum") == MAXIMA
-    assert samples.interpreter.memory.traffic() == Traffic(read=1024, written=1024, write_requests=16)
+    assert samples.interpreter.memory.traffic() == Traffic(read=1024, written=1024, write_requests=16, accesses=512)
 
 
 def test_scattered_stores_need_all_requests_in_every_wave(samples):
     """Every wave also reads 8 words, each with several lanes."""
     run(samples, "scatter")
     waves = 8 if samples.interpreter.architecture == "sm_89" else 4
-    assert samples.interpreter.memory.traffic() == Traffic(read=32 * waves, written=1024, write_requests=16 * waves)
+    expected = Traffic(read=32 * waves, written=1024, write_requests=16 * waves, accesses=512)
+    assert samples.interpreter.memory.traffic() == expected
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from monarch_titan.float8 import collectives, compiled
 from monarch_titan.float8.format import BLOCK, Format
 from monarch_titan.float8.kernels import DTYPES
 from monarch_titan.gpu_check.float8_inputs import Case, spread
-from monarch_titan.gpu_check.float8_kernels import SHORT_ROW, Call, calls_of
-from tests.kernels.builds import AMD, ARCHITECTURES, KERNEL_NAMES, KERNELS
+from monarch_titan.gpu_check.float8_kernels import calls_of
+from tests.kernels.builds import AMD, ARCHITECTURES, KERNEL_NAMES, KERNELS, OPERATIONS
 from tests.kernels.inputs import FORMATS
 from tests.kernels.machine import code_object
 from tests.kernels.machine.memory import PIECE
@@ -34,8 +34,8 @@ def stated_bytes(operation: str, dtype: torch.dtype, ranks: int) -> float:
 @every_gpu
 @every_dtype
 @pytest.mark.parametrize("format", FORMATS, ids=lambda format: format.element)
-def test_each_byte_is_moved_once_as_the_headers_say(gpu, dtype, format):
-    ranks, segment = 2, 8 * SHORT_ROW
+def test_each_byte_is_moved_once_in_wide_accesses_as_the_headers_say(gpu, dtype, format):
+    ranks, segment = 2, 24 * BLOCK
     case = Case(name="whole blocks", values=spread(ranks * segment, seed=1), segments=ranks)
     for call in calls_of(case, dtype, format, CPU):
         traffic = gpu.traffic(call)
@@ -44,26 +44,22 @@ def test_each_byte_is_moved_once_as_the_headers_say(gpu, dtype, format):
         elements = segment if call.operation.startswith("reduce") else ranks * segment
         stated = stated_bytes(call.operation, dtype, ranks)
         assert (traffic.read + traffic.written) / elements == pytest.approx(stated, abs=0.005), call.name
-
-
-def calls_of_a_chunk(replicas: int, dtype: torch.dtype) -> list[Call]:
-    """Return the calls that write floats, on shorter segments that are aligned like those of a GPU's chunk."""
-    real = collectives.layouts(collectives.GPU_CHUNK, replicas, Format(), on_gpu=True)[0].segment
-    segment = 128 * BLOCK + real % BLOCK
-    case = Case(name="a chunk", values=spread(replicas * segment, seed=replicas), segments=replicas)
-    calls = calls_of(case, dtype, Format(), CPU)
-    return [call for call in calls if any(tensor.is_floating_point() for tensor in call.outputs)]
+        assert traffic.accesses < elements, call.name
 
 
 @every_gpu
 @every_dtype
 @pytest.mark.parametrize("replicas", range(2, 9))
-def test_stores_of_floats_are_coalesced(gpu, dtype, replicas):
+def test_stores_are_coalesced(gpu, dtype, replicas):
+    """The segments are shorter than those of a GPU's chunk, but aligned like them. Rows are DeepSeek-V3's tokens."""
+    real = collectives.layouts(collectives.GPU_CHUNK, replicas, Format(), on_gpu=True)[0].segment
+    segment = 128 * BLOCK + real % BLOCK
+    case = Case(name="a chunk", values=spread(replicas * segment, seed=replicas), segments=replicas, columns=7168)
     ratios = {}
-    for call in calls_of_a_chunk(replicas, dtype):
+    for call in calls_of(case, dtype, Format(), CPU):
         fewest = sum(tensor.nbytes for tensor in call.outputs) / PIECE
         ratios[call.operation] = gpu.traffic(call).write_requests / fewest
-    assert list(ratios) == ["quantize_pack_ef", "unpack", "reduce_segments", "dequantize_rows"]
+    assert sorted(ratios) == OPERATIONS
     assert all(1 <= ratio <= 1.5 for ratio in ratios.values()), ratios
 
 
@@ -80,7 +76,7 @@ def test_no_kernel_spills_or_needs_shared_memory(built, architecture):
         assert descriptor.scratch_bytes == descriptor.shared_bytes == 0, name
 
 
-@pytest.mark.parametrize("architecture", ["gfx942", "gfx950"])
+@pytest.mark.parametrize("architecture", AMD)
 def test_every_kernel_reaches_8_waves(built, architecture):
     waves = {name: descriptor.waves for name, descriptor in descriptors(built, architecture).items()}
     assert waves == dict.fromkeys(waves, 8)

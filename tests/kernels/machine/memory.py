@@ -27,9 +27,11 @@ class Access:
 
     def units(self, unit: int) -> int:
         """Count the aligned units of that many bytes that each wave touches, and sum over the waves."""
-        touched = (self.addresses[:, None] + np.arange(self.size)) // unit
-        touched -= touched.min()
-        return len(np.unique(touched * (self.waves.max() + 1) + self.waves[:, None]))
+        first, last = self.addresses // unit, (self.addresses + self.size - 1) // unit
+        order = np.lexsort((self.addresses, self.waves))
+        first, last, waves = first[order], last[order], self.waves[order]
+        repeated = np.maximum(last[:-1] - first[1:] + 1, 0)[waves[:-1] == waves[1:]]
+        return int((last - first + 1).sum() - repeated.sum())
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,8 @@ class Traffic:
     read: int
     written: int
     write_requests: int
+    accesses: int
+    """Loads and stores, counted for each lane."""
 
 
 class Ranges:
@@ -82,6 +86,7 @@ class Memory:
             read=sum(access.units(1) for access in self.loads),
             written=sum(access.units(1) for access in self.stores),
             write_requests=sum(access.units(PIECE) for access in self.stores),
+            accesses=sum(len(access.addresses) for access in (*self.loads, *self.stores)),
         )
 
 

@@ -10,7 +10,7 @@ import torch
 
 from monarch_titan import cli
 from monarch_titan.float8 import ops, reference
-from monarch_titan.float8.format import Format
+from monarch_titan.float8.format import Format, Layout
 from monarch_titan.gpu_check import devices, float8_kernels
 from monarch_titan.gpu_check.devices import SLOW, Measurement, measure_all, slow
 from monarch_titan.gpu_check.probe_process import ProbeFailed, Prober
@@ -97,9 +97,9 @@ def test_an_operation_that_leaves_its_output_alone_is_found(cpu_as_gpu, monkeypa
 
 
 def test_the_timed_tensors_exceed_the_cache_and_fit_into_the_memory():
-    """Each tensor of codes has a byte per element, and an MI300X has 192 GiB and a cache of 256 MiB."""
-    assert float8_kernels.timed_numel(192 * 2**30) >= 256 * 2**20
-    assert 4 * float8_kernels.timed_numel(16 * 2**30) <= 2**28
+    """An MI300X has 192 GiB and a cache of 256 MiB. The smallest tensor of a call is its wire buffer."""
+    assert Layout(format=Format(), numel=float8_kernels.timed_numel(192 * 2**30)).stride > 256 * 2**20
+    assert 4 * float8_kernels.timed_numel(16 * 2**30) <= 16 * 2**30 / 64
 
 
 def test_the_timed_calls_are_valid():
