@@ -32,17 +32,21 @@ bool add(const char* name, size_t size, void (*run)(const void*, uint32_t)) {
     return true;
 }
 
+// Like run_block in target.h, but with one lane per team.
+template <class Operation>
+void run_grid(const void* argument, uint32_t groups) {
+    Operation operation;
+    memcpy(&operation, argument, sizeof operation);
+    for (uint32_t block = 0; block < groups * 32 && block < operation.blocks; block++) operation.run(block);
+}
+
 }  // namespace
 
-// Like the GPU entry point in target.h, but with one lane per team.
+// Registers each kernel instead of exporting it.
 #undef MT_ENTRY
 #define MT_TEXT(NAME) #NAME
-#define MT_ENTRY(NAME, OPERATION)                                                                                 \
-    static const bool MT_JOIN(NAME, added) = add(MT_TEXT(NAME), sizeof(OPERATION), [](auto argument, auto groups) { \
-        OPERATION operation;                                                                                      \
-        memcpy(&operation, argument, sizeof operation);                                                           \
-        for (uint32_t block = 0; block < groups * 32 && block < operation.blocks; block++) operation.run(block);  \
-    });
+#define MT_ENTRY(NAME, OPERATION) \
+    static const bool MT_JOIN(NAME, added) = add(MT_TEXT(NAME), sizeof(OPERATION), run_grid<OPERATION>);
 
 #include "../../kernels/cpu/variant.cpp"
 

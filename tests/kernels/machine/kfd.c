@@ -1,7 +1,8 @@
 // A stand-in for amdgpu, the Linux driver, so that AMD's HIP runtime starts without a GPU. It is preloaded.
 //
 // Device files are anonymous files, device memory is host memory, and the driver's description of the GPUs is read from
-// the folder KFD_TOPOLOGY. A thread takes the packets off the runtime's queues, and hands dispatches to `kfd_on_dispatch`.
+// the folder KFD_TOPOLOGY. A thread takes the packets off the runtime's queues, and hands each dispatch to
+// `kfd_on_dispatch`.
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <dlfcn.h>
@@ -54,7 +55,7 @@ FILE* fopen(const char* path, const char* mode) { return NEXT(fopen)(redirected(
 DIR* opendir(const char* path) { return NEXT(opendir)(redirected(path)); }
 
 int open(const char* path, int flags, ...) {
-    if (strcmp(path, "/dev/kfd") == 0 || starts_with(path, "/dev/dri/renderD")) return open_device();
+    if (strcmp(path, "/dev/kfd") == 0 || starts_with(path, "/dev/dri/render")) return open_device();
     va_list rest;
     va_start(rest, flags);
     const mode_t mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, mode_t) : 0;
@@ -73,7 +74,7 @@ void* mmap(void* address, size_t size, int rights, int flags, int file, off_t of
     return (void*)syscall(SYS_mmap, address, size, PROT_READ | PROT_WRITE, anonymous, -1, 0L);
 }
 
-// Queues, as the HSA specification defines them.
+// Queues and their packets.
 
 enum PacketType { kNotWritten = 1, kDispatch = 2 };
 

@@ -22,9 +22,11 @@ SHUFFLE, BALLOT, BARRIER = WAITING = ("shfl.sync.bfly.b32", "vote.sync.ballot.b3
 UNSET = 0xFFBADBAD_FFBADBAD
 """The content of a register in the threads that have not written it."""
 
-TYPES = {f"{kind}{8 * size}": np.dtype(f"{kind}{size}") for kind in "uf" for size in (2, 4, 8)} | {"u8": np.dtype("u1")}
-TYPES |= {f"{kind}{8 * size}": np.dtype(f"{code}{size}") for kind, code in ("bu", "si") for size in (1, 2, 4, 8)}
-TYPES |= {"pred": np.dtype(bool)}
+KINDS = {"b": "u", "u": "u", "s": "i"}
+"""NumPy's letter for each kind of integer."""
+
+TYPES = {f"{kind}{8 * size}": np.dtype(f"{letter}{size}") for kind, letter in KINDS.items() for size in (1, 2, 4, 8)}
+TYPES |= {"f16": np.dtype(np.float16), "f32": np.dtype(np.float32), "pred": np.dtype(bool)}
 
 
 def permute(low: np.ndarray, high: np.ndarray, selectors: np.ndarray) -> np.ndarray:
