@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -11,6 +9,7 @@ import pytest
 from monarch_titan.cli import main
 from monarch_titan.control.events import OuterStep, Resumed, RunFinished, Step
 from tests.support.runs.harness import TrainingRun
+from tests.support.runs.released import assert_continues_with_its_losses, unpack
 
 pytestmark = pytest.mark.integration
 
@@ -22,8 +21,7 @@ third has two ranks per replica, copies in host memory and healing within a wind
 @pytest.mark.parametrize("name", RELEASED)
 def test_released_run_is_reported_and_continues(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Two replicas, of which each has taken eight steps and two outer steps."""
-    with tarfile.open(Path(__file__).with_name(name)) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name(name), tmp_path)
     (tmp_path / "released").rename(tmp_path / "run")
     assert main(["report", str(tmp_path / "run")]) == 0
     assert "step 8 of 8, loss 5." in capsys.readouterr().out
@@ -45,12 +43,19 @@ def test_same_command_gives_the_losses_of_the_commit_that_began_the_run(commit: 
 
     The file sets no momentum. The tokenizer has a truncation and a BOS token, and the data a card and a test split.
     """
-    with tarfile.open(Path(__file__).with_name("released_jobs.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
-    job = tmp_path / commit
-    for steps in (16, 24):  # the second start finds only files of this version
-        with TrainingRun(job, f"training.steps={steps}", config=job / "run.toml") as run:
-            assert run.finish() == 0, run.terminal()
-    for replica, expected in enumerate(json.loads((job / "losses.json").read_text())):
-        losses = [event.loss for event in run.events(Step) if event.replica == replica]
-        assert losses == pytest.approx(expected, abs=2e-4)  # other processors round differently
+    job = unpack(Path(__file__).with_name("released_jobs.tar.xz"), tmp_path) / commit
+    assert_continues_with_its_losses(job, 16, 24)  # the second start finds only files of this version
+
+
+@pytest.mark.parametrize("name", ["between_replicas", "fsdp"])
+def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Checkpoints of format 2. Two replicas exchange FP8 with error feedback; ``fsdp`` also has FP8 within each.
+
+    Losses change by 3e-3 or more without error feedback, and by 7e-4 without the FP8 reduce-scatter.
+    """
+    job = unpack(Path(__file__).with_name("released_float8_jobs.tar.xz"), tmp_path) / name
+    assert main(["report", str(job / "run")]) == 0
+    assert "step 8 of 8, loss " in capsys.readouterr().out
+    assert_continues_with_its_losses(job, 24)

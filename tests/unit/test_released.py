@@ -1,4 +1,4 @@
-"""Programs, files and commands written for commits 3c8985f, f89a996 and 84bb2be keep working."""
+"""Programs, files and commands written for commits 3c8985f, f89a996, 84bb2be and d2270ae keep working."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from monarch_titan.config.loader import SECTIONS, find
 from monarch_titan.config.recipes import available, options, show
 from monarch_titan.config.sources import parse
 from monarch_titan.control import events
+from monarch_titan.launch.contracts import Scheduler
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.options import sections
 from monarch_titan.options.overlay import apply
@@ -32,6 +33,8 @@ NAMES = {
     "monarch_titan.control.recovery": "Action RecoveryPolicy",
     "monarch_titan.control.requests": "Interrupted",
     "monarch_titan.errors": "ConfigError RunFailed",
+    "monarch_titan.launch.contracts": "Scheduler CommandFailed",
+    "monarch_titan.control.contracts": "LaunchError",
     "monarch_titan.monitor.summary": "RunSummary",
     "monarch_titan.options.data": "Source",
     "monarch_titan.options.sections": """Base OuterOptimizer FaultTolerance Float8Comm Lighthouse Monarch Telemetry
@@ -43,7 +46,7 @@ NAMES = {
     "monarch_titan.config_registry": "llama3_debug_diloco deepseek_v3_debug_diloco",
     "monarch_titan.control.controller": "RunFailed",
     "monarch_titan.control.events": "from_json",
-    "monarch_titan.options.schedulers": "Slurm Hosts Kubernetes SkyPilot Tls",
+    "monarch_titan.options.schedulers": "Slurm Hosts Ssh Kubernetes SkyPilot Job Tls",
     "monarch_titan.control.signals": "Interrupted",
     "monarch_titan.data.byte_tokenizer": "ByteTokenizer",
     "monarch_titan.data.local_text": "LocalTextDataLoader LocalTextDataset",
@@ -57,7 +60,8 @@ NAMES = {
     "monarch_titan.training.trainer": "MonarchTrainer",
 }
 OPTIONS = {
-    sections.Base: "module config flavor attn_backend moe_comm_backend converters model revision train_from_scratch",
+    sections.Base: """module config flavor attn_backend moe_comm_backend converters model revision train_from_scratch
+        optimizer tokenization""",
     sections.FaultTolerance: """enable semi_sync_method sync_steps num_fragments fragment_update_alpha
         fragment_sync_delay outer_optimizer.lr outer_optimizer.momentum outer_optimizer.nesterov
         outer_optimizer.optimizer outer_optimizer.options process_group replicas_per_region process_group_timeout_ms
@@ -78,28 +82,37 @@ OPTIONS = {
         controller_timeout_seconds target_gpu shard_validation require_gpus compare_replicas max_quorum_wait_seconds
         kubernetes.kueue_queue kubernetes.pvc kubernetes.grace_seconds kubernetes.backoff_limit ssh.names ssh.ssh
         lighthouse.max_join_wait_ms recovery.heal_within_window recovery.hang_timeout_seconds
-        recovery.hang_timeout_factor recovery.stall_timeout_seconds recovery.copy_interval recovery.copies""",
+        recovery.hang_timeout_factor recovery.stall_timeout_seconds recovery.copy_interval recovery.copies
+        state_transport save_inner_optimizer slurm.srun_arguments slurm.prefix slurm.python
+        job.factory job.python recovery.max_window_factor""",
 }
 METHODS = {
     "Action": "START RESPAWN REALLOCATE GIVE_UP",
     "Callback": """on_begin on_step on_log on_validation on_outer_step on_heal on_end on_failure on_replicas state_dict
         load_state_dict log end_all save_all set_lr_factor lr_factor""",
     "MonarchTrainer": """Config.based_on train train_step forward_backward_step post_dataloading_process
-        should_continue_training state_dict load_state_dict log batch_generator close""",
-    "RecoveryPolicy": "next delay own load_policy",
+        should_continue_training state_dict load_state_dict log batch_generator close has_user_code must_save_now
+        end_here set_last_step state_fault""",
+    "RecoveryPolicy": "next delay own load_policy window_factor",
 }
 SUMMARY = """all_failures data_ended elapsed failures finished lighthouse_failures loss loss_phrase mean_loss
     mean_validation method notes outer_steps participants parts read remaining_seconds replicas resumed rows_left_out
-    seconds_at spares started status step steps tokens_per_second training validation"""
+    seconds_at spares started status step steps tokens_per_second training validation all_committed_tokens
+    checkpoints committed_tokens copies_off is_back_at_once read_earlier_parts skipped_rows transport_limits"""
 EVENTS = {
     "RunStarted": """dump_folder num_replicas min_replicas ranks_per_replica steps method sync_steps device versions
-        spares rank_tokens notes""",
+        spares rank_tokens notes exportable""",
     "LighthouseStarted": "address attempt pid host",
     "LighthouseFailed": "cause",
     "Resumed": "step outer_step replicas ignored notes",
+    "Restarted": "source step outer_step replicas stopped",
     "ReplicaStarted": "replica attempt pids actor_pid spare hosts",
     "ReplicaBehind": "replica",
-    "ReplicaRejoined": "replica outer_step step source",
+    "ReplicaRejoined": "replica outer_step step source transport",
+    "SourceUsed": "replica source step peer transport passed_over",
+    "TransportLimited": "replica reason",
+    "CheckpointSaved": "replica step outer_step members seconds paused_seconds bytes",
+    "ExportRefused": "replica step reason",
     "CopyRestored": "replica step outer_step",
     "CopiesOff": "replica reason",
     "DataEnded": "replica step",
@@ -107,6 +120,7 @@ EVENTS = {
     "ControllerReconnected": "seconds",
     "SpareStarted": "spare pids actor_pid",
     "SpareReady": "spare",
+    "SpareLeft": "spare",
     "SpareFailed": "spare rank cause log action",
     "Step": "replica step loss tokens seconds memory float8",
     "Validation": "replica step loss",
@@ -117,10 +131,11 @@ EVENTS = {
     "HostsLeftOut": "hosts reason",
     "Quorum": "replica quorum_id participants healing seconds",
     "OuterStep": """replica outer_step step participants committed contributed seconds bytes error first_batch
-        training_seconds seen_batches shard weight""",
+        training_seconds seen_batches shard weight steps_cut""",
     "ReplicaState": "replica rank outer_step step healed global_parameters outer_optimizer optimizer lr",
-    "ReplicasDiffer": "outer_step rank right wrong",
+    "ReplicasDiffer": "outer_step rank right wrong what",
     "ReplicaSlow": "replica outer_step seconds others",
+    "ReplicaReplaced": "replica speed windows",
     "WriteFailed": "replica step error again",
     "ReplicaFailed": "replica attempt rank step cause log action last_lines",
     "ReplicaLost": "replica failures cause",
@@ -134,13 +149,13 @@ EVENTS = {
 }
 GROUPS = {
     "cluster": "kubernetes local skypilot slurm",
-    "common": "debug full",
+    "common": "compiled debug full",
     "data": "c4 local_text",
     "float8": "dense emulated linear off on",
     "float8_comm": "off on sharded",
     "model": """deepseek_v3_16b deepseek_v3_671b deepseek_v3_debug gpt_oss_120b gpt_oss_20b gpt_oss_debug llama3_405b
         llama3_70b llama3_8b llama3_debug qwen3_30b_a3b qwen3_32b qwen3_debug qwen3_moe_debug smollm2_135m""",
-    "replicas": "2x1 2x16x8 2x2 3x2 4x2x8 4x32x8 4x4x8 4x8",
+    "replicas": "2x1 2x16x8 2x2 3x2 4x2x8 4x32x8 4x4x8 4x8 8x16x8",
 }
 COMMANDS = [
     "train FILE a=b",
@@ -182,10 +197,16 @@ COMMANDS = [
     "export outputs --dtype float32",
     "completion zsh",
     "completion fish",
+    "validate FILE --all",
+    "plan FILE --r 60",
+    "plan FILE --disk 2 --rates host.json --rates cluster.json",
+    "check --table",
+    "export outputs --weights-only",
 ]
 RECIPES = """deepseek_v3_16b_float8 deepseek_v3_671b_float8 deepseek_v3_debug deepseek_v3_debug_float8 diloco_case_study
     gpt_oss_120b_diloco gpt_oss_20b_diloco gpt_oss_debug llama3_405b llama3_70b_diloco llama3_8b_diloco
-    llama3_debug qwen3_30b_a3b_diloco qwen3_32b_diloco qwen3_debug qwen3_moe_debug smollm2_135m"""
+    llama3_debug qwen3_30b_a3b_diloco qwen3_32b_diloco qwen3_debug qwen3_moe_debug smollm2_135m
+    deepseek_v3_671b_float8_1024"""
 
 
 @pytest.mark.parametrize("module", NAMES)
@@ -211,13 +232,32 @@ def test_methods(name):
     assert all(attrgetter(*METHODS[name].split())(getattr(mt, name)))
 
 
+def test_resources_of_the_controllers_pod():
+    config = mt.load("llama3_debug", "monarch.kubernetes.controller_resources.memory=16Gi")
+    assert config.monarch.kubernetes.controller_resources["memory"] == "16Gi"
+
+
+def test_attributes_of_a_config_error():
+    assert {"option", "related", "where", "message"} <= set(dir(mt.ConfigError("wrong")))
+
+
 def test_options_of_local_text(write):
     sources = '[[data.sources]]\npath = "a.bin"\nweight = 2.0\nencoding = "latin-1"\ndtype = "uint16"'
+    sources += '\n[[data.sources]]\npath = "b.jsonl"\ntext_field = "body"'
+    write("b.jsonl", '{"body": "some text"}\n')
     write("a.bin", "ab" * 10_000)
     model = 'hf_assets_path = "byte_tokenizer"\ntorchtitan.module = "llama3"\ntorchtitan.config = "llama3_debugmodel"'
     file = write("run.toml", f'{model}\ndataloader.encoding = "utf-8"\n{sources}')
-    (source,) = mt.load(file).dataloader.sources
+    dataloader = mt.load(file, "dataloader.text_field=story", "dataloader.dtype=uint32").dataloader
+    source, table = dataloader.sources
+    assert (dataloader.text_field, dataloader.dtype, table.text_field) == ("story", "uint32", "body")
     assert (source.path, source.weight, source.encoding, source.dtype) == ("a.bin", 2, "latin-1", "uint16")
+
+
+def test_methods_that_a_scheduler_of_another_package_needs():
+    """Such a scheduler has only these, so the protocol must not gain any."""
+    names = {name for name in vars(Scheduler) if not name.startswith("_")}
+    assert names == {"requests_gpus", "submit", "pending_reason", "seconds_left", "cancel", "dry_run"}
 
 
 def test_summary_of_a_run():
@@ -245,6 +285,12 @@ def test_commands(command, monkeypatch):
     called = []
     monkeypatch.setattr(cli, "guarded", lambda verb, options: called.append(verb) or 0)
     assert cli.main(command.split()) == 0 and len(called) == 1
+
+
+def test_version_flag(capsys):
+    with pytest.raises(SystemExit):
+        cli.main(["--version"])
+    assert capsys.readouterr().out == f"monarch-titan {mt.__version__}\n"
 
 
 def test_recipes():

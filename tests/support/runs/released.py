@@ -1,0 +1,29 @@
+"""Jobs that a released commit has begun: ``run.toml``, its data, ``run`` after 8 steps, and ``losses.json``."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from monarch_titan.control.events import Step
+from tests.support.runs.harness import TrainingRun
+
+
+def unpack(archive: Path, folder: Path) -> Path:
+    """Extract an archive into a folder, and return that."""
+    with tarfile.open(archive) as files:
+        files.extractall(folder, filter="data")
+    return folder
+
+
+def assert_continues_with_its_losses(job: Path, *starts: int) -> None:
+    """Train up to each of these steps. Each replica has the losses that the commit itself gave in steps 9 to 24."""
+    for steps in starts:
+        with TrainingRun(job, f"training.steps={steps}", config=job / "run.toml") as run:
+            assert run.finish() == 0, run.terminal()
+    for replica, expected in enumerate(json.loads((job / "losses.json").read_text())):
+        losses = [event.loss for event in run.events(Step) if event.replica == replica and event.step > 8]
+        assert losses == pytest.approx(expected, abs=2e-4)  # other processors round differently
