@@ -104,6 +104,43 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
 """
 
 
+PINNING = """
+import os, tempfile, time, torch
+from monarch_titan import upstream
+from monarch_titan.host.services import HostServer
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.store import Label, Store
+from monarch_titan.training.state.writer import SnapshotWriter
+from tests.support.stores import context_of
+
+pin, phases, state = upstream.pin_memory, [], {"weight": torch.ones(2**11, device="sim")}
+
+def slow_pin(*arguments):
+    time.sleep(0.3)
+    phases.append(context.progress.heartbeat().phase.name)
+    return pin(*arguments)
+
+def snapshot_and_step(label=None):
+    writer.before_update()
+    written = writer.start(Snapshot(state), label)
+    with context.progress.step():
+        return written.result(60).grew
+
+upstream.pin_memory = slow_pin
+with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
+    HostServer(os.environ["XDG_RUNTIME_DIR"], Store(shared=False))
+    for attempt in range(2):  # the second finds the memory of the first, and has to pin it again
+        writer = SnapshotWriter(context := context_of(), Monarch())
+        grew = [snapshot_and_step(Label(step, 0, "", "writer", step % 2)) for step in range(3)]
+        assert phases == ["PAUSE"] * 2 * (1 + attempt), phases
+        assert grew == [True, True, False], "the automatic interval leaves out the time of pinning"
+    writer.slots.lasting = False
+    writer.slots.release()
+    assert snapshot_and_step() and phases[4:] == ["PAUSE"], "for a checkpoint or a peer, without copies"
+"""
+
+
 def test_the_device_refuses_what_a_gpu_does(device: dict[str, str]) -> None:
     subprocess.run([sys.executable, "-c", STRICT], env={**os.environ, **device}, check=True, timeout=60)
 
@@ -215,6 +252,10 @@ def test_snapshot_goes_straight_into_pinned_slots_and_costs_nothing_behind_a_for
     device: dict[str, str],
 ) -> None:
     subprocess.run([sys.executable, "-c", SNAPSHOTS], env={**os.environ, **device}, check=True, timeout=180)
+
+
+def test_no_snapshot_pins_memory_during_a_step(device: dict[str, str]) -> None:
+    subprocess.run([sys.executable, "-c", PINNING], env={**os.environ, **device}, check=True, timeout=180)
 
 
 def test_state_on_devices_is_restored_from_host_memory(tmp_path: Path, device: dict[str, str]) -> None:

@@ -96,7 +96,7 @@ class Copies:
             reserved = self._location is not None and self._slots.lasting
             if not reserved and self._lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
                 return None
-            # New memory is touched and pinned at about 1 GB/s, for which the next optimizer step would wait each time.
+            # New memory is touched and pinned at about 1 GB/s, for which training would wait each time.
             self._slots.keeps_memory = upstream.accelerator() is not None
             staged = snapshot, self._writer.start(snapshot)
         if changes:

@@ -51,13 +51,18 @@ class Mapping(mmap.mmap):
         """Return a range as uint8, with a storage of exactly that size."""
         return torch.frombuffer(self, dtype=torch.uint8, count=size, offset=offset)
 
-    def pin(self, offset: int, size: int, device: torch.device) -> None:
-        """Let the device write to a range directly. If it cannot, its driver copies through a buffer."""
-        if offset not in self._pinned:
-            address = self.tensor(offset, 1).data_ptr()
-            if error := upstream.pin_memory(device, address, size):
-                logger.warning("snapshots take longer, because %d bytes cannot be pinned: %s", size, error)
-            self._pinned[offset] = None if error else functools.partial(upstream.unpin_memory, device, address)
+    def pin(self, offset: int, size: int, device: torch.device) -> bool:
+        """Let the device write to a range directly, and return whether the range is new to it.
+
+        If the device cannot, its driver copies through a buffer.
+        """
+        if offset in self._pinned:
+            return False
+        address = self.tensor(offset, 1).data_ptr()
+        if error := upstream.pin_memory(device, address, size):
+            logger.warning("snapshots take longer, because %d bytes cannot be pinned: %s", size, error)
+        self._pinned[offset] = None if error else functools.partial(upstream.unpin_memory, device, address)
+        return True
 
     def discard(self, offset: int, size: int) -> None:
         """Free the whole pages of a range, also in the file, unless a device may write to them."""
@@ -159,9 +164,14 @@ class Memory:
         mapping, offset = self.locate(block[0])
         return memoryview(mapping)[offset : offset + block[1]]
 
+    def pin(self, offset: int, device: torch.device) -> bool:
+        """Pin the segment of a block for copies from a device. Returns False if there was nothing to do."""
+        if device.type == "cpu":
+            return False
+        segment = self._segment(offset)
+        return segment.mapping.pin(segment.start - segment.mapped_from, segment.size, device)
+
     def write(self, offset: int, tensor: torch.Tensor) -> None:
         """Copy a tensor to a block. From a device, the copy is only queued on the current stream."""
-        if not tensor.is_cpu:
-            segment = self._segment(offset)
-            segment.mapping.pin(segment.start - segment.mapped_from, segment.size, tensor.device)
+        self.pin(offset, tensor.device)
         self.tensor((offset, tensor.nbytes)).copy_(as_bytes(tensor), non_blocking=True)

@@ -51,7 +51,7 @@ class Written:
     """The snapshot before it."""
     memory: Memory
     grew: bool
-    """Whether it needed new memory, which is slower to write."""
+    """Whether it needed memory that was new or not pinned yet, which is slower to write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,12 +171,19 @@ class RankSlots:
                 raise
 
     def write(
-        self, label: Label, snapshot: Snapshot, *, hold: bool = False, queued: Callable[[], None] = lambda: None
+        self,
+        label: Label,
+        snapshot: Snapshot,
+        *,
+        hold: bool = False,
+        pinned: Callable[[], None] = lambda: None,
+        queued: Callable[[], None] = lambda: None,
     ) -> Written:
         """Write a snapshot to the slot of its label.
 
         Args:
             hold: keep it unchanged until ``release``.
+            pinned: called when all its memory is pinned, before the first copy.
             queued: called when all copies from the device are queued. It must wait for them.
         """
         with self._emptied(label.slot) as (connection, memory, taken):
@@ -186,6 +193,8 @@ class RankSlots:
             new = {index: tensor for index, tensor in enumerate(snapshot.tensors) if index not in offsets}
             allocated = memory.allocate([tensor.nbytes for tensor in new.values()], {*taken, *offsets.values()})
             offsets |= dict(zip(new, allocated, strict=True))
+            pins = [memory.pin(offsets[index], tensor.device) for index, tensor in new.items()]
+            pinned()
             for index, tensor in new.items():
                 memory.write(offsets[index], tensor)
             queued()
@@ -194,8 +203,8 @@ class RankSlots:
             self._unchanged, self._last = {key: offsets[index] for index, key in snapshot.versions.items()}, label
             if hold:
                 self._held[label] = blocks
-        fresh = [blocks[index] for index in new]
-        return Written(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=memory.size > size)
+        fresh, grew = [blocks[index] for index in new], memory.size > size or any(pins)
+        return Written(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=grew)
 
     def send(self, written: Written, store: StoreAddress) -> None:
         """Send a copy from this host to another."""

@@ -3,6 +3,9 @@
 A snapshot starts between two steps and is written during the next forward and backward pass, which change neither the
 parameters nor the optimizer. The optimizer step waits for it. On a GPU it is the training stream that waits, so the
 host stays ahead of the device.
+
+Pinning takes about 1 s per GB and holds up the launches of kernels, so a step beside it would count as hung. Therefore
+a snapshot's memory is pinned before the next step begins.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class SnapshotWriter:
         """The start and the end of the training stream's last waits."""
 
     def start(self, snapshot: Snapshot, label: Label | None = None, *, hold: bool = False) -> Future[Written]:
-        """Start to write a snapshot.
+        """Start to write a snapshot, and return when its memory is pinned. Call it between steps or in a quorum.
 
         Args:
             label: that of a copy. Without one, the snapshot goes to the spare slot, and is held.
@@ -72,6 +75,7 @@ class SnapshotWriter:
         """
         before, read, slots = self._idle, Future[torch.Event | None](), self.slots
         idle = self._idle = threading.Event()
+        pinned = threading.Event()
 
         def queued() -> None:
             if upstream.accelerator() is not None:
@@ -81,7 +85,7 @@ class SnapshotWriter:
         def write() -> Written:
             before.wait()
             name = label or Label(0, 0, "", secrets.token_hex(8), slots.spare_slot(slots.in_use()))
-            written = slots.write(name, snapshot, hold=hold or label is None, queued=queued)
+            written = slots.write(name, snapshot, hold=hold or label is None, pinned=pinned.set, queued=queued)
             if upstream.accelerator() is None:  # this thread competes with training for the cores
                 self._delay += time.thread_time()
             return written
@@ -89,7 +93,12 @@ class SnapshotWriter:
         done = tasks.start(on_side_stream(write), "snapshot")
         done.add_done_callback(lambda _: read.done() or read.set_result(None))
         done.add_done_callback(lambda _: idle.set())
+        done.add_done_callback(lambda _: pinned.set())
         self._read.append(read)
+        if upstream.accelerator() is not None:
+            began = time.monotonic()
+            pinned.wait()
+            self._delay += time.monotonic() - began
         if not self._overlaps:
             self.wait()
         return done
