@@ -43,6 +43,48 @@ def automatic_interval(copy_seconds: float, step_seconds: float) -> int:
     return max(1, math.ceil(copy_seconds / (TIME_SHARE * step_seconds)))
 
 
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CopySchedule:
+    """The steps after which a replica takes a copy.
+
+    An automatic interval follows the windows. A copy from before the last outer step is of no use beside the peers, and
+    undoes that step if all replicas fail. So a short interval restarts with each window, and a long one ends with one.
+    """
+
+    interval: int
+    window: int = 0
+    """Steps of the windows that it follows, or 0."""
+
+    @classmethod
+    def of(cls, fixed: int | None, automatic: int, *, window: int, has_peers: bool) -> CopySchedule:
+        """Return the schedule for ``monarch.recovery.copy_interval``, or else one with at most the automatic rate.
+
+        Args:
+            automatic: the result of ``automatic_interval``.
+            window: steps between two outer steps, or 0 if there are none.
+        """
+        if fixed:
+            return cls(interval=fixed)
+        if automatic > window:
+            return cls(interval=automatic, window=window if has_peers else 0)
+        # The copy at the end of a window is one of those that the window can afford.
+        return cls(interval=math.ceil(window / (window // automatic)), window=window)
+
+    def is_due(self, steps: int, *, window_ended: bool) -> bool:
+        """Return whether a copy is due this many steps after the last."""
+        passed = steps >= self.interval
+        if not self.window:
+            return passed
+        return (passed and window_ended) if self.interval > self.window else (passed or window_ended)
+
+    @property
+    def mean_interval(self) -> float:
+        """Steps per copy over many windows."""
+        if not self.window:
+            return self.interval
+        return self.window * math.ceil(self.interval / self.window) / math.ceil(self.window / self.interval)
+
+
 class StoreAddress(NamedTuple):
     """The address of a host's store."""
 

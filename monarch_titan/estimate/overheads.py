@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from monarch_titan.control.copies import automatic_interval
+from monarch_titan.control.copies import CopySchedule, automatic_interval
 from monarch_titan.estimate.memory import FP32
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import COPY_EFFICIENCY, NETWORK_EFFICIENCY, Gpu
@@ -85,9 +85,9 @@ def tcp_rate(limit: float, gpu: Gpu, rates: Rates, estimate: Estimate) -> float:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Pause:
-    """A delay of training that returns every ``interval`` steps; never if that is 0."""
+    """A delay of training that returns every ``interval`` steps on average; never if that is 0."""
 
-    interval: int = 0
+    interval: float = 0
     seconds: float = 0.0
 
     @property
@@ -101,7 +101,10 @@ def copies(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step
         return Pause()
     rank = estimate.worst
     seconds = rank.tensors * COPY_SECONDS + max(0.0, rank.memory.changing / rates.pinned - OVERLAP * step)
-    return Pause(interval=interval or automatic_interval(seconds, step), seconds=seconds)
+    window = config.fault_tolerance.interval if config.fault_tolerance.enable else 0
+    has_peers = config.monarch.data_shards > 1
+    schedule = CopySchedule.of(interval, automatic_interval(seconds, step), window=window, has_peers=has_peers)
+    return Pause(interval=schedule.mean_interval, seconds=seconds)
 
 
 def checkpoint_bytes(config: MonarchTrainer.Config, estimate: Estimate) -> float:

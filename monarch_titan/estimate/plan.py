@@ -254,6 +254,7 @@ def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
         dispatches_per_host=options.dispatches_per_host,
         gathered_bytes=1 if float8.all_gather else options.param_bytes,
         reduced_bytes=1 if float8.reduce_scatter else options.reduce_bytes,
+        reduces_all_to_all=float8.reduce_scatter,
         dispatched_bytes=1.5 if float8.expert_dispatch else 2,  # tokens come back in bf16
         muon=config.torchtitan.optimizer == "muon",
     )

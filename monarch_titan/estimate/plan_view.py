@@ -92,7 +92,8 @@ def _overhead_lines(job: Plan) -> Iterator[str]:
         )
     if interval := job.copies.interval:
         cost = "" if job.assumed.speed else f": {shares['copies']:.2%} of the time"
-        yield f"- {estimate.copies_line}; one every {'step' if interval == 1 else f'{interval} steps'}{cost}"
+        steps = "step" if interval == 1 else f"{round(interval, 1):g} steps"
+        yield f"- {estimate.copies_line}; one every {steps}{cost}"
     elif estimate.host_bytes:
         yield f"- {estimate.copies_line}"
     if interval := job.checkpoints.interval:

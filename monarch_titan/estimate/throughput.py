@@ -4,7 +4,8 @@ Each part of a step takes its FLOPs or bytes divided by a published rate from ``
 ``ATTENTION_EFFICIENCY`` and ``OVERLAP_SLOWDOWN`` were tuned to the published runs in
 ``tests/unit/estimate/test_throughput.py``.
 
-Not modelled: the communication of context parallelism, kernel launches, load imbalance among experts and data loading.
+Not modelled: the communication of context parallelism, kernel launches, load imbalance among experts, data loading,
+and that ROCm's streams share 4 hardware queues, in which one stream's work can delay another's.
 """
 
 from __future__ import annotations
@@ -166,6 +167,8 @@ class Layout:
     """Whether a token is sent once per host instead of once per expert."""
     gathered_bytes: float = 2
     reduced_bytes: float = 4
+    reduces_all_to_all: bool = False
+    """Whether the reduce-scatter is an all-to-all, as in FP8."""
     dispatched_bytes: float = 2
     muon: bool = False
 
@@ -195,14 +198,14 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
         "expert parallelism": _expert_parallel_seconds(model, gpu, layout, share),
     }
     computed = sum(per_pass.values())
-    held, transfer = _fsdp(model, gpu, layout)
+    held, gather, reduction = _fsdp(model, gpu, layout)
     once = 0.0
     if layout.resharded:
-        sent = transfer * (2 * layout.gathered_bytes + layout.reduced_bytes)
+        sent = 2 * gather + reduction
         copied = held * 2 * (2 * layout.gathered_bytes + layout.reduced_bytes) / (COPY_EFFICIENCY * gpu.bandwidth)
         per_pass["FSDP"] = max(0.0, sent - 0.9 * computed) + OVERLAP_SLOWDOWN * sent + copied
     else:
-        once = transfer * (layout.gathered_bytes + layout.reduced_bytes) / 2
+        once = (gather + reduction) / 2
     times = {name: seconds * layout.passes for name, seconds in per_pass.items()}
     times["FSDP"] = times.get("FSDP", 0.0) + once
     times["pipeline bubble"] = sum(per_pass.values()) * (layout.pipeline - 1) / layout.stages
@@ -211,21 +214,23 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     return {name: seconds for name, seconds in times.items() if seconds}
 
 
-def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float]:
-    """Return the elements that a rank gathers in one pass, and the seconds that this takes with 1 byte for each.
+def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
+    """Return the elements that a rank gathers in one pass, and the seconds of its all-gathers and reduce-scatters.
 
     The GPUs of a host share their network cards only for the parameters that they all gather. With tensor or expert
-    parallelism, each gathers other ones through its own card.
+    parallelism, each gathers other ones through its own card. In an all-to-all, each always uses only its own.
     """
-    elements = seconds = 0.0
+    elements = ring = all_to_all = 0.0
     experts = model.experts if layout.expert > 1 else 0.0
+    link, card = COPY_EFFICIENCY * gpu.link, NETWORK_EFFICIENCY * gpu.network
     for parameters, parts in ((model.parameters - experts, layout.tensor), (experts, layout.expert)):
-        gathered = parameters / parts / layout.pipeline * max(0.0, 1 - parts * layout.pipeline / layout.ranks)
-        bandwidth = COPY_EFFICIENCY * gpu.link
-        if layout.ranks > gpu.per_host:
-            bandwidth = min(bandwidth, NETWORK_EFFICIENCY * gpu.network * max(1, gpu.per_host // parts))
-        elements, seconds = elements + gathered, seconds + gathered / bandwidth
-    return elements, seconds
+        whole, shards = parameters / parts / layout.pipeline, layout.ranks / parts / layout.pipeline
+        gathered, on_host = whole * max(0.0, 1 - 1 / shards), max(1, gpu.per_host // parts)
+        elements += gathered
+        ring += gathered / (min(link, card * on_host) if layout.ranks > gpu.per_host else link)
+        all_to_all += max(gathered / link, whole * (1 - on_host / shards) / card)
+    reduction = all_to_all if layout.reduces_all_to_all else ring
+    return elements, ring * layout.gathered_bytes, reduction * layout.reduced_bytes
 
 
 def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:

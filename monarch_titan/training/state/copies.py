@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.control.copies import SLOTS, CopyLocation, StoreAddress, automatic_interval
+from monarch_titan.control.copies import SLOTS, CopyLocation, CopySchedule, StoreAddress, automatic_interval
 from monarch_titan.control.events import CopiesOff, CopyKept
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
@@ -65,7 +65,7 @@ class Copies:
         """Its transfers to other hosts."""
         self._complete_slot = 0
         """The slot that was complete before it."""
-        self._failures, self._steps, self._interval = 0, 0, 1
+        self._failures, self._steps, self._automatic = 0, 0, 1
         self._began, self._cost = time.monotonic(), 0.0
         self._estimates: deque[int] = deque(maxlen=SAMPLES)
         self._taken_at: int | None = None
@@ -113,19 +113,13 @@ class Copies:
         return isinstance(sync, OuterSync) and sync.exchanging
 
     def _is_due(self) -> bool:
-        """Return whether the interval has passed. An automatic one follows the windows.
-
-        A copy from before the last outer step is of no use beside the peers, and undoes that step if all replicas fail.
-        So a short interval restarts with each window, and a long one ends with a window.
-        """
-        membership, passed = self._trainer.membership, self._steps >= self._interval
-        if membership is None or not isinstance(sync := membership.sync, OuterSync):
-            return passed
-        if self._monarch.recovery.copy_interval is not None:
-            return passed
-        if self._interval > sync.interval and self._monarch.data_shards > 1:
-            return passed and membership.committed
-        return passed or (membership.committed and self._interval <= sync.interval)
+        membership, monarch = self._trainer.membership, self._monarch
+        window = membership.sync.interval if membership and isinstance(membership.sync, OuterSync) else 0
+        schedule = CopySchedule.of(
+            monarch.recovery.copy_interval, self._automatic, window=window, has_peers=monarch.data_shards > 1
+        )
+        is_first = self._location is None
+        return is_first or schedule.is_due(self._steps, window_ended=membership is not None and membership.committed)
 
     def _take(self, *, hold: bool) -> tuple[Snapshot, Future[Written]] | None:
         self._writer.wait()
@@ -168,8 +162,7 @@ class Copies:
         elif work:
             self._failures = 0
             self._estimates.extend([int(estimate)] if estimate else [])
-        automatic = statistics.median_low(self._estimates) if len(self._estimates) == SAMPLES else 1
-        self._interval = self._monarch.recovery.copy_interval or automatic
+        self._automatic = statistics.median_low(self._estimates) if len(self._estimates) == SAMPLES else 1
         if any_not_finite or all(read) or not self._slots.lasting:
             return None
         return self._slots.spare_slot([slot for slot, is_read in enumerate(read) if is_read])

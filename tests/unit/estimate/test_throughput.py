@@ -8,9 +8,12 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+import monarch_titan as mt
 from monarch_titan.cli import main
 from monarch_titan.config.loader import base_config
 from monarch_titan.estimate.overheads import count_exchange
+from monarch_titan.estimate.plan import Assumptions
+from monarch_titan.estimate.plan import plan as plan_of
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import GPUS, Gpu, Layout, sensitivity, step
 from monarch_titan.options.sections import Base
@@ -179,6 +182,26 @@ def test_time_of_a_step_is_in_its_parts():
     assert piped["pipeline bubble"] == pytest.approx(
         7 / 8 * sum(piped[name] for name in set(step(LLAMA_8B, H100, one)) - {"optimizer"})
     )
+
+
+@pytest.mark.parametrize(("ranks", "on_other_hosts"), [(8, 0), (16, 1 / 2), (128, 15 / 16)])
+def test_float8_reduce_scatter_goes_through_each_gpus_own_card(ranks, on_other_hosts):
+    ring = Layout(ranks=ranks, sequences=1, seq_len=8192, resharded=False, gathered_bytes=0, reduced_bytes=1)
+    ours, shared = (step(LLAMA_8B, H100, replace(ring, reduces_all_to_all=each))["FSDP"] for each in (True, False))
+    own_card = LLAMA_8B.parameters * on_other_hosts / 45e9 / 2  # half of it overlaps
+    assert ours == pytest.approx(own_card or shared)
+
+
+def test_plan_counts_the_all_to_all_of_the_float8_reduce_scatter():
+    config = mt.load("llama3_8b_diloco", "monarch.hosts_per_replica=4", "float8_comm.reduce_scatter=true")
+    assert plan_of(config, gpu=None, hosts=None, assumed=Assumptions()).layout.reduces_all_to_all
+
+
+@pytest.mark.parametrize(("option", "steps"), [("copies=0", "20"), ("copy_interval=13", "13")])
+def test_plan_counts_the_copy_after_each_outer_step(capsys, option, steps):
+    """The cost of a copy alone would allow one every 13 steps, but then each window of 20 would have two."""
+    assert main(["plan", "llama3_8b_diloco", f"monarch.recovery.{option}"]) == 0
+    assert re.search(r"one every\s+([\d.]+)\s+steps", capsys.readouterr().out)[1] == steps
 
 
 def test_exchange_of_replicas_takes_what_its_bytes_take():

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from monarch_titan.control import events
-from monarch_titan.control.copies import CopyLost, automatic_interval
+from monarch_titan.control.copies import CopyLost, CopySchedule, automatic_interval
 from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
@@ -238,23 +238,37 @@ def test_tokens_up_to_the_restored_copy_count_as_committed():
 
 
 @pytest.mark.parametrize(
-    ("given", "chosen", "steps", "after_outer_step", "within_window"),
+    ("given", "chosen", "replicas", "steps"),
     [
-        (None, 7, 0, True, False),
-        (None, 7, 7, True, True),
-        (None, 11, 10, False, False),
-        (None, 11, 11, True, False),
-        (7, 7, 0, False, False),
-        (11, 11, 11, True, True),
+        (None, 4, 2, [5, 10, 15, 20, 25, 30]),
+        (None, 3, 2, [4, 8, 10, 14, 18, 20, 24, 28, 30]),
+        (None, 7, 2, [10, 20, 30]),
+        (None, 11, 2, [20]),
+        (None, 11, 1, [11, 22]),
+        (7, 3, 2, [7, 14, 21, 28]),
+        (11, 3, 2, [11, 22]),
     ],
 )
-def test_automatic_interval_follows_the_windows(host, given, chosen, steps, after_outer_step, within_window):
-    sync = Mock(spec=OuterSync, exchanging=False, interval=10)
-    rank = Rank(interval=given, membership=SimpleNamespace(sync=sync, committed=True, rejoin=None))
-    rank.copies._interval, rank.copies._steps = chosen, steps
-    assert rank.copies._is_due() == after_outer_step
-    rank.membership.committed = False
-    assert rank.copies._is_due() == within_window
+def test_automatic_interval_follows_the_windows(host, given, chosen, replicas, steps):
+    rank, taken = Rank(interval=given).train(1), []
+    rank.config.monarch.num_replicas, rank.copies._automatic = replicas, chosen
+    rank.membership = SimpleNamespace(sync=Mock(spec=OuterSync, interval=10))
+    for step in range(1, 31):
+        rank.copies._steps, rank.membership.committed = step - max(taken, default=0), step % 10 == 0
+        taken += [step] * rank.copies._is_due()
+    assert taken == steps
+
+
+@pytest.mark.parametrize("window", [0, 1, 20, 23])
+@pytest.mark.parametrize("has_peers", [False, True])
+def test_copies_are_as_frequent_as_the_estimate_says_and_no_more_than_their_cost_allows(window, has_peers):
+    for automatic in range(1, 50):
+        schedule, taken = CopySchedule.of(None, automatic, window=window, has_peers=has_peers), [0]
+        for step in range(1, 10_000):
+            if schedule.is_due(step - taken[-1], window_ended=window > 0 and step % window == 0):
+                taken.append(step)
+        assert taken[-1] / (len(taken) - 1) == pytest.approx(schedule.mean_interval, rel=0.002)
+        assert automatic <= schedule.mean_interval < 2 * automatic
 
 
 def test_controller_learns_of_a_copy_in_the_step_that_writes_it(host):
