@@ -161,12 +161,13 @@ class TrainerActor(Actor):
         multiprocessing.current_process()._config["tempdir"] = sockets  # type: ignore[attr-defined]
         config = pickle.loads(self.setup.config)
         config.dump_folder = str(folder)
-        self.will_save = self.will_save and installed.titan_options(config).checkpoints
+        options = installed.titan_options(config)
+        self.will_save = self.will_save and options.checkpoints
         installed.compat().start_logging(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:
             setproctitle(f"monarch-titan: spare {self.setup.spare} rank {self.rank}")
-        self.assignment = Assignment(Progress(config.monarch.recovery))
+        self.assignment = Assignment(Progress(config.monarch.recovery, options.first_collective_timeout))
         self.loaded.set()
         self._deliver_context()
         return config.build(place=self.assignment)
@@ -222,7 +223,7 @@ class TrainerActor(Actor):
         if self.context is not None and self.will_save:
             await self._execute(EndEarly())
             progress = self.context.progress
-            stalled = progress.heartbeat().seconds > self.setup.stall_timeout_seconds  # as without a quorum
+            stalled = progress.heartbeat().seconds > progress.stall_limit  # as without a quorum
             busy = (self.in_quorum or progress.trained > 0) and not stalled
         await asyncio.to_thread(self.backlog.write)
         if busy and self.rank == 0 and await self._quorum_is_hopeless():

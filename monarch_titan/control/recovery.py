@@ -62,8 +62,9 @@ class RecoveryPolicy(metaclass=OldNames):
     continues."""
 
     stall_timeout_seconds: float = 600.0
-    """Timeout of phases whose duration varies: imports, startup until the end of the second step, data loading,
-    checkpoints, validation. The default is at least ``hang_timeout_seconds``."""
+    """Timeout of phases whose duration varies: imports, data loading, checkpoints, validation. Until the end of the
+    second step, ``comm.init_timeout_seconds`` applies if it is longer. The default is at least
+    ``hang_timeout_seconds``."""
 
     copy_interval: int | None = None
     """Steps between two copies of each rank's state in host memory, from which a failed replica continues. 0 turns

@@ -288,4 +288,9 @@ ORDERS = (
         "monarch.max_quorum_wait_seconds",
         "a stalled replica fails its peers before it is restarted",
     ),
+    Order(
+        "comm.init_timeout_seconds",
+        "monarch.max_quorum_wait_seconds",
+        "a replica that hangs in its first steps fails its peers before it is restarted",
+    ),
 )

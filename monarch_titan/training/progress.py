@@ -66,13 +66,16 @@ class Progress:
     """Tracks the phase of the training thread and its time limit. That thread writes, another one reads.
 
     A step may take ``hang_timeout_factor`` times as long as the longest recent one, and at least
-    ``hang_timeout_seconds``. ``stall_timeout_seconds`` applies until the second step has ended, while loading data and
-    between steps, but a rank without a heartbeat counts as hung sooner. The first step is not measured, because it sets
-    up allocators, kernels and connections.
+    ``hang_timeout_seconds``. ``stall_limit`` applies until the second step has ended, while loading data and between
+    steps, but a rank without a heartbeat counts as hung sooner. The first step is not measured, because it sets up
+    allocators, kernels and connections.
+
+    Args:
+        init_timeout_seconds: ``comm.init_timeout_seconds``, the time that the job allows for that first step.
     """
 
-    def __init__(self, policy: RecoveryPolicy) -> None:
-        self._policy = policy
+    def __init__(self, policy: RecoveryPolicy, init_timeout_seconds: float = 0.0) -> None:
+        self._policy, self._init_timeout_seconds = policy, init_timeout_seconds
         self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
         # Start time and phase share a tuple, so that readers see both change atomically.
         self._phase = (time.monotonic(), Phase.PAUSE)
@@ -86,6 +89,12 @@ class Progress:
         """Like ``trained``, but with the part of the current step that has passed."""
         since, phase = self._phase
         return self.trained + (time.monotonic() - since if phase in (Phase.STEP, Phase.DATA) else 0.0)
+
+    @property
+    def stall_limit(self) -> float:
+        """Time limit in seconds of a phase whose duration is unknown."""
+        stall = self._policy.stall_timeout_seconds
+        return stall if self._recent else max(stall, self._init_timeout_seconds)
 
     @contextlib.contextmanager
     def step(self) -> Generator[None]:
@@ -144,12 +153,8 @@ class Progress:
     def heartbeat(self) -> Heartbeat:
         """Return a heartbeat with the current phase and limits."""
         since, phase = self._phase
-        longest, pause, measured = (
-            max(self._recent, default=None),
-            self._policy.stall_timeout_seconds,
-            self._step_limit(),
-        )
-        silence = min(pause, SILENCE_FACTOR * self._policy.hang_timeout_seconds)
+        longest, pause, measured = max(self._recent, default=None), self.stall_limit, self._step_limit()
+        silence = min(self._policy.stall_timeout_seconds, SILENCE_FACTOR * self._policy.hang_timeout_seconds)
         if measured is None:
             limit = pause
         else:

@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from monarch_titan.control.events import ReplicaFailed
 from tests.support import ROOT
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -18,3 +21,11 @@ def test_heartbeats_leak_nothing_rotate_the_log_and_survive_their_watcher() -> N
     found = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=300).splitlines()[-1])
     assert found["watcher"] < 200 and found["trainer"] < 200, "bytes per heartbeat"
     assert found["rotated"] and not found["silent"]
+
+
+def test_first_step_may_take_as_long_as_the_init_timeout(tmp_path: Path) -> None:
+    limits = ("monarch.recovery.stall_timeout_seconds=10", "comm.init_timeout_seconds=120")
+    options = ("monarch.num_replicas=1", "monarch.recovery.max_failures=1", "training.steps=1")
+    with TrainingRun(tmp_path, *options, *limits, "dataloader.batch_seconds=18") as run:
+        assert run.finish() == 0, run.terminal()
+    assert run.events(ReplicaFailed) == []

@@ -61,6 +61,19 @@ def test_nothing_is_usual_before_a_step_after_the_first_has_ended(clock):
     assert made.heartbeat().longest == 7
 
 
+@pytest.mark.parametrize(("init", "limit"), [(1800, 1800), (300, 600)])
+def test_until_a_step_is_measured_the_limit_is_at_least_the_init_timeout(clock, init, limit):
+    made = Progress(POLICY, init)
+    for _ in range(2):
+        assert made.heartbeat().limit == limit, "a spare compiles outside a step"
+        with made.step():
+            assert (made.heartbeat().limit, made.heartbeat().silence) == (limit, 30)
+            clock.now += 50
+    assert made.heartbeat().limit == made.stall_limit == 600
+    with made.step():
+        assert made.heartbeat().limit == 600
+
+
 @pytest.mark.parametrize(("steps", "limit"), [([0.1, 0.4, 0.2], 10), ([0.1, 2.0, 0.2], 40), ([50], 600)])
 def test_a_step_is_measured_by_the_longest_recent_one(clock, steps, limit):
     made = warm(clock)
