@@ -5,6 +5,10 @@ FROM $BASE
 # Without libibverbs, RCCL falls back to TCP between hosts.
 RUN apt-get update && apt-get install --yes --no-install-recommends libibverbs1 ibverbs-providers librdmacm1 \
     && rm -rf /var/lib/apt/lists/* && python -c "import ctypes; ctypes.CDLL('libibverbs.so.1')"
+# Ubuntu's providers do not fit two kinds of cards. Install theirs here, in the release of the hosts' kernel driver:
+#   Broadcom: libbnxt_re from Broadcom's driver package, in place of Ubuntu's libbnxt_re-rdmav34.so
+#   Pollara: libionic1 from AMD's packages for the card
+# On a host, `monarch-titan check` names the cards that this image cannot open.
 WORKDIR /src
 COPY pyproject.toml setup.py MANIFEST.in LICENSE README.md ./
 COPY configs configs

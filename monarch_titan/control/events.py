@@ -381,6 +381,15 @@ class HostsLeftOut(Event):
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class RdmaUnusable(Event):
+    """These hosts have RDMA cards that NCCL or RCCL cannot use. They train all the same."""
+
+    hosts: list[str]
+    reason: str
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class Quorum(Event):
     """A quorum was formed, seen by rank 0 of ``replica``."""
 

@@ -23,6 +23,7 @@ from monarch_titan.gpu_check import table as markdown
 from monarch_titan.gpu_check.host import HostCheck
 from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, slowest_rates, verdict
 from monarch_titan.gpu_check.trainings import Trainings
+from monarch_titan.host.rdma_cards import rdma_fault
 from monarch_titan.launch.gpu_variables import needed_variables
 from monarch_titan.launch.local import Devices, local_devices
 
@@ -94,11 +95,18 @@ def variable_findings() -> Iterator[Finding]:
         yield Finding(subject="variable", message=message, figures={"source": variable.source})
 
 
+def rdma_findings() -> Iterator[Finding]:
+    """Yield a finding if this host has RDMA cards that cannot be opened."""
+    if fault := rdma_fault():
+        yield Finding(subject="RDMA", wrong=True, message=fault)
+
+
 def _findings(
     gpus: Devices, folder: Path, expected: int, *, table: bool, rates: Callable[[], Rates]
 ) -> Iterator[Finding]:
     """Run all tests and yield each finding as soon as it is known. ``rates`` returns those of the findings so far."""
     yield from variable_findings()
+    yield from rdma_findings()
     with HostCheck(gpus, folder) as host:
         yield from host.each_gpu(expected)
         if not (count := len(host.healthy)):

@@ -32,6 +32,7 @@ from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, un
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
 from monarch_titan.host.processes import container_memory_kills, watched
+from monarch_titan.host.rdma_cards import rdma_fault
 from monarch_titan.host.services import HostServices
 from monarch_titan.launch.agents import certificates
 from monarch_titan.launch.agents.agent_connection import (
@@ -159,8 +160,9 @@ class HostAgent:
                 self.faulty = True
                 connection.send(ill=fault)
                 return fault
+            cards = await asyncio.to_thread(rdma_fault) if devices else ""
             with ProbeServer(connection.local_address, request["network"]) as server:
-                ready = {"start": start, "devices": devices, "probe": server.probe}
+                ready = {"start": start, "devices": devices, "probe": server.probe, "rdma_fault": cards}
                 return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
         except NoInterface as error:
             self.faulty = True

@@ -161,6 +161,8 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
         case events.HostsLeftOut():
             hosts = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
             yield "bad", f"{hosts} excluded from now on: {event.reason}"
+        case events.RdmaUnusable():
+            yield "warning", f"{', '.join(event.hosts)}: {event.reason}"
         case events.ControllerCutOff():
             action = f"replicas keep training without the controller for up to {event.timeout_seconds:g} s"
             yield "warning", f"{event.silent} of {plural(event.hosts, 'host')} unreachable: {action}"

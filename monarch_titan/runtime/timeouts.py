@@ -59,7 +59,7 @@ CONTROLLER_WAIT_SECONDS = 900.0
 """Time that an idle host waits for a controller before it is released. Verifying checkpoints does not count."""
 
 GPU_CHECK_SECONDS = 120.0
-"""Timeout of a host's GPU check, after which a GPU counts as hung."""
+"""Timeout of a host's GPU check, after which a GPU counts as hung, and of opening its RDMA cards."""
 
 # Links between hosts
 

@@ -10,10 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.cli import main
 from monarch_titan.control.events import (
     HostsLeftOut,
     HostsLent,
     OuterStep,
+    RdmaUnusable,
     ReplicaFailed,
     ReplicaStarted,
     RunStarted,
@@ -22,8 +24,9 @@ from monarch_titan.control.events import (
 )
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
+from tests.support.clusters.rdma_cards import sysfs
 from tests.support.runs import as_on_gpus, warm
-from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
 from tests.support.runs.rejoins import rejoin_and_stop
 from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
 
@@ -273,6 +276,28 @@ def test_tensors_and_layers_are_shared_out_there(tmp_path: Path, device: dict[st
         assert run.finish(300) == 0, run.terminal()
     losses = [event.loss for event in run.events(Step)]
     assert len(losses) == 10 and losses[-1] < losses[0] - 0.2
+
+
+@pytest.mark.skipif(Path("/dev/infiniband").exists(), reason="the cards of the test must have no device files")
+def test_host_whose_rdma_cards_do_not_open_is_named_once_and_trains(
+    tmp_path: Path, device: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Both jobs get this host."""
+    host = {**device, "SIM_DEVICES": "1", **sysfs(tmp_path / "sys", "ionic_0")}
+    jobs = ("monarch.scheduler=monarch", "monarch.job.factory=tests.support.clusters.monarch_jobs.processes")
+    options = (*jobs, "monarch.controller_address=127.0.0.1", "monarch.num_replicas=2")
+    with TrainingRun(tmp_path, *options, "training.steps=2", environment=host) as run:
+        assert run.finish(180) == 0, run.terminal()
+    (fault,) = run.events(RdmaUnusable)
+    assert fault.hosts == run.events(HostsLent)[0].hosts and fault.time < run.events(ReplicaStarted)[0].time
+    assert f"{fault.hosts[0]}: libibverbs cannot open ionic_0 (kernel driver ionic)" in run.terminal()
+    assert main(["report", str(run.folder)]) == 0 and "ionic_0" in capsys.readouterr().out
+
+    command = (sys.executable, "-m", "monarch_titan", "check", str(SMALL), *options, "dump_folder=run", "-o", "r.json")
+    with TrainingRun(tmp_path, command=command, environment=host) as check:
+        assert check.finish(180) == 1, check.terminal()
+    findings = json.loads((tmp_path / "r.json").read_text())["findings"]
+    assert [(each["subject"], each["said"]) for each in findings if each["wrong"]] == [(*fault.hosts, fault.reason)]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a host a name")

@@ -8,7 +8,8 @@ of another version answers ``unfit``.
    An agent of version 0.1 skips this, and sends the token itself as ``word`` in its first message. It is always unfit.
 1. Agent: ``job``, ``place`` (the host's index in the job), ``host``, ``hostname``.
 2. Controller: ``start``, ``authority``, ``needs``, ``accelerators``, ``require_gpus``, ``network``; or ``release``.
-3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``; or ``unfit``; or ``ill`` (a GPU is faulty).
+3. Agent: ``address``, ``port``, ``start``, ``devices``, ``probe``, ``rdma_fault``; or ``unfit``; or ``ill``
+   (a GPU is faulty).
 4. Controller, at any time: ``watch``, ``signal``, ``stay`` (whether to serve on after SIGTERM) or ``release``.
    Agent: ``pid`` with ``code``, ``stopping`` (it has had SIGTERM and stays), or ``leaves``.
 
@@ -206,6 +207,8 @@ class Host:
     start: list[str]
     """Command that starts a process on the host."""
     probe: Probe
+    rdma_fault: str = ""
+    """Description of its RDMA cards that cannot be opened."""
     lost: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     rejected: asyncio.Future[str] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     """Set when the host has dropped off the data network."""

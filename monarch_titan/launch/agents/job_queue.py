@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import Event, HostsAwaited, HostsLent
+from monarch_titan.control.events import Event, HostsAwaited, HostsLent, RdmaUnusable
 from monarch_titan.launch.agents.agent_connection import (
     Host,
     Job,
@@ -99,6 +99,8 @@ class JobQueue:
         self._has_allocated = False
         self._has_seen_gpus = False
         self._bad = BadHosts(log)
+        self._rdma_faults: dict[str, str] = {}
+        """Host -> its fault when it was last allocated."""
         self._waits: dict[str, Iterator[float]] = {}
         """Replica or spare -> waits before its next jobs, while its jobs get faulty hosts or none."""
         self._cancellations: set[asyncio.Task[None]] = set()
@@ -136,7 +138,15 @@ class JobQueue:
         self._waits.pop(name, None)
         self._bad.remove(names)
         self._log(HostsLent(job=job_owner(job.name), number=job.number, hosts=names, devices=devices))
+        self._report_rdma_faults(hosts)
         return job, hosts
+
+    def _report_rdma_faults(self, hosts: list[Host]) -> None:
+        """Log each fault with the hosts that have it, and each host only once."""
+        new = {host.name: host.rdma_fault for host in hosts if host.rdma_fault != self._rdma_faults.get(host.name, "")}
+        self._rdma_faults |= new
+        for reason in filter(None, dict.fromkeys(new.values())):
+            self._log(RdmaUnusable(hosts=[name for name, fault in new.items() if fault == reason], reason=reason))
 
     async def _take_idle_job(self) -> tuple[Job, list[Host]] | None:
         while (job := next((job for job in self._jobs.values() if not job.allocated), None)) is not None:

@@ -54,6 +54,7 @@ NAMES = [
     "controller_cut_off",
     "controller_reconnected",
     "hosts_left_out",
+    "rdma_unusable",
     "quorum",
     "outer_step",
     "replica_state",
