@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import importlib.metadata
 import json
-import os
 import platform
 import sys
 import tempfile
@@ -89,9 +88,9 @@ def _tail(log: Path) -> list[str]:
 def variable_findings() -> Iterator[Finding]:
     """Yield the value of each variable that this host's GPUs need."""
     for variable in needed_variables():
-        value = os.environ.get(variable.name, variable.value)
+        name, value = variable.current()
         override = "" if value == variable.value else f" (your value; the default is {variable.value})"
-        message = f"{variable.name}={value}{override}: {variable.reason}"
+        message = f"{name}={value}{override}: {variable.reason}"
         yield Finding(subject="variable", message=message, figures={"source": variable.source})
 
 

@@ -16,15 +16,18 @@ from monarch_titan.launch.gpu_variables import CUDA, HIP, ROCR, VARIABLES, set_g
 from monarch_titan.launch.local import Devices
 from tests.support import ROOT
 
+ALLOCATOR = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
+
 
 @pytest.fixture
 def properties(tmp_path, monkeypatch):
     """The sysfs file of a GPU, after one that cannot be read, as in a container. The environment is restored."""
     monkeypatch.setattr(compiled, "TOPOLOGY", tmp_path)
+    monkeypatch.setattr(gpu_variables, "NVIDIA_DRIVER", tmp_path / "nvidia")
     (tmp_path / "0" / "properties").mkdir(parents=True)
     (tmp_path / "1").mkdir()
     with patch.dict(os.environ):
-        for name in (CUDA, HIP, ROCR, *(variable.name for variable in VARIABLES)):
+        for name in (CUDA, HIP, ROCR, *ALLOCATOR, *(variable.name for variable in VARIABLES)):
             os.environ.pop(name, None)
         yield tmp_path / "1" / "properties"
 
@@ -38,12 +41,36 @@ def test_commands_set_the_variables_of_the_architecture(properties, version, val
     assert [os.environ.get(name) for name in ("RCCL_WARP_SPEED_AUTO", "HSA_NO_SCRATCH_RECLAIM")] == values
 
 
+@pytest.mark.parametrize(
+    ("version", "nvidia", "expandable"),
+    [(0, False, False), (0, True, True), (90402, False, True), (120001, False, False), (100306, True, True)],
+    ids=["CPU", "NVIDIA", "MI325X", "Radeon", "NVIDIA beside a processor's own GPU"],
+)
+def test_gpus_get_the_allocator_of_torchtitans_script(properties, version, nvidia, expandable):
+    properties.write_text(f"gfx_target_version {version}\n")
+    if nvidia:
+        gpu_variables.NVIDIA_DRIVER.mkdir()
+    assert main(["recipes"]) == 0
+    values = [os.environ.get(name) for name in ("PYTORCH_ALLOC_CONF", "NCCL_GRAPH_REGISTER")]
+    assert values == (["expandable_segments:True", "0"] if expandable else [None, None])
+
+
+@pytest.mark.parametrize("name", ALLOCATOR)
+@pytest.mark.parametrize("value", ["max_split_size_mb:64", ""])
+def test_allocator_of_the_user_stays_under_any_name(properties, name, value):
+    properties.write_text("gfx_target_version 90402\n")
+    os.environ[name] = value
+    set_gpu_environment()
+    assert {each: os.environ[each] for each in ALLOCATOR if each in os.environ} == {name: value}
+    assert next(variable_findings()).message.startswith(f"{name}={value} (your value; ")
+
+
 def test_value_of_the_user_stays_and_check_shows_it(properties):
     properties.write_text("gfx_target_version 90500\n")
     os.environ["RCCL_WARP_SPEED_AUTO"] = "1"
     set_gpu_environment()
     shown = [finding.message.partition(":")[0] for finding in variable_findings()]
-    assert shown == ["RCCL_WARP_SPEED_AUTO=1 (your value; the default is 0)", "HSA_NO_SCRATCH_RECLAIM=1"]
+    assert shown[2:] == ["RCCL_WARP_SPEED_AUTO=1 (your value; the default is 0)", "HSA_NO_SCRATCH_RECLAIM=1"]
 
 
 @pytest.mark.parametrize(
