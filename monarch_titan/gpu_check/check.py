@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import importlib.metadata
 import json
-import os
 import platform
 import sys
 import tempfile
@@ -23,6 +22,7 @@ from monarch_titan.gpu_check import table as markdown
 from monarch_titan.gpu_check.host import HostCheck
 from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, slowest_rates, verdict
 from monarch_titan.gpu_check.trainings import Trainings
+from monarch_titan.host.rdma_cards import rdma_fault
 from monarch_titan.launch.gpu_variables import needed_variables
 from monarch_titan.launch.local import Devices, local_devices
 
@@ -88,10 +88,16 @@ def _tail(log: Path) -> list[str]:
 def variable_findings() -> Iterator[Finding]:
     """Yield the value of each variable that this host's GPUs need."""
     for variable in needed_variables():
-        value = os.environ.get(variable.name, variable.value)
+        name, value = variable.current()
         override = "" if value == variable.value else f" (your value; the default is {variable.value})"
-        message = f"{variable.name}={value}{override}: {variable.reason}"
+        message = f"{name}={value}{override}: {variable.reason}"
         yield Finding(subject="variable", message=message, figures={"source": variable.source})
+
+
+def rdma_findings() -> Iterator[Finding]:
+    """Yield a finding if this host has RDMA cards that cannot be opened."""
+    if fault := rdma_fault():
+        yield Finding(subject="RDMA", wrong=True, message=fault)
 
 
 def _findings(
@@ -99,6 +105,7 @@ def _findings(
 ) -> Iterator[Finding]:
     """Run all tests and yield each finding as soon as it is known. ``rates`` returns those of the findings so far."""
     yield from variable_findings()
+    yield from rdma_findings()
     with HostCheck(gpus, folder) as host:
         yield from host.each_gpu(expected)
         if not (count := len(host.healthy)):

@@ -59,7 +59,7 @@ CONTROLLER_WAIT_SECONDS = 900.0
 """Time that an idle host waits for a controller before it is released. Verifying checkpoints does not count."""
 
 GPU_CHECK_SECONDS = 120.0
-"""Timeout of a host's GPU check, after which a GPU counts as hung."""
+"""Timeout of a host's GPU check, after which a GPU counts as hung, and of opening its RDMA cards."""
 
 # Links between hosts
 
@@ -293,5 +293,10 @@ ORDERS = (
         "monarch.recovery.stall_timeout_seconds",
         "monarch.max_quorum_wait_seconds",
         "a stalled replica fails its peers before it is restarted",
+    ),
+    Order(
+        "comm.init_timeout_seconds",
+        "monarch.max_quorum_wait_seconds",
+        "a replica that hangs in its first steps fails its peers before it is restarted",
     ),
 )

@@ -10,10 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.cli import main
 from monarch_titan.control.events import (
     HostsLeftOut,
     HostsLent,
     OuterStep,
+    RdmaUnusable,
     ReplicaFailed,
     ReplicaStarted,
     RunStarted,
@@ -22,8 +24,9 @@ from monarch_titan.control.events import (
 )
 from tests.support.clusters.network import SWITCH, network
 from tests.support.clusters.openssh import over_ssh
+from tests.support.clusters.rdma_cards import sysfs
 from tests.support.runs import as_on_gpus, warm
-from tests.support.runs.harness import PEER_WAITS, TrainingRun
+from tests.support.runs.harness import PEER_WAITS, SMALL, TrainingRun
 from tests.support.runs.rejoins import rejoin_and_stop
 from tests.support.runs.replays import REPLAYED, assert_replayed_bit_for_bit
 
@@ -101,6 +104,43 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
     writer.slots.release()
     gc.collect()
     assert torch.sim.pinned == {}
+"""
+
+
+PINNING = """
+import os, tempfile, time, torch
+from monarch_titan import upstream
+from monarch_titan.host.services import HostServer
+from monarch_titan.options.sections import Monarch
+from monarch_titan.training.state.snapshot import Snapshot
+from monarch_titan.training.state.store import Label, Store
+from monarch_titan.training.state.writer import SnapshotWriter
+from tests.support.stores import context_of
+
+pin, phases, state = upstream.pin_memory, [], {"weight": torch.ones(2**11, device="sim")}
+
+def slow_pin(*arguments):
+    time.sleep(0.3)
+    phases.append(context.progress.heartbeat().phase.name)
+    return pin(*arguments)
+
+def snapshot_and_step(label=None):
+    writer.before_update()
+    written = writer.start(Snapshot(state), label)
+    with context.progress.step():
+        return written.result(60).grew
+
+upstream.pin_memory = slow_pin
+with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
+    HostServer(os.environ["XDG_RUNTIME_DIR"], Store(shared=False))
+    for attempt in range(2):  # the second finds the memory of the first, and has to pin it again
+        writer = SnapshotWriter(context := context_of(), Monarch())
+        grew = [snapshot_and_step(Label(step, 0, "", "writer", step % 2)) for step in range(3)]
+        assert phases == ["PAUSE"] * 2 * (1 + attempt), phases
+        assert grew == [True, True, False], "the automatic interval leaves out the time of pinning"
+    writer.slots.lasting = False
+    writer.slots.release()
+    assert snapshot_and_step() and phases[4:] == ["PAUSE"], "for a checkpoint or a peer, without copies"
 """
 
 
@@ -217,6 +257,10 @@ def test_snapshot_goes_straight_into_pinned_slots_and_costs_nothing_behind_a_for
     subprocess.run([sys.executable, "-c", SNAPSHOTS], env={**os.environ, **device}, check=True, timeout=180)
 
 
+def test_no_snapshot_pins_memory_during_a_step(device: dict[str, str]) -> None:
+    subprocess.run([sys.executable, "-c", PINNING], env={**os.environ, **device}, check=True, timeout=180)
+
+
 def test_state_on_devices_is_restored_from_host_memory(tmp_path: Path, device: dict[str, str]) -> None:
     with TrainingRun(tmp_path, *REPLAYED, "monarch.procs_per_host=2", environment=device) as run:
         assert_replayed_bit_for_bit(run)
@@ -232,6 +276,28 @@ def test_tensors_and_layers_are_shared_out_there(tmp_path: Path, device: dict[st
         assert run.finish(300) == 0, run.terminal()
     losses = [event.loss for event in run.events(Step)]
     assert len(losses) == 10 and losses[-1] < losses[0] - 0.2
+
+
+@pytest.mark.skipif(Path("/dev/infiniband").exists(), reason="the cards of the test must have no device files")
+def test_host_whose_rdma_cards_do_not_open_is_named_once_and_trains(
+    tmp_path: Path, device: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Both jobs get this host."""
+    host = {**device, "SIM_DEVICES": "1", **sysfs(tmp_path / "sys", "ionic_0")}
+    jobs = ("monarch.scheduler=monarch", "monarch.job.factory=tests.support.clusters.monarch_jobs.processes")
+    options = (*jobs, "monarch.controller_address=127.0.0.1", "monarch.num_replicas=2")
+    with TrainingRun(tmp_path, *options, "training.steps=2", environment=host) as run:
+        assert run.finish(180) == 0, run.terminal()
+    (fault,) = run.events(RdmaUnusable)
+    assert fault.hosts == run.events(HostsLent)[0].hosts and fault.time < run.events(ReplicaStarted)[0].time
+    assert f"{fault.hosts[0]}: libibverbs cannot open ionic_0 (kernel driver ionic)" in run.terminal()
+    assert main(["report", str(run.folder)]) == 0 and "ionic_0" in capsys.readouterr().out
+
+    command = (sys.executable, "-m", "monarch_titan", "check", str(SMALL), *options, "dump_folder=run", "-o", "r.json")
+    with TrainingRun(tmp_path, command=command, environment=host) as check:
+        assert check.finish(180) == 1, check.terminal()
+    findings = json.loads((tmp_path / "r.json").read_text())["findings"]
+    assert [(each["subject"], each["said"]) for each in findings if each["wrong"]] == [(*fault.hosts, fault.reason)]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a host a name")
