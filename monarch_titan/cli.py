@@ -195,7 +195,7 @@ def check(options: argparse.Namespace) -> int:
     """Test this host's GPUs, or the links between a cluster's hosts.
 
     The test of this host includes a few minutes of training. With CONFIG, the hosts of that run are allocated, tested
-    in pairs and released.
+    in pairs and with a sum over NCCL, and released.
     """
     if options.config is not None:
         if options.accelerators is not None:

@@ -355,13 +355,15 @@ def planned(config: MonarchTrainer.Config) -> list[str]:
 def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
     """Allocate the hosts of a run, test their links and return the exit code. Raises ConfigError."""
     from monarch_titan.gpu_check.cluster import check_cluster
+    from monarch_titan.training.sync.process_groups import backend_of
 
     rule = "name a cluster to test (check without CONFIG tests this host)"
     require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
     check(config, files=False)
     requirements = _host_requirements(config, list_data(config))
     check_here(config)
-    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report)
+    backend = backend_of(config.fault_tolerance, on_gpus=not installed.titan_options(config).offloads)
+    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report, backend)
 
 
 def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:

@@ -1,4 +1,4 @@
-"""The ``monarch-titan check CONFIG`` command: allocate the hosts of a run, and test the links between them."""
+"""The ``monarch-titan check CONFIG`` command: allocate the hosts of a run, and test their links and a sum."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from monarch_titan import upstream
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.control.events import Event, HostsAwaited, HostsLeftOut, HostsLent, RdmaUnusable
 from monarch_titan.control.folder.requests import interruptible
+from monarch_titan.gpu_check.cluster_sum import sum_between
 from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, verdict
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
 from monarch_titan.launch.contracts import CommandFailed, JobEnded
@@ -34,16 +35,19 @@ SHOWN_LINKS = 10
 BLOCK_BYTES, WRITE_BYTES, WRITE_SECONDS = 2**26, 2**30, 5.0
 
 
-def check_cluster(monarch: Monarch, dump_folder: Path, needs: dict[str, Any], report: Path | None) -> int:
+def check_cluster(
+    monarch: Monarch, dump_folder: Path, needs: dict[str, Any], report: Path | None, backend: str = "nccl"
+) -> int:
     """Print the findings, write the report, and return the exit code (1 on failure).
 
     Args:
         needs: files and package versions that each host must have.
         report: path of the JSON report; by default a new file in the working directory.
+        backend: the backend between replicas. With gloo, NCCL only joins the hosts of each replica.
     """
     with new_report(report) as file, terminal() as output:
         folder = Path(tempfile.mkdtemp(prefix="check-", dir=dump_folder))  # a run may be using dump_folder itself
-        check = _ClusterCheck(monarch, output)
+        check = _ClusterCheck(monarch, backend, output)
         try:
             with output_to(folder / "controller.log"):
                 asyncio.run(check.run(folder, needs))
@@ -73,8 +77,8 @@ def timed_write(folder: Path) -> Finding:
 class _ClusterCheck:
     """Collects the findings, and shows its progress on ``output``."""
 
-    def __init__(self, monarch: Monarch, output: TextIO) -> None:
-        self._monarch, self._output = monarch, output
+    def __init__(self, monarch: Monarch, backend: str, output: TextIO) -> None:
+        self._monarch, self._backend, self._output = monarch, backend, output
         self.findings: list[Finding] = []
 
     async def run(self, folder: Path, needs: dict[str, Any]) -> None:
@@ -102,6 +106,7 @@ class _ClusterCheck:
         finally:
             await cancel(*jobs)
         await self._test_links(hosts.network)
+        await self._test_sums(hosts)
         self.findings += [Finding(subject="hosts", wrong=True, message=loss.result()) for loss in losses if loss.done()]
         await cancel(*losses)
 
@@ -123,6 +128,13 @@ class _ClusterCheck:
             began = time.monotonic()
             report = await LinkTest(hosts).run()
             self.findings += link_findings(report, time.monotonic() - began)
+
+    async def _test_sums(self, hosts: AgentLauncher) -> None:
+        """Sum over NCCL wherever the run would. Hosts without GPUs use gloo."""
+        for group in [hosts.network.hosts] if self._backend == "nccl" else hosts.network.hosts_by_job:
+            if len(group) > 1 and all(host.devices for host in group):
+                print(f"summing between {len(group)} hosts", file=self._output)
+                self.findings.append(await sum_between(group, self._monarch.procs_per_host, hosts.address))
 
 
 def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:

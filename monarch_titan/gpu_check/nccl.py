@@ -34,8 +34,6 @@ NOTIFY_SECONDS = 1.0
 WATCH_SECONDS = 40.0
 """Time for which the survivor must stay alive afterwards."""
 TIMEOUT = timedelta(seconds=120)
-SUMMED = "summed"
-"""The key in the store that says that the survivor has its last sum with the victim."""
 
 Group = AbortableGloo | AbortableNCCL
 
@@ -91,7 +89,7 @@ def run_survivor(index: int, store: str, backend: str, size: int) -> Recovery:
     group = _join(members, [SURVIVOR, VICTIM], store, backend, rank=0, quorum=1)
     numbers = torch.empty(size // 4, device=device)
     seconds = min(time_sum(group, numbers) for _ in range(5))
-    create_store_client(store, TIMEOUT).set(SUMMED, "")
+    _announce(f"{store}/summed", 0)
     begin = time.monotonic()
     with contextlib.suppress(RuntimeError):  # gloo raises the error
         work = group.allreduce([numbers], AllreduceOptions())
@@ -117,7 +115,7 @@ def run_victim(index: int, store: str, backend: str, size: int) -> None:
     group = _join(QuorumPeers(), [SURVIVOR, VICTIM], store, backend, rank=1, quorum=1)
     for _ in range(5):
         time_sum(group, numbers)
-    create_store_client(store, TIMEOUT).wait([SUMMED])  # our last bytes may still be on their way
+    wait_for_all(f"{store}/summed", 1, 2)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -125,6 +123,17 @@ def run_successor(index: int, store: str, backend: str, size: int) -> None:
     """Run the peer's replacement: join the next quorum and all-reduce once."""
     numbers = torch.empty(size // 4, device=devices.select(index))
     time_sum(_join(QuorumPeers(), [SURVIVOR, SUCCESSOR], store, backend, rank=1, quorum=2), numbers)
+
+
+def wait_for_all(store: str, rank: int, size: int) -> None:
+    """Wait until all ranks have their last sum. A process that ends sooner may take its last bytes with it."""
+    _announce(store, rank).wait([str(other) for other in range(size)])
+
+
+def _announce(store: str, rank: int) -> dist.Store:
+    client = create_store_client(store, TIMEOUT)
+    client.set(str(rank), "")
+    return client
 
 
 def _start_default_group(device: torch.device) -> None:

@@ -163,7 +163,8 @@ class HostAgent:
             cards = await asyncio.to_thread(rdma_fault) if devices else ""
             with ProbeServer(connection.local_address, request["network"]) as server:
                 ready = {"start": start, "devices": devices, "probe": server.probe, "rdma_fault": cards}
-                return await self._run_session(connection, endpoint, request, environment | server.environment, ready)
+                server.offer_sums(environment := environment | server.environment, start)
+                return await self._run_session(connection, endpoint, request, environment, ready)
         except NoInterface as error:
             self.faulty = True
             connection.send(ill=error.fault)

@@ -14,7 +14,7 @@ from typing import Any
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.processes import describe_exit
 from monarch_titan.launch.contracts import host_name
-from monarch_titan.runtime.timeouts import GPU_CHECK_SECONDS
+from monarch_titan.runtime.timeouts import CLUSTER_SUM_SECONDS, GPU_CHECK_SECONDS
 from monarch_titan.versions import running
 
 INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
@@ -23,6 +23,9 @@ INDEX_VARIABLES = ("MONARCH_TITAN_HOST", "SLURM_NODEID", "JOB_COMPLETION_INDEX",
 
 GPU_CHECK = "monarch_titan.gpu_check.devices"
 GPU_NAMES = "monarch_titan.gpu_check.names"
+CLUSTER_SUM = "monarch_titan.gpu_check.cluster_sum"
+SUM_REQUEST = "MONARCH_TITAN_SUM"
+"""Environment variable with the arguments of one GPU's sum, as JSON."""
 CHECKS_EXPERTS = "MONARCH_TITAN_CHECKS_EXPERTS"
 """Environment variable that adds the product of FP8 experts to the GPU check."""
 
@@ -59,18 +62,29 @@ class GpuCheck:
 
 
 async def _check_gpus(module: str, environment: dict[str, str], start: list[str]) -> dict[str, Any]:
-    """Run the GPU check in a separate process; return the GPU names (``devices``) and the faults (``wrong``)."""
+    """Return the GPU names (``devices``) and the faults (``wrong``)."""
+    report = await _probe(module, environment, start, GPU_CHECK_SECONDS)
+    return {"devices": [], "wrong": [f"its GPU check failed: {report['error']}"]} if "error" in report else report
+
+
+async def sum_on_gpus(environment: dict[str, str], start: list[str], *, gpus: int, **request: Any) -> list[Any]:
+    """Take part in the sum of ``check CONFIG`` with this host's first GPUs, and return the result of each."""
+    variables = (environment | {SUM_REQUEST: json.dumps({"gpu": gpu, **request})} for gpu in range(gpus))
+    return await asyncio.gather(*(_probe(CLUSTER_SUM, each, start, CLUSTER_SUM_SECONDS) for each in variables))
+
+
+async def _probe(module: str, environment: dict[str, str], start: list[str], seconds: float) -> dict[str, Any]:
+    """Run a module that uses a GPU in a separate process. Return its last line as JSON, or an ``error``."""
     variables = {**environment, MODULE_VARIABLE: module}
     process = await asyncio.create_subprocess_exec(*start, env=variables, stdout=subprocess.PIPE)
     try:
-        output, _ = await asyncio.wait_for(process.communicate(), GPU_CHECK_SECONDS)
-        cause = describe_exit(process.returncode or 0)
-        if not process.returncode:
-            return dict(json.loads(output.splitlines()[-1]))
+        output, _ = await asyncio.wait_for(process.communicate(), seconds)
     except TimeoutError:
         process.kill()
-        cause = f"no answer within {GPU_CHECK_SECONDS:g} s"
-    return {"devices": [], "wrong": [f"its GPU check failed: {cause}"]}
+        return {"error": f"no answer within {seconds:g} s"}
+    if process.returncode:
+        return {"error": describe_exit(process.returncode)}
+    return dict(json.loads(output.splitlines()[-1]))
 
 
 def unmet_requirement(files: list[str], versions: dict[str, str]) -> str | None:

@@ -6,6 +6,7 @@ measurement does not delay the agent's heartbeats. ``launch/network/probe.py`` i
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import ipaddress
@@ -19,6 +20,7 @@ from typing import Any
 
 from monarch_titan import upstream
 from monarch_titan.control.data_interface import CHOICE_FILE, GLOO_INTERFACE, write_choice
+from monarch_titan.host.host_check import sum_on_gpus
 from monarch_titan.host.stacks import dump_stacks
 from monarch_titan.launch.network.interfaces import Interface, initial_interface, local_interfaces
 from monarch_titan.launch.network.probe import BLOCK_BYTES, GREETING_BYTES, Link, Probe, measure
@@ -40,6 +42,7 @@ class ProbeServer:
         self._interface = initial_interface(local_interfaces(control_address), network, control_address)
         self._file = Path(upstream.socket_folder(), f"interface-{secrets.token_hex(4)}")
         self._logged = ""
+        self._verbs: dict[str, Verb] = {}
 
     def __enter__(self) -> ProbeServer:
         self._publish(self._interface)
@@ -49,7 +52,7 @@ class ProbeServer:
         family = socket.AF_INET if address.version == 4 else socket.AF_INET6
         bind = self._address if address.is_loopback else ""
         listener = socket.create_server((bind, 0), family=family, backlog=socket.SOMAXCONN)
-        verbs = {
+        self._verbs |= {
             "interfaces": _answering(lambda: local_interfaces(self._address)),
             "data address": _answering(lambda: self._interface.address),
             "use": _answering(self._use),
@@ -58,13 +61,17 @@ class ProbeServer:
             "echo": _echo,
             "stream": _stream,
         }
-        self._server = Server(listener, secrets.token_urlsafe(16), verbs, LINK_SECONDS)
+        self._server = Server(listener, secrets.token_urlsafe(16), self._verbs, LINK_SECONDS)
         self.probe = Probe(self._address, self._server.port, self._server.secret)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._server.close()
         self._file.unlink(missing_ok=True)
+
+    def offer_sums(self, environment: dict[str, str], start: list[str]) -> None:
+        """Answer the request for a sum over NCCL, with processes that start as this host's ranks do."""
+        self._verbs["sum"] = _answering(lambda **request: asyncio.run(sum_on_gpus(environment, start, **request)))
 
     @property
     def environment(self) -> dict[str, str]:

@@ -61,6 +61,9 @@ CONTROLLER_WAIT_SECONDS = 900.0
 GPU_CHECK_SECONDS = 120.0
 """Timeout of a host's GPU check, after which a GPU counts as hung, and of opening its RDMA cards."""
 
+CLUSTER_SUM_SECONDS = 180.0
+"""Timeout of the sum between hosts in ``check CONFIG``. Connecting and each sum may take a third of it."""
+
 # Links between hosts
 
 LINK_SECONDS = 3.0

@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import os
 import random
 import statistics
-import sys
 import time
 from dataclasses import dataclass
 
 from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.training.sync.process_groups import member_name
-from tests.cuda.build import environment
 from tests.cuda.peers import KINDS, Outcome, Peer
 
 LIMIT_SECONDS = 5.0
@@ -95,6 +92,8 @@ def main(count: int, seed: int) -> None:
         print(number, failure, flush=True)
         peers, waited, compared = play(failure, peers, f"{store.host}:{store.port}/{number}")
         waits, sums = [*waits, waited], sums + compared
+    for peer in peers:
+        peer.kill()
     print(f"{count} failures within sums and {len(waits) - count} around the start of a quorum; {sums} right sums")
     print(f"the last survivor has waited {statistics.median(waits):.2f} s in the median, at most {max(waits):.2f} s")
 
@@ -103,7 +102,4 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--count", type=int, default=500, help="failures after the first sum of a quorum")
     parser.add_argument("--seed", type=int, default=0)
-    options = parser.parse_args()
-    if "STAND_IN_GPUS" not in os.environ:
-        os.execve(sys.executable, sys.orig_argv, os.environ | environment(1))
-    main(**vars(options))
+    main(**vars(parser.parse_args()))

@@ -1,18 +1,21 @@
 """Processes that sum with each other as the ranks of several replicas do, and obey a test that plays the controller.
 
-They are forks of the calling process, which must have the stand-in's variables and must not have used a GPU.
+They are forks of multiprocessing's fork server, which has the stand-in. The calling process needs none.
 """
 
 from __future__ import annotations
 
 import faulthandler
+import functools
 import multiprocessing
 import os
 import signal
 import threading
 import time
 from dataclasses import dataclass, field
+from multiprocessing import forkserver
 from queue import SimpleQueue
+from unittest import mock
 
 import torch
 import torch._dynamo  # the first FP8 operation of each fork would import it
@@ -24,6 +27,7 @@ from monarch_titan.float8 import collectives
 from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.process_groups import QuorumPeers, process_group
+from tests.cuda.build import environment
 
 KINDS = {
     "float32": None,
@@ -51,13 +55,31 @@ class Outcome:
     """Bytes of its GPU that tensors still took then."""
 
 
+@functools.cache
+def _forks():
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload([__name__])
+    with mock.patch.dict(os.environ, environment(2)):
+        forkserver.ensure_running()
+    return context
+
+
+def in_process(function, seconds: float = 180) -> int | None:
+    """Call a module's function in a process with the stand-in. Return the exit code, or None if it hangs."""
+    (process := _forks().Process(target=function)).start()
+    process.join(seconds)
+    code = process.exitcode
+    process.kill()
+    return code
+
+
 class Peer:
     """The test's end of a process."""
 
-    def __init__(self, name: str, timeout: float = 30) -> None:
+    def __init__(self, name: str, timeout: float = 30, gpu: int = 0) -> None:
         self.name = name
         self._pipe, other = multiprocessing.Pipe()
-        self.process = multiprocessing.get_context("fork").Process(target=_serve, args=(other, timeout), daemon=True)
+        self.process = _forks().Process(target=_serve, args=(other, timeout, gpu), daemon=True)
         self.process.start()
         other.close()
 
@@ -119,7 +141,8 @@ class _Manager:
             return None
 
 
-def _serve(pipe, timeout: float) -> None:
+def _serve(pipe, timeout: float, gpu: int) -> None:
+    torch.cuda.set_device(gpu)
     faulthandler.register(signal.SIGUSR1)
     collectives.GPU_CHUNK = CHUNK
     _start_default_group()
@@ -142,11 +165,11 @@ def _serve(pipe, timeout: float) -> None:
         while len(outcome.sums) < sums and _sum(manager, outcome, KINDS[kind], rank, len(names)):
             if len(outcome.sums) == 1:
                 pipe.send("summing")
-        outcome.ended, outcome.memory = time.monotonic(), torch.cuda.memory_allocated()
         if manager.error is not None:
             group.abort()  # as before a vote
-            outcome.error, outcome.ended = str(manager.error).partition("\n")[0], time.monotonic()
+            outcome.error = str(manager.error).partition("\n")[0]
             print(f"{names[rank]}: {outcome.error}", flush=True)
+        outcome.ended, outcome.memory = time.monotonic(), torch.cuda.memory_allocated()
         pipe.send(outcome)
 
 
@@ -154,7 +177,8 @@ def _start_default_group() -> None:
     """Have the replica's own group, with the settings of TorchTitan, under which an error ends the process."""
     upstream.disable_nccl_monitor()
     os.environ.update(TORCH_NCCL_ASYNC_ERROR_HANDLING="3", TORCH_NCCL_DUMP_ON_TIMEOUT="1")
-    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    device = torch.device("cuda", torch.cuda.current_device())
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, device_id=device)
     dist.all_reduce(torch.empty(1, device="cuda"))
 
 

@@ -37,7 +37,12 @@ class HostNetwork:
     @property
     def hosts(self) -> list[Host]:
         """All hosts that are ready."""
-        return [host for job in self._jobs.values() for host in job.hosts.values() if host is not None]
+        return [host for hosts in self.hosts_by_job for host in hosts]
+
+    @property
+    def hosts_by_job(self) -> list[list[Host]]:
+        """The same, with one list for each replica or spare."""
+        return [[host for host in job.hosts.values() if host is not None] for job in self._jobs.values()]
 
     async def admit(self) -> None:
         """If hosts have joined, choose the data network again."""

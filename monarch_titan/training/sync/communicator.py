@@ -30,6 +30,8 @@ from monarch_titan.training.tensors import on_this_device
 
 T = TypeVar("T")
 
+MILLISECOND = timedelta(milliseconds=1)
+
 
 class Communicator:
     """A ``Wire`` with an all-reduce, for use within ``run``.
@@ -41,7 +43,7 @@ class Communicator:
 
     def __init__(self, group: ProcessGroup, timeout: timedelta) -> None:
         self.rank, self.size = group.rank(), group.size()
-        self._group: ProcessGroup | None = group
+        self._group: Any = group
         self._timeout = timeout
         self.lost = threading.Event()
         """Set it when a member of the quorum has failed. An exchange that is over by then still counts."""
@@ -50,7 +52,7 @@ class Communicator:
         """Why the communicator was aborted. Text, because an exception's traceback would hold the buffers."""
 
     def run(self, exchange: Callable[[Communicator], object]) -> None:
-        """Queue an exchange on the current stream. Its result counts if ``failure`` is empty when the stream is done."""
+        """Queue an exchange on the current stream. It has succeeded if the stream ends without a ``failure``."""
         end, queued = torch.Event(enable_timing=False), threading.Event()
         tasks.start(on_this_device(lambda: self._watch(lambda: queued.is_set() and end.query())), "NCCL watch")
         try:
@@ -61,14 +63,14 @@ class Communicator:
             self.abort(one_line(error))
 
     def _watch(self, is_over: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + self._timeout.total_seconds()
+        deadline, milliseconds = time.monotonic() + self._timeout.total_seconds(), self._timeout // MILLISECOND
         while not self.failure and not is_over():
             if self.lost.is_set():
                 self.abort("a member has failed")
             elif error := self._nccl_error():
                 self.abort(f"NCCL has lost a connection or cancelled a collective: {error}")
             elif time.monotonic() > deadline:
-                self.abort(f"no result within fault_tolerance.process_group_timeout_ms ({self._timeout})")
+                self.abort(f"no result within fault_tolerance.process_group_timeout_ms ({milliseconds})")
             else:
                 self.lost.wait(NCCL_POLL_SECONDS)
 
@@ -85,14 +87,14 @@ class Communicator:
     def abort(self, reason: str) -> None:
         """End all collectives and free the communicator, unless that is done. Any thread may call it."""
         with self._aborting:
-            if self._group is None:
+            if self.failure:
                 return
             self.failure = reason  # before any kernel ends
             # A call that takes longer is waiting for a peer to connect, and only the abort ends it.
             if self._calling.acquire(timeout=NCCL_CALL_SECONDS):
                 self._calling.release()
-            group, self._group = self._group, None
-            group.abort()
+            self._group.abort()
+            self._group = None  # it holds the buffers of unfinished collectives
 
     def _call(self, call: Callable[[Any], T]) -> T:
         """Call torch's group, which stays alive meanwhile. Raises RuntimeError once an abort is due."""

@@ -275,7 +275,7 @@ class _Done(dist.Work):
 
 
 def backend_of(config: FaultTolerance, *, on_gpus: bool) -> str:
-    """Return the backend between replicas, given whether the exchanged buffers are in the memory of CUDA or ROCm GPUs."""
+    """Return the backend between replicas, given whether the exchanged buffers are on CUDA or ROCm GPUs."""
     if config.process_group != "auto":
         return config.process_group
     return "nccl" if on_gpus and not config.replicas_per_region and not upstream.nccl_abort_may_exit() else "gloo"

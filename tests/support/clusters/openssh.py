@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 SSHD = Path("/usr/sbin/sshd")
-VARIABLES = "PYTHON* OMP_* TMPDIR XDG_RUNTIME_DIR http_proxy MONARCH_* SIM_* CUDA_* PATH"
+VARIABLES = "PYTHON* OMP_* TMPDIR XDG_RUNTIME_DIR http_proxy MONARCH_* SIM_* CUDA_* PATH LD_* NCCL_* STAND_IN_*"
 """What a host gets of the controller's environment, as if a user had put it into a profile."""
 
 SERVER = """\

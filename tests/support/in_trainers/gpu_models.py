@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import signal
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import torch
@@ -56,6 +58,20 @@ def _replace_gpu_kernels():
 def deepseek_v3():
     """A dense layer and one of experts, whose FP8 path is torchao's down to the kernels."""
     return _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3", _replace_gpu_kernels)
+
+
+def _attend_as_on_cpus():
+    cpu = importlib.import_module(f"monarch_titan.titan.{titan.version()}.cpu")
+    _patches.enter_context(mock.patch.object(cpu, "upstream", SimpleNamespace(accelerator=lambda: "stand-in")))
+
+
+def deepseek_v3_without_triton():
+    """The same layers for the GPUs of ``tests/cuda``, which cannot run FlexAttention."""
+    from tests.support.in_trainers.faulty import FaultyDataLoader
+
+    config = _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3_without_triton", _attend_as_on_cpus)
+    config.dataloader = FaultyDataLoader.Config()
+    return config
 
 
 def _compile_on_cue():

@@ -1,0 +1,104 @@
+"""Whole commands on torch's NCCL backend, within replicas and between them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+
+import pytest
+import tomlkit
+
+from monarch_titan.config.loader import find
+from monarch_titan.control.events import OuterStep, ReplicaFailed, RunStarted, Step
+from tests.support.clusters.network import SWITCH, network
+from tests.support.clusters.openssh import over_ssh
+from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
+
+pytestmark = pytest.mark.integration
+
+SMALL = """
+torchtitan = {module = "tests.support.in_trainers.gpu_models", config = "deepseek_v3_without_triton"}
+training = {seq_len = 16, local_batch_size = 1}
+dataloader = {record = ".", events = "run/events.jsonl"}
+metrics.log_freq = 1
+monarch = {compare_replicas = "outer_step", recovery.hang_timeout_seconds = 120}
+"""
+
+
+def job(folder, recipe=None):
+    """Write a small job, with the options of a recipe for its communication."""
+    tables = {} if recipe is None else find(recipe).plain()
+    own = {name: tables[name] for name in ("fault_tolerance", "float8_comm", "comm") if name in tables}
+    (path := folder / "job.toml").write_text(SMALL + tomlkit.dumps(own), encoding="utf-8")
+    return path
+
+
+def assert_retried_at_once(run, survivors):
+    """The survivors have given up the sum with the dead replica, long before the timeout, and kept their window."""
+    (failure,) = run.events(ReplicaFailed)
+    assert run.events(RunStarted)[0].device == "cuda" and failure.cause == "killed by SIGKILL"
+    for replica in survivors:
+        steps = [event for event in run.events(OuterStep) if event.replica == replica]
+        (lost,) = [event for event in steps if not event.committed]
+        assert lost.time < failure.time + 10 and steps[steps.index(lost) + 1].contributed
+
+
+def test_the_exchange_of_the_largest_recipe_survives_a_kill_within_it(tmp_path, gpus):
+    """FP8 with error feedback after 20 steps, and FP8 for FSDP and the experts. The dead replica heals."""
+    options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "parallelism.expert_parallel_degree=2")
+    options += ("training.steps=40", "dataloader.shard=2", "dataloader.faults=['SIGKILL at exchange 0']")
+    config = job(tmp_path, "deepseek_v3_671b_float8_1024")
+    with TrainingRun(tmp_path, *options, PEER_WAITS, NO_COPIES, config=config, environment=gpus) as run:
+        run.assert_ended_well(survivors=(0,))
+    assert_retried_at_once(run, survivors=(0,))
+    assert run.committed()[0] == [1, 2] and "gloo" not in run.terminal()
+    steps = [event for event in run.events(Step) if event.replica == 0]
+    assert steps[-1].loss < steps[0].loss - 1
+    assert all(path["bytes"] < path["plain_bytes"] for path in steps[-1].float8.values()) and len(steps[-1].float8) > 2
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        ("fault_tolerance.semi_sync_method=none", "training.steps=6"),
+        ("fault_tolerance.num_fragments=2", "fault_tolerance.fragment_sync_delay=1", "training.steps=12"),
+    ],
+    ids=["gradients", "fragments on a side stream"],
+)
+def test_float32_sums_survive_a_kill(tmp_path, gpus, method):
+    options = ("monarch.num_replicas=2", "fault_tolerance.sync_steps=4", PEER_WAITS, *method)
+    options += ("dataloader.shard=1", "dataloader.faults=['SIGKILL at allreduce 2']")
+    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
+        run.assert_ended_well(survivors=(0,), delay=int(len(method) > 2))
+    assert_retried_at_once(run, survivors=(0,))
+
+
+def test_regions_sum_the_tensors_of_gpus_over_gloo(tmp_path, gpus):
+    options = ("monarch.num_replicas=3", "fault_tolerance.replicas_per_region=2", "float8_comm.between_replicas=true")
+    options += ("fault_tolerance.sync_steps=2", "training.steps=4", "monarch.min_replicas=3")
+    with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
+        assert run.finish() == 0, run.terminal()
+    assert run.committed() == {replica: [1, 2] for replica in range(3)} and run.verdict().sound
+    assert not run.events(ReplicaFailed)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make namespaces")
+@pytest.mark.parametrize("broken", [False, True])
+def test_check_sums_between_hosts_and_names_the_transport(tmp_path, gpus, broken):
+    """Where NCCL is told an interface that a host lacks, the link test over TCP finds nothing."""
+    variables = gpus | {"NCCL_SOCKET_IFNAME": "ib7" if broken else "^lo", "STAND_IN_GPUS": "2"}
+    with network(2) as names:
+        options = (*over_ssh(names), "monarch.num_replicas=2", "monarch.procs_per_host=2", "dump_folder=run")
+        command = (sys.executable, "-m", "monarch_titan", "check", str(job(tmp_path)), *options, "-o", "report.json")
+        with TrainingRun(tmp_path, command=command, environment=variables, namespace=SWITCH) as run:
+            assert run.finish() == int(broken), run.terminal()
+            assert run.left_over() == []
+    findings = {each["subject"]: each for each in json.loads((tmp_path / "report.json").read_text())["findings"]}
+    assert [subject for subject, each in findings.items() if each["wrong"]] == ["NCCL"] * broken
+    if broken:
+        assert f"no sum between the hosts: {names[0]}" in run.terminal()
+    else:
+        line = r"NCCL +ok +4 GPUs of 2 hosts sum at once, each sends \S+ Gbit/s over NET/Socket \(TCP, not RDMA\)"
+        assert re.search(line, run.terminal()) and findings["NCCL"]["figures"]["gigabits"] > 0.01

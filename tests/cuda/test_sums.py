@@ -1,0 +1,129 @@
+"""The group between replicas on torch's NCCL backend and NCCL's own library, while its peers fail."""
+
+from __future__ import annotations
+
+import itertools
+import time
+
+import pytest
+
+from monarch_titan.gpu_check.nccl import new_store
+from monarch_titan.training.sync.process_groups import member_name
+from tests.cuda import failures, in_one_process
+from tests.cuda.failures import LIMIT_SECONDS, Failure
+from tests.cuda.peers import KINDS, Outcome, Peer, in_process
+
+pytestmark = pytest.mark.integration
+
+QUORUMS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def server():
+    return new_store()
+
+
+@pytest.fixture
+def store(server):
+    return lambda: f"{server.host}:{server.port}/{next(QUORUMS)}"
+
+
+@pytest.fixture
+def start():
+    """Return a function that starts peers."""
+    peers = []
+
+    def start(count, **options):
+        peers.extend(new := [Peer(member_name(len(peers) + index, 0), **options) for index in range(count)])
+        return new
+
+    yield start
+    for peer in peers:
+        peer.kill()
+
+
+def sum_in(peers, store, kind="float32"):
+    for peer in peers:
+        peer.join(store, [each.name for each in peers], kind, sums=2)
+    outcomes = [peer.expect(Outcome) for peer in peers]
+    assert [(outcome.error, len(outcome.sums)) for outcome in outcomes] == [("", 2)] * len(peers)
+    failures.check(outcomes)
+
+
+def test_all_kinds_of_sums_in_quorums_of_any_size(start, store):
+    """All peers are on GPU 1. By itself, torch 2.16 would choose a GPU by the rank among the replicas."""
+    peers = start(3, gpu=1)
+    for size, kind in itertools.product((3, 1, 2), KINDS):
+        sum_in(peers[:size], store(), kind)
+
+
+@pytest.mark.parametrize("kind", ["float32", "float8 with feedback"])
+@pytest.mark.parametrize(
+    ("victims", "frozen", "report"),
+    [([1], False, None), ([1], True, 0.5), ([0, 2], True, 0.0)],
+    ids=["only NCCL notices", "only the controller notices", "two at once"],
+)
+def test_survivors_give_up_a_sum_and_take_the_next(start, store, kind, victims, frozen, report):
+    delays = [0.05] * len(victims)
+    failure = Failure(
+        size=4, kind=kind, victims=victims, frozen=frozen, after_first_sum=True, delays=delays, report=report
+    )
+    survivors, _, _ = failures.play(failure, start(4), store())
+    sum_in(survivors, store(), kind)
+
+
+def test_random_failures():
+    failures.main(count=12, seed=2)
+
+
+def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
+    """The first all-to-all waits on the host, because NCCL opens its connections only then."""
+    (ours, idle), address = start(2), store()
+    ours.join(address, [ours.name, idle.name], "float8", sums=1)
+    idle.join(address, [ours.name, idle.name], "float8", sums=0)
+    idle.expect(Outcome)
+    time.sleep(1)
+    ours.report(idle.name)
+    reported, outcome = time.monotonic(), ours.expect(Outcome)
+    assert outcome.error == "a replica of the quorum failed" and outcome.ended < reported + LIMIT_SECONDS
+    sum_in([ours], store(), "float8")
+
+
+def test_sum_with_a_silent_peer_ends_after_the_timeout(start, store):
+    (ours, idle), address = start(2, timeout=5), store()
+    ours.join(address, [ours.name, idle.name], "float32", sums=1)
+    idle.join(address, [ours.name, idle.name], "float32", sums=0)
+    connected, outcome = idle.expect(Outcome).ended, ours.expect(Outcome)
+    assert outcome.error == "no result within fault_tolerance.process_group_timeout_ms (5000)"
+    assert 4 < outcome.ended - connected < 5 + LIMIT_SECONDS
+    sum_in([ours, idle], store())
+
+
+@pytest.mark.parametrize("has_store", [True, False], ids=["peer", "store"])
+def test_connecting_ends_when_a_member_that_never_came_is_reported(start, store, has_store):
+    """The quorum's store is in one of its replicas."""
+    (ours,), absent = start(1), member_name(9, 0)
+    sum_in([ours], store())
+    ours.join(store() if has_store else "127.0.0.1:1/quorum", [ours.name, absent], "float32", sums=1)
+    time.sleep(0.5)
+    ours.report(absent)
+    reported, outcome = time.monotonic(), ours.expect(Outcome)
+    assert outcome.error == "a replica of the quorum failed" and outcome.ended < reported + LIMIT_SECONDS
+    sum_in([ours, *start(1)], store())
+
+
+def test_connecting_ends_after_the_timeout(start, store):
+    (ours,) = start(1, timeout=3)
+    ours.join(store(), [ours.name, member_name(9, 0)], "float32", sums=1)
+    assert ours.expect(Outcome, seconds=30).error
+    sum_in([ours], store())
+
+
+@pytest.mark.parametrize("case", in_one_process.CASES, ids=lambda case: case.__name__)
+def test_in_one_process(case):
+    assert in_process(case) == 0
+
+
+@pytest.mark.parametrize("case", in_one_process.FATAL, ids=lambda case: case.__name__)
+def test_the_stand_in_ends_a_process_that_misuses_nccl(case):
+    assert in_process(case) == -6
