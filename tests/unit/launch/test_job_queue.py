@@ -51,7 +51,7 @@ class Cluster:
             self.jobs[job].faulty = node, "no GPU"
         else:
             connection = SimpleNamespace(send=lambda **_: None, close=lambda: None)
-            self.jobs[job].hosts[0] = SimpleNamespace(name=node, devices=["H100"], connection=connection)
+            self.jobs[job].hosts[0] = SimpleNamespace(name=node, rdma_fault="", devices=["H100"], connection=connection)
         return ""
 
     async def seconds_left(self, job):
