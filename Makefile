@@ -8,7 +8,9 @@ VENV ?= .venv
 # The second environment, with TorchTitan 0.4.
 TORCH4 ?= 2.16.0
 VENV4 ?= $(VENV)-titan4
-# The third, for check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
+# The third: the first with PyPI's CUDA build of its torch, for test-nccl.
+VENV_CUDA ?= $(VENV)-cuda
+# The fourth, for check-gpu. It uses the torch of PYTHON if that is a build for GPUs, as in the vendors' images.
 VENV_GPU ?= $(VENV)-gpu
 # Otherwise it installs one from this package index. An AMD machine needs that of a build for ROCm.
 TORCH_INDEX ?=
@@ -30,7 +32,8 @@ PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 READY := $(VENV)/.ready
 
 .PHONY: demo test test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
-	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean
+	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
+	test-nccl-titan3 test-nccl-titan4 soak-nccl
 
 demo: $(READY)
 	$(BIN)/monarch-titan demo
@@ -69,6 +72,15 @@ test-titan4: $(READY) $(VENV4)/.ready
 	MONARCH_TITAN_PYTHON3=$(abspath $(BIN))/python $(VENV4)/bin/python -m pytest --numprocesses 2 $(FILES) \
 		tests/titan4 $(BOTH_VERSIONS)
 
+# Torch's NCCL backend and NCCL's own library, on a stand-in for CUDA: see tests/cuda.
+test-nccl: test-nccl-titan3 test-nccl-titan4
+
+test-nccl-titan3: $(VENV_CUDA)/.ready
+	$(VENV_CUDA)/bin/python -m pytest tests/cuda
+
+test-nccl-titan4: $(VENV4)/.ready
+	$(VENV4)/bin/python -m pytest tests/cuda
+
 # A real cluster in namespaces. It needs root, cgroup v1, micromamba and apt-get, and says so where it lacks them.
 test-kubernetes: kubernetes-programs
 	$(PYTEST) -rs tests/integration/test_kubernetes.py
@@ -86,6 +98,11 @@ check-gpu: $(VENV_GPU)/.ready
 # Random failures against the real trainers. Replay one seed with ARGUMENTS="--first SEED --count 1".
 soak: $(READY)
 	$(BIN)/python -m tests.soak --minutes $(MINUTES) $(ARGUMENTS)
+
+# 500 random failures within sums over NCCL, on each torch. Others with ARGUMENTS="--seed 1 --count 50".
+soak-nccl: $(VENV_CUDA)/.ready $(VENV4)/.ready
+	$(VENV_CUDA)/bin/python -m tests.cuda.failures $(ARGUMENTS)
+	$(VENV4)/bin/python -m tests.cuda.failures $(ARGUMENTS)
 
 soak-simulation: $(READY)
 	$(BIN)/python -m tests.simulation --minutes $(MINUTES)
@@ -135,6 +152,13 @@ $(VENV4)/.ready: $(READY)
 		pytest pytest-timeout pytest-xdist
 	@touch $@
 
+# With three signs, pip takes no build with a suffix, such as +cpu.
+$(VENV_CUDA)/.ready: $(READY)
+	$(PYTHON) -m venv $(VENV_CUDA)
+	$(VENV_CUDA)/bin/python -m pip install --quiet --no-compile "torch===$(TORCH)"
+	$(VENV_CUDA)/bin/python -m pip install --quiet --no-compile --editable ".[titan3,float8]" pytest pytest-timeout
+	@touch $@
+
 # Without the extra "test", which would put a second Triton beside that of ROCm's torch.
 $(VENV_GPU)/.ready: pyproject.toml setup.py
 	@set -e; build=$(if $(wildcard $(AMD_DRIVER)),hip,cuda); \
@@ -149,5 +173,5 @@ $(VENV_GPU)/.ready: pyproject.toml setup.py
 	@touch $@
 
 clean:
-	rm -rf .venv .venv-titan4 .venv-gpu .venv-newest build dist .pytest_cache .ruff_cache .hypothesis
+	rm -rf .venv .venv-titan4 .venv-cuda .venv-gpu .venv-newest build dist .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

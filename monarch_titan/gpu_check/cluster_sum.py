@@ -70,7 +70,7 @@ def _first(hosts: list[str]) -> str:
 
 def transports(log: str) -> list[str]:
     """Return the transports of the connections in NCCL's log, such as ``NET/IB/GDRDMA`` or ``NET/Socket``."""
-    routes = re.findall(r" Channel .* via (\S+)", log)
+    routes = re.findall(r" Channel .* via (.+?)(?: comm .*)?$", log, re.MULTILINE)  # RCCL appends its communicator
     return sorted({re.sub(r"/(\d+(\(\d+\))?|Shared)(?=/|$)", "", route) for route in routes})
 
 

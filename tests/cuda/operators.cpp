@@ -3,6 +3,8 @@
 // Copies and fills, which are all that an exchange needs, are queued on the stream. Any other operator waits for it.
 // The allocator, streams, events and collectives stay torch's own.
 #define AT_PER_OPERATOR_HEADERS  // those of all operators add 10 s to compiling
+#include <ATen/CPUGeneratorImpl.h>
+#include <ATen/Context.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/native/CPUFallback.h>
@@ -57,7 +59,24 @@ at::Tensor& copy(at::Tensor& to, const at::Tensor& from, bool non_blocking) {
 
 at::Tensor copy_and_resize(const at::Tensor& from, const at::Tensor& to) { return to.resize_(from.sizes()).copy_(from); }
 
-void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) { at::native::cpu_fallback(op, stack); }
+// Returns a generator of the CPU whose numbers follow from the seed and the offset of a GPU's, and advances that one.
+at::Generator on_host(at::Generator generator, int64_t numbers) {
+    const uint64_t offset = generator.get_offset();
+    generator.set_offset(offset + (numbers + 7) / 4 * 4);
+    return at::detail::createCPUGenerator(generator.current_seed() * 0x9e3779b97f4a7c15u + offset);
+}
+
+void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+    const auto& arguments = op.schema().arguments();
+    c10::IValue* const given = &*stack->end() - arguments.size();
+    for (size_t index = 0; index < arguments.size(); index++) {
+        if (arguments[index].type()->str().find("Generator") == std::string::npos) continue;
+        const at::Generator& usual = at::globalContext().defaultGenerator(at::kCUDA);
+        const int64_t numbers = given->isTensor() ? given->toTensor().numel() : 0;
+        given[index] = on_host(given[index].isNone() ? usual : given[index].toGenerator(), numbers);
+    }
+    at::native::cpu_fallback(op, stack);
+}
 
 // Attention and RMSNorm choose fused kernels before they are dispatched, and the CPU has none of those.
 at::Tensor attention(const at::Tensor& query, const at::Tensor& key, const at::Tensor& value,

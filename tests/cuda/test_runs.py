@@ -19,11 +19,11 @@ from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun
 pytestmark = pytest.mark.integration
 
 SMALL = """
-torchtitan = {module = "tests.support.in_trainers.gpu_models", config = "deepseek_v3_without_triton"}
+torchtitan = {module = "tests.support.in_trainers.gpu_models", config = "llama3_without_triton"}
 training = {seq_len = 16, local_batch_size = 1}
 dataloader = {record = ".", events = "run/events.jsonl"}
 metrics.log_freq = 1
-monarch = {compare_replicas = "outer_step", recovery.hang_timeout_seconds = 120}
+monarch = {procs_per_host = 1, compare_replicas = "outer_step", recovery.hang_timeout_seconds = 120}
 """
 
 
@@ -49,6 +49,7 @@ def test_the_exchange_of_the_largest_recipe_survives_a_kill_within_it(tmp_path, 
     """FP8 with error feedback after 20 steps, and FP8 for FSDP and the experts. The dead replica heals."""
     options = ("monarch.num_replicas=2", "monarch.procs_per_host=2", "parallelism.expert_parallel_degree=2")
     options += ("training.steps=40", "dataloader.shard=2", "dataloader.faults=['SIGKILL at exchange 0']")
+    options += ("torchtitan.config=deepseek_v3_without_triton",)
     config = job(tmp_path, "deepseek_v3_671b_float8_1024")
     with TrainingRun(tmp_path, *options, PEER_WAITS, NO_COPIES, config=config, environment=gpus) as run:
         run.assert_ended_well(survivors=(0,))

@@ -105,8 +105,7 @@ class Communicator:
             return call(group)
 
     def _start(self, collective: Callable[[Any], Any]) -> Waitable:
-        work = self._call(collective)
-        return _Queued(lambda: self._call(lambda _: work.wait()))
+        return _Queued(self._call(collective), self._call)
 
     # Collectives -----------------------------------------------------------------------------------------------------
 
@@ -128,5 +127,9 @@ class Communicator:
 class _Queued:
     """A collective on NCCL's stream."""
 
-    wait: Callable[[], Any]
-    """Makes the current stream wait for it."""
+    work: Any
+    call: Callable[[Callable[[Any], Any]], Any]
+
+    def wait(self) -> None:
+        """Make the current stream wait for it."""
+        self.call(lambda _: self.work.wait())

@@ -37,10 +37,10 @@ def _patched(text, patch):
     return Patching(text, patch)
 
 
-def _config(config, name, patch):
+def _config(config, name, patch, layers=2):
     config.torchtitan.module, config.torchtitan.config = __name__, name
     model = installed.titan_options(config).model
-    model.layers = model.layers[:2]
+    model.layers = model.layers[:layers]
     config.hf_assets_path = _patched(config.hf_assets_path, patch)
     return config
 
@@ -67,11 +67,18 @@ def _attend_as_on_cpus():
 
 def deepseek_v3_without_triton():
     """The same layers for the GPUs of ``tests/cuda``, which cannot run FlexAttention."""
+    return _without_triton(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3_without_triton", layers=2)
+
+
+def llama3_without_triton():
+    return _without_triton(config_registry.llama3_debug_diloco(), "llama3_without_triton", layers=1)
+
+
+def _without_triton(config, name, layers):
     from tests.support.in_trainers.faulty import FaultyDataLoader
 
-    config = _config(config_registry.deepseek_v3_debug_diloco(), "deepseek_v3_without_triton", _attend_as_on_cpus)
     config.dataloader = FaultyDataLoader.Config()
-    return config
+    return _config(config, name, _attend_as_on_cpus, layers)
 
 
 def _compile_on_cue():
