@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import copy
+import ctypes
 import functools
 import importlib
 import importlib.machinery
@@ -496,6 +497,19 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     group._set_default_backend(dist.ProcessGroup.BackendType.NCCL)
     group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
     return group
+
+
+def nccl_revoker(group: Any) -> Callable[[], object]:
+    """Return a function that makes all calls of an NCCL group fail, without freeing its communicator.
+
+    An abort does both, and a call that waits on another thread then polls freed memory. Torch 2.16 revokes only its
+    reconfigurable groups. Before NCCL 2.28 and its counterpart in RCCL, the function does nothing.
+    """
+    import torch
+
+    communicator = ctypes.c_void_p(group._get_backend(torch.device("cuda"))._comm_ptr())
+    revoke = getattr(ctypes.CDLL(torch._C.__file__), "ncclCommRevoke", lambda *_: None)
+    return lambda: revoke(communicator, 0)
 
 
 def nccl_error(group: Any) -> str:

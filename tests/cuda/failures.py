@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.training.sync.process_groups import member_name
-from tests.cuda.peers import KINDS, Outcome, Peer
+from tests.cuda.peers import CONNECTING, FIRST_SUM, KINDS, LATER_SUM, MOMENTS, Outcome, Peer
 
 LIMIT_SECONDS = 5.0
 """From the moment at which a failure is known until the last survivor can vote."""
@@ -29,7 +29,7 @@ class Failure:
     victims: list[int]
     frozen: bool
     """A frozen peer closes no connection, so only the controller notices it, as with RDMA."""
-    after_first_sum: bool
+    moment: str
     delays: list[float]
     """Seconds before each victim fails."""
     report: float | None
@@ -38,16 +38,16 @@ class Failure:
     @classmethod
     def draw(cls, draws: random.Random) -> Failure:
         size, count = draws.choice((3, 4)), draws.choice((1, 1, 2))
-        frozen, after_first_sum = draws.random() < 0.4, draws.random() < 0.8
-        unreported = after_first_sum and not frozen and draws.random() < 0.5
+        frozen, (moment,) = draws.random() < 0.4, draws.choices(MOMENTS, weights=(1, 3, 6))
+        unreported = moment == LATER_SUM and not frozen and draws.random() < 0.5
         return cls(
             size=size,
             kind=draws.choice(list(KINDS)),
             victims=draws.sample(range(size), count),
             frozen=frozen,
-            after_first_sum=after_first_sum,
-            delays=[draws.uniform(0, 0.2 if after_first_sum else 0.8), draws.uniform(0, 0.3)][:count],
-            report=None if unreported else draws.choice((0.0, draws.uniform(0, 1.5))),
+            moment=moment,
+            delays=[draws.uniform(0, 0.02 if moment == FIRST_SUM else 0.1), draws.uniform(0, 0.2)][:count],
+            report=None if unreported else draws.choice((0.0, draws.uniform(0, 1))),
         )
 
 
@@ -57,8 +57,8 @@ def play(failure: Failure, peers: list[Peer], store: str) -> tuple[list[Peer], f
     survivors = [peer for peer in peers if peer not in victims]
     for peer in peers:
         peer.join(store, names, failure.kind, sums=10**9)
-    for peer in peers if failure.after_first_sum else ():
-        peer.expect(str)
+    for peer in peers:
+        peer.expect(failure.moment)
     for victim, delay in zip(victims, failure.delays, strict=True):
         time.sleep(delay)
         victim.freeze() if failure.frozen else victim.kill()
@@ -86,7 +86,7 @@ def main(count: int, seed: int) -> None:
     peers, waits, sums, within = [], [], 0, 0
     while within < count:
         number, failure = len(waits), Failure.draw(draws)
-        within += failure.after_first_sum
+        within += failure.moment != CONNECTING
         peers += [Peer(member_name(0, next(attempts))) for _ in range(failure.size - len(peers))]
         draws.shuffle(peers)
         print(number, failure, flush=True)
@@ -94,12 +94,12 @@ def main(count: int, seed: int) -> None:
         waits, sums = [*waits, waited], sums + compared
     for peer in peers:
         peer.kill()
-    print(f"{count} failures within sums and {len(waits) - count} around the start of a quorum; {sums} right sums")
+    print(f"{count} failures within sums and {len(waits) - count} while connecting; {sums} right sums")
     print(f"the last survivor has waited {statistics.median(waits):.2f} s in the median, at most {max(waits):.2f} s")
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--count", type=int, default=500, help="failures after the first sum of a quorum")
+    parser.add_argument("--count", type=int, default=500, help="failures within sums")
     parser.add_argument("--seed", type=int, default=0)
     main(**vars(parser.parse_args()))

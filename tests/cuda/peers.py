@@ -34,10 +34,11 @@ KINDS = {
     "float8": Float8Comm(between_replicas=True, min_numel=1, error_feedback=False),
     "float8 with feedback": Float8Comm(between_replicas=True, min_numel=1, error_feedback=True),
 }
-NUMEL, TAIL = 1_000_003, 16
+MOMENTS = CONNECTING, FIRST_SUM, LATER_SUM = "connecting", "first sum", "later sum"
+NUMEL, TAIL = 300_007, 16
 """Elements of a sum that may be quantized, and exact ones after them."""
-CHUNK = 2**16
-"""In the place of ``GPU_CHUNK``: 16 chunks fill the pipeline and reuse its buffers."""
+CHUNK = 2**14
+"""In the place of ``GPU_CHUNK``: 19 chunks fill the pipeline and reuse its buffers."""
 
 
 @dataclass(kw_only=True)
@@ -84,18 +85,18 @@ class Peer:
         other.close()
 
     def join(self, store: str, names: list[str], kind: str, sums: int) -> None:
-        """Connect to a quorum, say "summing" after the first sum, and send the ``Outcome`` after an error or all."""
+        """Connect to a quorum, send each of ``MOMENTS`` as it begins, and the ``Outcome`` after an error or all sums."""
         self._pipe.send((store, names, names.index(self.name), kind, sums))
 
     def report(self, name: str) -> None:
         self._pipe.send(name)
 
-    def expect(self, kind: type, seconds: float = 60):
-        """Return its next message of a type."""
+    def expect(self, wanted: type[Outcome] | str, seconds: float = 60):
+        """Wait for one of ``MOMENTS``, or return its ``Outcome``."""
         deadline = time.monotonic() + seconds
         try:
             while self._pipe.poll(max(0, deadline - time.monotonic())):
-                if isinstance(message := self._pipe.recv(), kind):
+                if wanted in (message := self._pipe.recv(), type(message)):
                     return message
                 assert not isinstance(message, Outcome), f"{self.name} has ended early: {message.error}"
         except (EOFError, ConnectionError):
@@ -161,10 +162,12 @@ def _serve(pipe, timeout: float, gpu: int) -> None:
         store, names, rank, kind, sums = quorums.get()
         manager, outcome = _Manager(group), Outcome()
         members.enter(names)
+        pipe.send(CONNECTING)
         manager.guarded(group.configure, store, "test", rank, len(names), 1)
+        pipe.send(FIRST_SUM)
         while len(outcome.sums) < sums and _sum(manager, outcome, KINDS[kind], rank, len(names)):
             if len(outcome.sums) == 1:
-                pipe.send("summing")
+                pipe.send(LATER_SUM)
         if manager.error is not None:
             group.abort()  # as before a vote
             outcome.error = str(manager.error).partition("\n")[0]

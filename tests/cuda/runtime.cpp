@@ -2,9 +2,11 @@
 #include <driver_types.h>
 #include <execinfo.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
@@ -93,6 +95,12 @@ void fail(const char* message) {
 
 // NCCL and torch wait by spinning, with a core for each thread in mind. Here all processes of a test share two.
 EXPORT int sched_yield() { return usleep(200); }
+
+EXPORT int accept(int listener, sockaddr* address, socklen_t* size) {
+    const int connection = accept4(listener, address, size, 0), error = errno;
+    if (connection < 0 && error == EAGAIN) usleep(1000);
+    return errno = error, connection;
+}
 
 // Devices -------------------------------------------------------------------------------------------------------------
 

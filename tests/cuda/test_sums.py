@@ -11,7 +11,7 @@ from monarch_titan.gpu_check.nccl import new_store
 from monarch_titan.training.sync.process_groups import member_name
 from tests.cuda import failures, in_one_process
 from tests.cuda.failures import LIMIT_SECONDS, Failure
-from tests.cuda.peers import KINDS, Outcome, Peer, in_process
+from tests.cuda.peers import KINDS, LATER_SUM, Outcome, Peer, in_process
 
 pytestmark = pytest.mark.integration
 
@@ -65,9 +65,7 @@ def test_all_kinds_of_sums_in_quorums_of_any_size(start, store):
 )
 def test_survivors_give_up_a_sum_and_take_the_next(start, store, kind, victims, frozen, report):
     delays = [0.05] * len(victims)
-    failure = Failure(
-        size=4, kind=kind, victims=victims, frozen=frozen, after_first_sum=True, delays=delays, report=report
-    )
+    failure = Failure(size=4, kind=kind, victims=victims, frozen=frozen, moment=LATER_SUM, delays=delays, report=report)
     survivors, _, _ = failures.play(failure, start(4), store())
     sum_in(survivors, store(), kind)
 

@@ -25,7 +25,7 @@ from monarch_titan import upstream
 from monarch_titan.errors import one_line
 from monarch_titan.float8.collectives import Waitable
 from monarch_titan.runtime import tasks
-from monarch_titan.runtime.timeouts import NCCL_CALL_SECONDS, NCCL_POLL_SECONDS
+from monarch_titan.runtime.timeouts import NCCL_CALL_SECONDS, NCCL_POLL_SECONDS, NCCL_REVOKE_SECONDS
 from monarch_titan.training.tensors import on_this_device
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class Communicator:
     def __init__(self, group: ProcessGroup, timeout: timedelta) -> None:
         self.rank, self.size = group.rank(), group.size()
         self._group: Any = group
-        self._timeout = timeout
+        self._timeout, self._revoke = timeout, upstream.nccl_revoker(group)
         self.lost = threading.Event()
         """Set it when a member of the quorum has failed. An exchange that is over by then still counts."""
         self._calling, self._aborting = threading.Lock(), threading.Lock()
@@ -90,11 +90,17 @@ class Communicator:
             if self.failure:
                 return
             self.failure = reason  # before any kernel ends
-            # A call that takes longer is waiting for a peer to connect, and only the abort ends it.
-            if self._calling.acquire(timeout=NCCL_CALL_SECONDS):
-                self._calling.release()
+            if not self._call_ends(NCCL_CALL_SECONDS):  # it waits for a peer to connect
+                self._revoke()
+                self._call_ends(NCCL_REVOKE_SECONDS)
             self._group.abort()
             self._group = None  # it holds the buffers of unfinished collectives
+
+    def _call_ends(self, seconds: float) -> bool:
+        """Wait for another thread's call, if there is one, and return whether it has ended in time."""
+        if ended := self._calling.acquire(timeout=seconds):
+            self._calling.release()
+        return ended
 
     def _call(self, call: Callable[[Any], T]) -> T:
         """Call torch's group, which stays alive meanwhile. Raises RuntimeError once an abort is due."""
