@@ -499,17 +499,27 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     return group
 
 
-def nccl_revoker(group: Any) -> Callable[[], object]:
-    """Return a function that makes all calls of an NCCL group fail, without freeing its communicator.
+class NcclHandle:
+    """NCCL's own handle of a group's communicator, for a call that torch 2.16 makes only for reconfigurable groups."""
 
-    An abort does both, and a call that waits on another thread then polls freed memory. Torch 2.16 revokes only its
-    reconfigurable groups. Before NCCL 2.28 and its counterpart in RCCL, the function does nothing.
-    """
-    import torch
+    IN_PROGRESS = 7
 
-    communicator = ctypes.c_void_p(group._get_backend(torch.device("cuda"))._comm_ptr())
-    revoke = getattr(ctypes.CDLL(torch._C.__file__), "ncclCommRevoke", lambda *_: None)
-    return lambda: revoke(communicator, 0)
+    def __init__(self, group: Any) -> None:
+        import torch
+
+        self._pointer = ctypes.c_void_p(group._get_backend(torch.device("cuda"))._comm_ptr())
+        self._library = ctypes.CDLL(torch._C.__file__)  # it depends on NCCL or RCCL
+
+    def revoke(self) -> bool:
+        """Begin to make all calls fail, without freeing anything. Returns False if NCCL is older than 2.28."""
+        if can_revoke := hasattr(self._library, "ncclCommRevoke"):
+            self._library.ncclCommRevoke(self._pointer, 0)
+        return can_revoke
+
+    def is_busy(self) -> bool:
+        """Return whether a call, such as ``revoke``, is still in progress."""
+        self._library.ncclCommGetAsyncError(self._pointer, ctypes.byref(state := ctypes.c_int()))
+        return state.value == self.IN_PROGRESS
 
 
 def nccl_error(group: Any) -> str:

@@ -153,9 +153,10 @@ class Sum:
     """Bytes that this rank sent, including scales and padding."""
 
     def read(self, out: torch.Tensor) -> None:
-        """Dequantize the sum into ``out``: flat, float32 or bfloat16, of the input's size."""
-        for wire, part in zip(self.chunks, _chunks(out), strict=True):
-            ops.unpack_out(wire, part, self.format.element)
+        """Dequantize the sum into ``out``: flat, float32 or bfloat16, of the input's size, on any device."""
+        parts = _chunks(out, on_gpu=any(not wire.is_cpu for wire in self.chunks))
+        for wire, part in zip(self.chunks, parts, strict=True):
+            ops.unpack_out(wire.to(out.device), part, self.format.element)
 
 
 def all_reduce(values: torch.Tensor, wire: Wire, format: Format) -> int:
@@ -180,8 +181,8 @@ def all_reduce_with_feedback(values: torch.Tensor, residual: torch.Tensor, wire:
     return Sum(format=format, chunks=round_.sums, sent=sent)
 
 
-def _chunks(flat: torch.Tensor) -> Sequence[torch.Tensor]:
-    return flat.split(CHUNK if flat.is_cpu else GPU_CHUNK) if flat.numel() else ()
+def _chunks(flat: torch.Tensor, *, on_gpu: bool) -> Sequence[torch.Tensor]:
+    return flat.split(GPU_CHUNK if on_gpu else CHUNK) if flat.numel() else ()
 
 
 def layouts(numel: int, ranks: int, format: Format, *, on_gpu: bool = False) -> list[Layout]:
@@ -195,9 +196,10 @@ class _Round:
     """One all-reduce, with error feedback if ``residual`` is given."""
 
     def __init__(self, values: torch.Tensor, wire: Wire, format: Format, residual: torch.Tensor | None) -> None:
-        self._wire, self._format, self._values = wire, format, _chunks(values)
-        self._residual = None if residual is None else _chunks(residual)
-        self._layouts = layouts(values.numel(), wire.size, format, on_gpu=not values.is_cpu)
+        on_gpu = not values.is_cpu
+        self._wire, self._format, self._values = wire, format, _chunks(values, on_gpu=on_gpu)
+        self._residual = None if residual is None else _chunks(residual, on_gpu=on_gpu)
+        self._layouts = layouts(values.numel(), wire.size, format, on_gpu=on_gpu)
         # Send buffers are reused every DEPTH chunks.
         self._sent = self._rows(DEPTH)
         # Receives are posted early (see _expect), so they need more buffers.

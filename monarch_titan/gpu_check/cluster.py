@@ -130,11 +130,10 @@ class _ClusterCheck:
             self.findings += link_findings(report, time.monotonic() - began)
 
     async def _test_sums(self, hosts: AgentLauncher) -> None:
-        """Sum over NCCL wherever the run would. Hosts without GPUs use gloo."""
+        """Sum over NCCL wherever the run would."""
         for group in [hosts.network.hosts] if self._backend == "nccl" else hosts.network.hosts_by_job:
-            if len(group) > 1 and all(host.devices for host in group):
-                print(f"summing between {len(group)} hosts", file=self._output)
-                self.findings.append(await sum_between(group, self._monarch.procs_per_host, hosts.address))
+            if len(group) > 1 and (finding := await sum_between(group, self._monarch.procs_per_host, hosts.address)):
+                self.findings.append(finding)
 
 
 def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:

@@ -33,15 +33,18 @@ from monarch_titan.training.sync.process_groups import AbortableNCCL, QuorumPeer
 BYTES = 2**27
 """Size of each GPU's sum."""
 
+NO_GPU = "torch finds no GPU for NCCL"
 
-async def sum_between(hosts: Sequence[Host], gpus: int, address: str) -> Finding:
-    """Sum on ``gpus`` GPUs of each host. ``address`` is the one at which the hosts reach this process."""
+
+async def sum_between(hosts: Sequence[Host], gpus: int, address: str) -> Finding | None:
+    """Sum on ``gpus`` GPUs of each host, or return None if no host has any. They reach this process at ``address``."""
     store = nccl.new_store(address)
     request = {"gpus": gpus, "store": host_port(address, store.port), "size": len(hosts)}
     timeout = CLUSTER_SUM_SECONDS + LINK_SECONDS
     answers = await asyncio.gather(*(host.probe.ask("sum", timeout, rank=n, **request) for n, host in enumerate(hosts)))
     silent = [{"error": "its agent does not answer"}]
-    return finding_of({host.name: answer or silent for host, answer in zip(hosts, answers, strict=True)})
+    results = {host.name: answer or silent for host, answer in zip(hosts, answers, strict=True)}
+    return None if all(gpu.get("error") == NO_GPU for host in results.values() for gpu in host) else finding_of(results)
 
 
 def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
@@ -86,6 +89,9 @@ def measure(gpu: int, store: str, rank: int, size: int) -> float:
 
 def _main() -> None:
     """Print the result as one line of JSON, and NCCL's log to stderr."""
+    if upstream.accelerator() != "cuda":
+        print(json.dumps({"error": NO_GPU}), flush=True)
+        return
     upstream.disable_nccl_monitor()
     with tempfile.TemporaryDirectory() as folder:
         (log := Path(folder, "nccl.log")).touch()

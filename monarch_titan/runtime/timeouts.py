@@ -191,8 +191,8 @@ NCCL_POLL_SECONDS = 0.05
 NCCL_CALL_SECONDS = 0.5
 """Wait of an abort for another thread's call of NCCL. Queueing a collective takes microseconds."""
 
-NCCL_REVOKE_SECONDS = 2.0
-"""Further wait for that call after its communicator was revoked. Then the communicator is aborted all the same."""
+NCCL_REVOKE_SECONDS = 10.0
+"""Time for NCCL to revoke a communicator whose call takes longer. Then it is aborted all the same."""
 
 PEER_STATUS_SECONDS = 3.0
 """Timeout for a peer to tell a returning replica its step. A peer that misses it is not asked again."""

@@ -84,16 +84,18 @@ def check(outcomes: list[Outcome]) -> None:
 def main(count: int, seed: int) -> None:
     draws, attempts, store = random.Random(seed), itertools.count(), new_store()
     peers, waits, sums, within = [], [], 0, 0
-    while within < count:
-        number, failure = len(waits), Failure.draw(draws)
-        within += failure.moment != CONNECTING
-        peers += [Peer(member_name(0, next(attempts))) for _ in range(failure.size - len(peers))]
-        draws.shuffle(peers)
-        print(number, failure, flush=True)
-        peers, waited, compared = play(failure, peers, f"{store.host}:{store.port}/{number}")
-        waits, sums = [*waits, waited], sums + compared
-    for peer in peers:
-        peer.kill()
+    try:
+        while within < count:
+            number, failure = len(waits), Failure.draw(draws)
+            within += failure.moment != CONNECTING
+            peers += [Peer(member_name(0, next(attempts))) for _ in range(failure.size - len(peers))]
+            draws.shuffle(peers)
+            print(number, failure, flush=True)
+            peers, waited, compared = play(failure, peers, f"{store.host}:{store.port}/{number}")
+            waits, sums = [*waits, waited], sums + compared
+    finally:
+        for peer in peers:
+            peer.kill()
     print(f"{count} failures within sums and {len(waits) - count} while connecting; {sums} right sums")
     print(f"the last survivor has waited {statistics.median(waits):.2f} s in the median, at most {max(waits):.2f} s")
 

@@ -85,7 +85,7 @@ class Peer:
         other.close()
 
     def join(self, store: str, names: list[str], kind: str, sums: int) -> None:
-        """Connect to a quorum, send each of ``MOMENTS`` as it begins, and the ``Outcome`` after an error or all sums."""
+        """Connect and sum. It sends each of ``MOMENTS``, and its ``Outcome`` after an error or the last sum."""
         self._pipe.send((store, names, names.index(self.name), kind, sums))
 
     def report(self, name: str) -> None:

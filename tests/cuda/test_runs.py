@@ -88,10 +88,11 @@ def test_regions_sum_the_tensors_of_gpus_over_gloo(tmp_path, gpus):
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make namespaces")
 @pytest.mark.parametrize("broken", [False, True])
 def test_check_sums_between_hosts_and_names_the_transport(tmp_path, gpus, broken):
-    """Where NCCL is told an interface that a host lacks, the link test over TCP finds nothing."""
-    variables = gpus | {"NCCL_SOCKET_IFNAME": "ib7" if broken else "^lo", "STAND_IN_GPUS": "2"}
+    """If NCCL lacks the network plugin that it is told to use, the link test over TCP finds nothing."""
+    variables = gpus | {"NCCL_SOCKET_IFNAME": "^lo", "STAND_IN_GPUS": "2"} | ({"NCCL_NET": "absent"} if broken else {})
     with network(2) as names:
         options = (*over_ssh(names), "monarch.num_replicas=2", "monarch.procs_per_host=2", "dump_folder=run")
+        options += ("monarch.host_check=false",)  # on busy cores, it may call a GPU slow
         command = (sys.executable, "-m", "monarch_titan", "check", str(job(tmp_path)), *options, "-o", "report.json")
         with TrainingRun(tmp_path, command=command, environment=variables, namespace=SWITCH) as run:
             assert run.finish() == int(broken), run.terminal()

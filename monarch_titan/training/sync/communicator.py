@@ -44,7 +44,7 @@ class Communicator:
     def __init__(self, group: ProcessGroup, timeout: timedelta) -> None:
         self.rank, self.size = group.rank(), group.size()
         self._group: Any = group
-        self._timeout, self._revoke = timeout, upstream.nccl_revoker(group)
+        self._timeout, self._handle = timeout, upstream.NcclHandle(group)
         self.lost = threading.Event()
         """Set it when a member of the quorum has failed. An exchange that is over by then still counts."""
         self._calling, self._aborting = threading.Lock(), threading.Lock()
@@ -90,11 +90,18 @@ class Communicator:
             if self.failure:
                 return
             self.failure = reason  # before any kernel ends
-            if not self._call_ends(NCCL_CALL_SECONDS):  # it waits for a peer to connect
-                self._revoke()
-                self._call_ends(NCCL_REVOKE_SECONDS)
+            if not self._call_ends(NCCL_CALL_SECONDS):
+                self._interrupt_call()
             self._group.abort()
             self._group = None  # it holds the buffers of unfinished collectives
+
+    def _interrupt_call(self) -> None:
+        """End a call that waits for a peer to connect. An abort would too, but free what the call is polling."""
+        deadline = time.monotonic() + NCCL_REVOKE_SECONDS
+        if self._handle.revoke() and self._call_ends(NCCL_REVOKE_SECONDS):
+            # At its end, revoking clears the flag with which an abort stops NCCL's threads.
+            while self._handle.is_busy() and time.monotonic() < deadline:
+                time.sleep(NCCL_POLL_SECONDS)
 
     def _call_ends(self, seconds: float) -> bool:
         """Wait for another thread's call, if there is one, and return whether it has ended in time."""
