@@ -41,6 +41,8 @@
 #include <thread>
 #include <vector>
 
+#include "wide_product.h"
+
 namespace {
 
 constexpr auto kType = c10::DeviceType::PrivateUse1;
@@ -361,15 +363,6 @@ bool pretend(const c10::OperatorHandle& op, torch::jit::Stack& stack) {
     return true;
 }
 
-// mm(a, b, dtype) or addmm(sum, a, b, dtype, beta, alpha[, out]), which the CPU lacks.
-at::Tensor wide_product(const torch::jit::Stack& given) {
-    const int first = given[2].isTensor();
-    const auto type = given[first + 2].toScalarType();
-    at::Tensor result = given[first].toTensor().to(type).matmul(given[first + 1].toTensor().to(type));
-    if (first) result.mul_(given[5].toScalar()).add_(given[0].toTensor(), given[4].toScalar());
-    return given.back().isTensor() ? given.back().toTensor().copy_(result) : result;
-}
-
 void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     touch();
     check_devices(op, *stack);
@@ -377,10 +370,7 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
         if (op.schema().name() == name) count_wait(chosen[current]);
     const Computing uncounted;
     if (kHollow && pretend(op, *stack)) return;
-    if (op.schema().overload_name().starts_with("dtype") && op.schema().name().ends_with("mm")) {
-        *stack = {wide_product(*stack)};
-        return;
-    }
+    if (wide_product(op, *stack)) return;
     provide_generator(op, *stack);
     at::native::cpu_fallback(op, stack);
 }

@@ -16,6 +16,8 @@
 
 #include <set>
 
+#include "../accelerator/wide_product.h"
+
 extern "C" int cudaLaunchHostFunc(void* stream, void (*function)(void*), void* data);
 
 namespace {
@@ -67,6 +69,7 @@ at::Generator on_host(at::Generator generator, int64_t numbers) {
 }
 
 void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+    if (wide_product(op, *stack)) return;
     const auto& arguments = op.schema().arguments();
     c10::IValue* const given = &*stack->end() - arguments.size();
     for (size_t index = 0; index < arguments.size(); index++) {

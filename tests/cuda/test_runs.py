@@ -92,7 +92,7 @@ def test_check_sums_between_hosts_and_names_the_transport(tmp_path, gpus, broken
     variables = gpus | {"NCCL_SOCKET_IFNAME": "^lo", "STAND_IN_GPUS": "2"} | ({"NCCL_NET": "absent"} if broken else {})
     with network(2) as names:
         options = (*over_ssh(names), "monarch.num_replicas=2", "monarch.procs_per_host=2", "dump_folder=run")
-        options += ("monarch.host_check=false",)  # on busy cores, it may call a GPU slow
+        options += ("monarch.host_check=none",)  # on busy cores, it may call a GPU slow
         command = (sys.executable, "-m", "monarch_titan", "check", str(job(tmp_path)), *options, "-o", "report.json")
         with TrainingRun(tmp_path, command=command, environment=variables, namespace=SWITCH) as run:
             assert run.finish() == int(broken), run.terminal()
