@@ -79,8 +79,7 @@ class Communicator:
         if not self._calling.acquire(blocking=False):
             return ""
         try:
-            group = self._group
-            return "" if self.failure else upstream.nccl_error(group)
+            return "" if self.failure else upstream.nccl_error(self._group)
         finally:
             self._calling.release()
 
