@@ -100,13 +100,19 @@ TORCH_LIBRARY_IMPL(aten, AutogradCUDA, library) {
     library.impl("rms_norm", rms_norm);
 }
 
-TORCH_LIBRARY_IMPL(aten, CUDA, library) {
+void replace_kernels(torch::Library& library, const char* prefix) {
     auto& dispatcher = c10::Dispatcher::singleton();
     for (const c10::OperatorName& name : dispatcher.getAllOpNames()) {
-        if (!name.name.starts_with("aten::") || kUnchanged.contains(name.name)) continue;
+        if (!name.name.starts_with(prefix) || kUnchanged.contains(name.name)) continue;
         if (!dispatcher.findOp(name)->hasKernelForDispatchKey(c10::DispatchKey::CUDA)) continue;
         library.impl(c10::toString(name).c_str(), torch::CppFunction::makeFromBoxedFunction<&compute>());
     }
+}
+
+TORCH_LIBRARY_IMPL(fsdp, CUDA, library) { replace_kernels(library, "fsdp::"); }
+
+TORCH_LIBRARY_IMPL(aten, CUDA, library) {
+    replace_kernels(library, "aten::");
     library.impl("fill_.Scalar", fill);
     library.impl("copy_", copy);
     library.impl("_copy_from_and_resize", copy_and_resize);
