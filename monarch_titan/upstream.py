@@ -447,9 +447,11 @@ def nonfatal_nccl_errors() -> Generator[None]:
 
     A group reads its error handling from the environment when it is created. TorchTitan 0.3 makes errors fatal, which
     is right within a replica, but a replica must survive the failure of a peer. After an error, the watchdog of torch
-    2.13 also sleeps for 60 s, to let others write their flight records, and the group's destructor waits for it.
+    2.13 also sleeps for 60 s, to let others write their flight records, and the group's destructor waits for it. With
+    blocking waits, torch 2.16 has no watchdog, and never looks for errors.
     """
-    settings = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0"}
+    names = ("ASYNC_ERROR_HANDLING", "WAIT_TIMEOUT_DUMP_MILSEC", "BLOCKING_WAIT")
+    settings = {f"TORCH_NCCL_{name}": "0" for name in names}
     before = {name: os.environ[name] for name in settings if name in os.environ}
     os.environ.update(settings)
     try:

@@ -72,6 +72,7 @@ def count_exchange(backend: str, parameters: int, *, replicas: int, float8: bool
         chunks = layouts(-(-parameters // fragments), replicas, Format(), on_gpu=True)
         collectives, payload = 1 + 2 * len(chunks), fragments * sum(replicas * chunk.stride for chunk in chunks)
         traffic += FLOAT8_BYTES
+    collectives += backend == "nccl"  # its confirmation
     sent = 2 * (replicas - 1) / replicas * payload
     return Exchange(
         backend=backend, collectives=fragments * collectives, sent=sent, payload=payload, traffic=traffic * parameters

@@ -131,9 +131,11 @@ class _ClusterCheck:
 
     async def _test_sums(self, hosts: AgentLauncher) -> None:
         """Sum over NCCL wherever the run would."""
-        for group in [hosts.network.hosts] if self._backend == "nccl" else hosts.network.hosts_by_job:
-            if len(group) > 1 and (finding := await sum_between(group, self._monarch.procs_per_host, hosts.address)):
-                self.findings.append(finding)
+        groups = [hosts.network.hosts] if self._backend == "nccl" else hosts.network.hosts_by_job
+        if groups := [group for group in groups if len(group) > 1]:
+            print(f"summing on the GPUs of {sum(map(len, groups))} hosts, if they have any", file=self._output)
+            sums = (sum_between(group, self._monarch.procs_per_host, hosts.address) for group in groups)
+            self.findings += filter(None, await asyncio.gather(*sums))
 
 
 def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:

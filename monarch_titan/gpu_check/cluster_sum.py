@@ -61,7 +61,7 @@ def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
     rate = 8 * BYTES * 2 * (1 - 1 / len(results)) / max(result["seconds"] for result in every)
     used = sorted({transport for result in every for transport in result["transports"]})
     named = " and ".join(f"{name} (TCP, not RDMA)" if name == "NET/Socket" else name for name in used)
-    message = f"{len(every)} GPUs of {len(results)} hosts sum at once, each sends {gigabits(rate)} over "
+    message = f"{len(every)} GPUs of {_first(list(results))} sum at once, each sends {gigabits(rate)} over "
     message += named or "a transport that its log does not name"
     figures = {"gigabits": rate / 1e9, "transports": used, "hosts": results}
     return Finding(subject=subject, message=message, figures=figures)

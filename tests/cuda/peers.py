@@ -84,9 +84,12 @@ class Peer:
         self.process.start()
         other.close()
 
-    def join(self, store: str, names: list[str], kind: str, sums: int) -> None:
-        """Connect and sum. It sends each of ``MOMENTS``, and its ``Outcome`` after an error or the last sum."""
-        self._pipe.send((store, names, names.index(self.name), kind, sums))
+    def join(self, store: str, names: list[str], kind: str, sums: int, *, aborts: bool = False) -> None:
+        """Connect and sum. It sends each of ``MOMENTS``, and its ``Outcome`` after an error or the last sum.
+
+        With ``aborts``, it aborts when its kernels have ended, as if they had ended because of that.
+        """
+        self._pipe.send((store, names, names.index(self.name), kind, sums, aborts))
 
     def report(self, name: str) -> None:
         self._pipe.send(name)
@@ -119,8 +122,8 @@ class Peer:
 class _Manager:
     """What ``Exchange`` uses of TorchFT's manager, which also records errors instead of raising them."""
 
-    def __init__(self, group) -> None:
-        self.group, self.error, self._work = group, None, None
+    def __init__(self, group, aborts: bool) -> None:
+        self.group, self.error, self._work, self._aborts = group, None, None, aborts
 
     def allreduce(self, tensor, reduce_op):
         self._work = self.guarded(self.group.allreduce, [tensor], dist.AllreduceOptions())
@@ -133,6 +136,12 @@ class _Manager:
 
     def exchange(self, run) -> None:
         self.guarded(self.group.run, run)
+
+    def confirm(self) -> None:
+        if self._aborts and self.group.errored() is None:
+            time.sleep(1)  # its last bytes arrive
+            self.group.abort()
+        self.guarded(self.group.confirm)
 
     def guarded(self, call, *arguments):
         try:
@@ -147,6 +156,7 @@ def _serve(pipe, timeout: float, gpu: int) -> None:
     faulthandler.register(signal.SIGUSR1)
     collectives.GPU_CHUNK = CHUNK
     _start_default_group()
+    os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"  # some users set it
     members, quorums = QuorumPeers(), SimpleQueue()
     group = process_group(FaultTolerance(process_group_timeout_ms=int(1000 * timeout)), members)
 
@@ -159,8 +169,8 @@ def _serve(pipe, timeout: float, gpu: int) -> None:
 
     threading.Thread(target=listen, daemon=True).start()
     while True:
-        store, names, rank, kind, sums = quorums.get()
-        manager, outcome = _Manager(group), Outcome()
+        store, names, rank, kind, sums, aborts = quorums.get()
+        manager, outcome = _Manager(group, aborts), Outcome()
         members.enter(names)
         pipe.send(CONNECTING)
         manager.guarded(group.configure, store, "test", rank, len(names), 1)

@@ -102,5 +102,5 @@ def test_check_sums_between_hosts_and_names_the_transport(tmp_path, gpus, broken
     if broken:
         assert f"no sum between the hosts: {names[0]}" in run.terminal()
     else:
-        line = r"NCCL +ok +4 GPUs of 2 hosts sum at once, each sends \S+ Gbit/s over NET/Socket \(TCP, not RDMA\)"
+        line = r"NCCL +ok +4 GPUs of \S+, \S+ sum at once, each sends \S+ Gbit/s over NET/Socket \(TCP, not RDMA\)"
         assert re.search(line, run.terminal()) and findings["NCCL"]["figures"]["gigabits"] > 0.01

@@ -87,6 +87,16 @@ def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
     sum_in([ours], store(), "float8")
 
 
+@pytest.mark.parametrize("kind", ["float32", "float8"])
+def test_sum_that_a_peer_has_aborted_does_not_commit_although_all_bytes_have_come(start, store, kind):
+    """Over NVLink, the bytes of an aborted kernel come too, and are stale."""
+    (ours, other), address = start(2), store()
+    for peer in (ours, other):
+        peer.join(address, [ours.name, other.name], kind, sums=1, aborts=peer is other)
+    assert [peer.expect(Outcome).sums for peer in (ours, other)] == [[], []]
+    sum_in([ours, other], store(), kind)
+
+
 def test_sum_with_a_silent_peer_ends_after_the_timeout(start, store):
     (ours, idle), address = start(2, timeout=5), store()
     ours.join(address, [ours.name, idle.name], "float32", sums=1)

@@ -76,6 +76,9 @@ class Manager:
         barrier.wait()
         return SimpleNamespace(wait=lambda: True)
 
+    def confirm(self):
+        pass
+
     def exchanged(self):
         return self.refusals == 0
 

@@ -75,7 +75,7 @@ class Communicator:
                 self.lost.wait(NCCL_POLL_SECONDS)
 
     def _nccl_error(self) -> str:
-        """Return NCCL's error, if any. While another thread is in a call, that thread gets the error."""
+        """Return NCCL's error, if any. During another thread's call, only that thread can get it."""
         if not self._calling.acquire(blocking=False):
             return ""
         try:

@@ -69,6 +69,7 @@ class Exchange:
         """
         if self._config is None or not self.quantizes(numel):
             self._manager.allreduce(buffer, reduce_op=ReduceOp.SUM).wait()
+            self._manager.confirm()
             return PendingSum(buffer=buffer, bytes=buffer.nbytes)
         values, exact = buffer[:numel], buffer[numel:]
         pending = PendingSum(buffer=buffer, bytes=exact.nbytes, residual=residual)
@@ -92,4 +93,5 @@ class Exchange:
         exact_work = self._manager.allreduce(exact, reduce_op=ReduceOp.SUM)
         self._manager.exchange(run)
         exact_work.wait()
+        self._manager.confirm()
         return pending

@@ -106,6 +106,9 @@ class AbortableGloo(ProcessGroup):
         """Run a multi-message collective on a separate thread, which is abandoned if a member fails."""
         return self._watched(lambda groups: [_Exchange(exchange, self._wire(*groups))])
 
+    def confirm(self) -> None:
+        """Do nothing: a member that gives up sends no further bytes."""
+
     def _wire(self, group: Any, *more: Any) -> Wire | Regions:
         rank, size = group.parent.rank(), group.size()
         if self._replicas_per_region:
@@ -242,6 +245,16 @@ class AbortableNCCL(ProcessGroup):
             raise MemberLost
         self._members.watch(self._communicator.lost.set)
         self._communicator.run(exchange)
+
+    def confirm(self) -> None:
+        """Wait for the current stream, and queue a tiny sum that only the members without an error join.
+
+        An aborted kernel still signals each of its steps. A peer on NVLink or shared memory takes the stale bytes for
+        data, and ends without an error.
+        """
+        if self._communicator is not None and self.errored() is None:
+            number = torch.zeros(1, device=torch.accelerator.current_accelerator())
+            self._communicator.run(lambda wire: wire.all_reduce([number], dist.AllreduceOptions()).wait())
 
     def errored(self) -> Exception | None:
         """Wait for the current stream, and return the group's error: MemberLost if a member has failed."""

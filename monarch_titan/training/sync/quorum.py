@@ -258,6 +258,11 @@ class ReplicaManager(torchft.Manager):
         except Exception as error:  # noqa: BLE001 (as in TorchFT: an aborted group can raise anything)
             self.report_error(error)
 
+    def confirm(self) -> None:
+        """End a sum. Over NCCL, it then succeeds only if no member has aborted it."""
+        if self.errored() is None:
+            self._group.confirm()
+
     def exchanged(self) -> bool:
         """Wait for the exchange on this rank's device, and return whether it has succeeded."""
         return self.errored() is None and self._group.errored() is None

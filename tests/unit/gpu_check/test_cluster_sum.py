@@ -28,7 +28,7 @@ def test_slowest_gpu_sets_the_rate_and_every_transport_is_named():
     finding = finding_of({"a": [fast, fast], "b": [fast, slow], "c": [fast, fast], "d": [fast, fast]})
     assert not finding.wrong
     assert finding.message == (
-        "8 GPUs of 4 hosts sum at once, each sends 1.5 Gbit/s over NET/IB and NET/Socket (TCP, not RDMA)"
+        "8 GPUs of a, b, c and 1 more sum at once, each sends 1.5 Gbit/s over NET/IB and NET/Socket (TCP, not RDMA)"
     )
 
 

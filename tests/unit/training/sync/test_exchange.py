@@ -258,6 +258,9 @@ class Rank:
 
     attempt = 0
 
+    def confirm(self):
+        pass
+
     def exchanged(self):
         return self.error is None
 

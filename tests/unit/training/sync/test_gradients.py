@@ -41,6 +41,9 @@ class Manager:
         total = torch.stack([buffer, *(torch.cat([peer, tails]) for peer in self.peers)]).sum(0)
         return SimpleNamespace(wait=lambda: buffer.copy_(total))
 
+    def confirm(self):
+        pass
+
     def exchanged(self):
         return True
 
