@@ -463,12 +463,15 @@ def nonfatal_nccl_errors() -> Generator[None]:
 
 
 def disable_nccl_monitor() -> None:
-    """Keep an error in the group across replicas from ending this process later. Call it before any group exists.
+    """Turn off torch's and NCCL's monitors, which do harm after a peer's failure. Call it before any group exists.
 
     In torch 2.13 and 2.14, an error of any NCCL group sets a flag that all groups share. The default group's monitor
-    then ends the process 8 minutes after the replica has recovered. This package detects hangs itself.
+    then ends the process 8 minutes after the replica has recovered. NCCL's monitor, RAS, keeps connecting to a dead
+    peer's port for a minute. If a new communicator has got that port, NCCL 2.29 hangs: NVIDIA/nccl#1808. This package
+    detects hangs itself.
     """
     os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
+    os.environ.setdefault("NCCL_RAS_ENABLE", "0")
 
 
 def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: str, ranks: list[int]) -> Any:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import select
+import socket
 import time
 
+import psutil
 import pytest
 
 from monarch_titan.gpu_check.nccl import new_store
@@ -72,6 +76,27 @@ def test_survivors_give_up_a_sum_and_take_the_next(start, store, kind, victims, 
 
 def test_random_failures():
     failures.main(count=12, seed=2)
+
+
+def idle_ports(peer):
+    """Return the ports on which it listens without a connection, which would reserve the port after its end."""
+    sockets = psutil.Process(peer.process.pid).net_connections()
+    connected = {each.laddr.port for each in sockets if each.status != psutil.CONN_LISTEN}
+    return {each.laddr.port for each in sockets} - connected
+
+
+def test_survivors_leave_the_ports_of_a_dead_peer_alone(start, store):
+    """Its successor may get the same ports, and NCCL 2.29 hangs after a connection that is meant for another."""
+    sum_in(peers := start(2), store())
+    ours, victim = sorted(peers, key=lambda peer: len(idle_ports(peer)))
+    ports, listeners = idle_ports(victim) - idle_ports(ours), []
+    victim.kill()
+    with contextlib.ExitStack() as stack:
+        for port in ports:
+            with contextlib.suppress(OSError):  # reserved by an earlier connection
+                listeners.append(stack.enter_context(socket.create_server(("127.0.0.1", port))))
+        sum_in([ours], store())
+        assert listeners and select.select(listeners, [], [], 3)[0] == []
 
 
 def test_peer_that_joins_no_sum_is_given_up_when_it_is_reported(start, store):
