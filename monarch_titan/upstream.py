@@ -441,17 +441,29 @@ def as_unfinished(state: dict[str, Any]) -> dict[str, Any]:
     return state | fetcher | {"_iterator_finished": False}
 
 
+@functools.cache
+def _nccl_is_rewritten() -> bool:
+    """Return whether torch has the NCCL backend of 2.16, which binds a group to a GPU and locks each call of NCCL."""
+    import torch
+
+    dist: Any = torch.distributed
+    return "device_id" in dist.ProcessGroupNCCL.__init__.__doc__
+
+
 @contextlib.contextmanager
 def nonfatal_nccl_errors() -> Generator[None]:
-    """Keep errors of NCCL groups created in this context from ending the process, or from delaying it.
+    """Keep errors of NCCL groups created in this context from ending the process, and watchdogs from hanging it.
 
-    A group reads its error handling from the environment when it is created. TorchTitan 0.3 makes errors fatal, which
-    is right within a replica, but a replica must survive the failure of a peer. After an error, the watchdog of torch
-    2.13 also sleeps for 60 s, to let others write their flight records, and the group's destructor waits for it. With
-    blocking waits, torch 2.16 has no watchdog, and never looks for errors.
+    A group reads these settings from the environment when it is created. TorchTitan 0.3 makes errors fatal, which is
+    right within a replica, but a replica must survive the failure of a peer.
+
+    Blocking waits turn the watchdog off. That of torch 2.13 polls the communicator while a collective does, and NCCL
+    may then free the collective's thread twice. Torch 2.16 needs its own, or a call that fails aborts by itself.
     """
-    names = ("ASYNC_ERROR_HANDLING", "WAIT_TIMEOUT_DUMP_MILSEC", "BLOCKING_WAIT")
-    settings = {f"TORCH_NCCL_{name}": "0" for name in names}
+    settings = {
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+        "TORCH_NCCL_BLOCKING_WAIT": "0" if _nccl_is_rewritten() else "1",
+    }
     before = {name: os.environ[name] for name in settings if name in os.environ}
     os.environ.update(settings)
     try:
@@ -480,7 +492,7 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     TorchFT 0.2 makes such a group too, but leaves it to torch 2.16 to guess the GPU from the rank among the replicas.
 
     Args:
-        timeout: for connecting. Torch's watchdog allows a collective twice as long, so that our own abort is first.
+        timeout: for connecting. Torch allows a collective twice as long, so that our own abort is first.
         name, ranks: the group's name and its members' global ranks, for the flight recorder.
     """
     import torch
@@ -490,7 +502,7 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     options.config.blocking, options._timeout = False, timeout
     options.group_name, options.global_ranks_in_group = name, ranks
     os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))  # for torch 2.13
-    binding = {"device_id": device} if "device_id" in dist.ProcessGroupNCCL.__init__.__doc__ else {}
+    binding = {"device_id": device} if _nccl_is_rewritten() else {}
     backend = dist.ProcessGroupNCCL(store, rank, size, options, **binding)
     try:
         backend.eager_connect_single_device(device)
@@ -505,7 +517,7 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
 
 
 class NcclHandle:
-    """NCCL's own handle of a group's communicator, for a call that torch 2.16 makes only for reconfigurable groups."""
+    """NCCL's own handle of a group's communicator, for calls that torch does not offer."""
 
     IN_PROGRESS = 7
 
@@ -514,6 +526,7 @@ class NcclHandle:
 
         self._pointer = ctypes.c_void_p(group._get_backend(torch.device("cuda"))._comm_ptr())
         self._library = ctypes.CDLL(torch._C.__file__)  # it depends on NCCL or RCCL
+        self._library.ncclGetErrorString.restype = ctypes.c_char_p
 
     def revoke(self) -> bool:
         """Begin to make all calls fail, without freeing anything. Returns False if NCCL is older than 2.28."""
@@ -523,23 +536,25 @@ class NcclHandle:
 
     def is_busy(self) -> bool:
         """Return whether a call, such as ``revoke``, is still in progress."""
+        return self._state() == self.IN_PROGRESS
+
+    def error(self, group: Any) -> str:
+        """Return the error of the group's communicator, or "". No other thread may be calling the group."""
+        import torch
+
+        if _nccl_is_rewritten():  # its watchdog polls
+            return group._get_backend(torch.device("cuda")).get_error().name.removeprefix("SUCCESS")
+        state = self._state()
+        return "" if state in (0, self.IN_PROGRESS) else self._library.ncclGetErrorString(state).decode()
+
+    def _state(self) -> int:
         self._library.ncclCommGetAsyncError(self._pointer, ctypes.byref(state := ctypes.c_int()))
-        return state.value == self.IN_PROGRESS
+        return state.value
 
 
-def nccl_error(group: Any) -> str:
-    """Return the error of an NCCL group's communicator, or "". No other thread may be calling the group.
-
-    Torch 2.13 stops looking for errors once NCCL has answered "in progress", but looks again for ``_comm_ptr``.
-    """
-    import torch
-
-    backend = group._get_backend(torch.device("cuda"))
-    try:
-        backend._comm_ptr()
-    except RuntimeError:
-        return "COMM_ERROR"
-    return backend.get_error().name.removeprefix("SUCCESS")
+def wait_on_stream(work: Any) -> None:
+    """Make the current stream wait for an NCCL collective. A blocking ``work.wait`` would stop the thread too."""
+    (work if _nccl_is_rewritten() else work.get_future()).wait()
 
 
 class FsdpGroup:

@@ -72,7 +72,7 @@ def the_replicas_own_groups_keep_their_settings():
     os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
     _connected()
     assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "3"
-    assert "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC" not in os.environ
+    assert "TORCH_NCCL_BLOCKING_WAIT" not in os.environ
 
 
 def torch_still_needs_our_own_way_to_connect_and_to_exchange():

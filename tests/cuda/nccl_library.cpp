@@ -1,4 +1,4 @@
-// Connects NCCL's own library to the stand-in, and ends the process if a communicator is used after its abort.
+// Connects NCCL's own library to the stand-in, and ends the process if a communicator is misused.
 //
 // NCCL has the CUDA runtime linked in, where no preloaded library can replace it. Its symbol table names those
 // functions, so each gets a jump to ours, in this process's memory.
@@ -12,6 +12,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <map>
+#include <set>
 #include <span>
 #include <string>
 #include <string_view>
@@ -77,19 +78,32 @@ enum class Life { kAlive, kAborting, kFreed };
 // Never destroyed: threads still use them while the process exits.
 auto& mutex = *new std::mutex;
 auto& lives = *new std::map<void*, Life>;
+auto& nonblocking = *new std::map<void*, bool>;
+auto& polled = *new std::set<void*>;
+
+bool is_in_nccl(void* address) {
+    dl_find_object found;
+    return _dl_find_object(address, &found) == 0 && std::strstr(found.dlfo_link_map->l_name, "libnccl");
+}
 
 // Ends the process if a communicator is past `latest`. NCCL's calls of its own functions come here too, and are free.
 void require(void* communicator, Life latest, const char* name, void* caller) {
     const std::lock_guard lock(mutex);
-    if (lives[communicator] <= latest) return;
-    if (Dl_info found; dladdr(caller, &found) && std::strstr(found.dli_fname, "libnccl")) return;
+    if (lives[communicator] <= latest || is_in_nccl(caller)) return;
     fail((std::string(name) + " was called for a communicator that is aborted").c_str());
 }
 #define REQUIRE(communicator, latest) require(communicator, Life::latest, __func__, __builtin_return_address(0))
 
-int created(int result, void** communicator) {
+// The first fields of ncclConfig_t.
+struct Config {
+    size_t size;
+    unsigned magic, version;
+    int blocking;
+};
+
+int created(int result, void** communicator, const Config* config) {
     const std::lock_guard lock(mutex);
-    lives[*communicator] = Life::kAlive;
+    lives[*communicator] = Life::kAlive, nonblocking[*communicator] = config && config->blocking == 0;
     return result;
 }
 
@@ -114,22 +128,32 @@ EXPORT int ncclGetUniqueId(UniqueId* id) { return call(__func__, id); }
 EXPORT int ncclCommAbort(void* communicator) { return release(__func__, communicator); }
 EXPORT int ncclCommDestroy(void* communicator) { return release(__func__, communicator); }
 
-EXPORT int ncclCommInitRankConfig(void** out, int size, UniqueId id, int rank, void* config) {
-    return created(call(__func__, out, size, id, rank, config), out);
+EXPORT int ncclCommInitRankConfig(void** out, int size, UniqueId id, int rank, Config* config) {
+    return created(call(__func__, out, size, id, rank, config), out, config);
 }
 
-EXPORT int ncclCommInitRankScalable(void** out, int size, int rank, int ids, UniqueId* first, void* config) {
-    return created(call(__func__, out, size, rank, ids, first, config), out);
+EXPORT int ncclCommInitRankScalable(void** out, int size, int rank, int ids, UniqueId* first, Config* config) {
+    return created(call(__func__, out, size, rank, ids, first, config), out, config);
 }
 
-EXPORT int ncclCommSplit(void* parent, int color, int key, void** out, void* config) {
-    return created(call(__func__, parent, color, key, out, config), out);
+EXPORT int ncclCommSplit(void* parent, int color, int key, void** out, Config* config) {
+    return created(call(__func__, parent, color, key, out, config), out, config);
 }
 
-// Polling during an abort is how a waiting thread learns of it.
+// Polling during an abort is how a waiting thread learns of it. A poll frees a nonblocking call that has ended, without
+// a lock, so two at once may free it twice. Each takes longer here, so that they meet more often.
 EXPORT int ncclCommGetAsyncError(void* communicator, int* error) {
     REQUIRE(communicator, kAborting);
-    return call(__func__, communicator, error);
+    const bool is_nccls_own = is_in_nccl(__builtin_return_address(0));
+    std::unique_lock lock(mutex);
+    const bool is_exclusive = !is_nccls_own && nonblocking[communicator] && lives[communicator] == Life::kAlive;
+    if (is_exclusive && !polled.insert(communicator).second) fail("two threads poll a nonblocking communicator at once");
+    lock.unlock();
+    if (is_exclusive) usleep(100);
+    const int result = call(__func__, communicator, error);
+    lock.lock();
+    if (is_exclusive) polled.erase(communicator);
+    return result;
 }
 
 // A collective whose argument number COMMUNICATOR is the communicator. All arguments are integers or pointers.

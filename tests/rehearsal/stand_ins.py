@@ -50,7 +50,10 @@ def peers(replicas, ranks):
         ),
         mock.patch.multiple(process_groups, create_store_client=lambda *_: store, backend_of=lambda *_, **__: "nccl"),
         mock.patch.multiple(
-            upstream, connect_nccl=lambda *where, timeout, **_: HollowGroup(*where, timeout), nccl_error=lambda _: ""
+            upstream,
+            connect_nccl=lambda *where, timeout, **_: HollowGroup(*where, timeout),
+            NcclHandle=lambda _: SimpleNamespace(error=lambda _: ""),
+            _nccl_is_rewritten=lambda: True,
         ),
         mock.patch.multiple(
             dist,

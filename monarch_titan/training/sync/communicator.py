@@ -5,7 +5,8 @@ succeeded. Nothing in NCCL or torch aborts it without also ending the process, s
 aborts when a member is reported as failed, when NCCL has noticed an error, or after the timeout.
 
 The abort frees the communicator. Neither NCCL nor torch 2.16 survives a second abort, a later collective, or a wait for
-a collective whose group is gone, so each call takes one lock and first checks for an abort.
+a collective whose group is gone, and two threads must not poll at once. So each call takes one lock and first checks
+for an abort.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Communicator:
         if not self._calling.acquire(blocking=False):
             return ""
         try:
-            return "" if self.failure else upstream.nccl_error(self._group)
+            return "" if self.failure else self._handle.error(self._group)
         finally:
             self._calling.release()
 
@@ -144,4 +145,4 @@ class _Queued:
 
     def wait(self) -> None:
         """Make the current stream wait for it."""
-        self.call(lambda _: self.work.wait())
+        self.call(lambda _: upstream.wait_on_stream(self.work))
