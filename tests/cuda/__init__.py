@@ -4,7 +4,8 @@ Real are torch's allocator, streams, events, process groups and watchdogs, Torch
 bootstrap, the proxy threads, the socket transport, errors and aborts. These files replace the rest:
 
     runtime.cpp, driver.cpp    the CUDA runtime, the driver and NVML; the package's kernels run as their CPU build
-    nccl_library.cpp           connects NCCL to them, and ends a process that uses a communicator after its abort
+    nccl_library.cpp           connects NCCL to them, and ends a process that uses a communicator after its abort,
+                               or polls it from two threads at once
     nccl_kernels.cpp           NCCL's device code, for the ring and the protocol "Simple"
     operators.cpp              torch's kernels, by those of the CPU
 
