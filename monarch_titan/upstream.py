@@ -486,6 +486,11 @@ def disable_nccl_monitor() -> None:
     os.environ.setdefault("NCCL_RAS_ENABLE", "0")
 
 
+def limit_nccl_connecting(seconds: float) -> None:
+    """Set the timeout of ``connect_nccl`` on torch 2.13, which reads it once, at the first collective of any group."""
+    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(seconds)))
+
+
 def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: str, ranks: list[int]) -> Any:
     """Return an NCCL group that is connected on the current GPU, and whose calls another thread can abort.
 
@@ -501,7 +506,7 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     device, options = torch.device("cuda", torch.cuda.current_device()), dist.ProcessGroupNCCL.Options()
     options.config.blocking, options._timeout = False, timeout
     options.group_name, options.global_ranks_in_group = name, ranks
-    os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))  # for torch 2.13
+    limit_nccl_connecting(timeout.total_seconds())
     binding = {"device_id": device} if _nccl_is_rewritten() else {}
     backend = dist.ProcessGroupNCCL(store, rank, size, options, **binding)
     try:

@@ -100,6 +100,7 @@ class MonarchTrainer(titan.Trainer):
             self.replica_checkpointer_class = ReplicaCheckpoints
             if config.fault_tolerance.enable:
                 upstream.disable_nccl_monitor()
+                upstream.limit_nccl_connecting(config.fault_tolerance.process_group_timeout_ms / 1000)
         super().__init__(config)  # for a replica, this calls _on_process_group and then _open_data
         if self.context is not None and config.monarch.tracker.replicas:
             self._start_replica_trackers(self.context, wandb=wandb)

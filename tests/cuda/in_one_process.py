@@ -75,13 +75,13 @@ def the_replicas_own_groups_keep_their_settings():
     assert "TORCH_NCCL_BLOCKING_WAIT" not in os.environ
 
 
-def torch_still_needs_our_own_way_to_connect_and_to_exchange():
-    """Contract: when this fails, TorchFT's group can connect, or the all-to-all can take single tensors."""
+def torch_still_needs_our_own_way_to_connect():
+    """Contract: when this fails, TorchFT's group can connect on torch 2.16."""
     import torchft
 
     torch.cuda.set_device(1)
     store, group, rows = nccl.new_store(), torchft.ProcessGroupNCCL(TIMEOUT), torch.zeros(1, 16, device="cuda")
-    with pytest.raises(RuntimeError, match="in progress" if torch.__version__ < "2.15" else "bound to device cuda:0"):
+    with pytest.raises(RuntimeError, match="bound to device cuda:0"):
         group.configure(f"{store.host}:{store.port}/1", "test", 0, 1)
         group.alltoall_base(torch.empty_like(rows), rows, [], [], dist.AllToAllOptions())
 
@@ -99,7 +99,7 @@ CASES = [
     any_thread_may_abort_and_nothing_is_called_afterwards,
     an_error_of_the_exchange_itself_is_kept_and_aborts,
     the_replicas_own_groups_keep_their_settings,
-    torch_still_needs_our_own_way_to_connect_and_to_exchange,
+    *([torch_still_needs_our_own_way_to_connect] if torch.__version__ >= "2.16" else []),
     check_times_sums_and_loses_a_peer,
 ]
 

@@ -155,6 +155,7 @@ def _serve(pipe, timeout: float, gpu: int) -> None:
     torch.cuda.set_device(gpu)
     faulthandler.register(signal.SIGUSR1)
     collectives.GPU_CHUNK = CHUNK
+    upstream.limit_nccl_connecting(timeout)
     _start_default_group()
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"  # some users set it
     members, quorums = QuorumPeers(), SimpleQueue()
