@@ -9,7 +9,7 @@ from collections.abc import Callable
 import torch
 
 from monarch_titan.gpu_check import devices
-from monarch_titan.training.state.memory import Memory
+from monarch_titan.store.memory import Memory
 
 KINDS = ("first touch", "pinned", "pageable")
 """A snapshot into new memory, one into memory that is pinned by now, and a copy into a plain tensor."""

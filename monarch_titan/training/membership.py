@@ -12,13 +12,13 @@ from torch.distributed import ReduceOp
 
 from monarch_titan import upstream
 from monarch_titan.control.events import OuterStep, OuterStepCommitted, ReplicaState, ShardOpened
+from monarch_titan.store.host_memory import return_free_memory
 from monarch_titan.titan import installed
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards, patience
 from monarch_titan.training.finite_data import FiniteData
 from monarch_titan.training.state import healing
-from monarch_titan.training.state.host_memory import return_free_memory
 from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.sync.diloco import OuterSync, SyncResult
 from monarch_titan.training.sync.global_request import GlobalRequest

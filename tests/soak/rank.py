@@ -27,6 +27,7 @@ from monarch_titan.control.data_positions import KnownPositions, of_rank
 from monarch_titan.control.events import SpareReady
 from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.errors import one_line
+from monarch_titan.store.memory import Memory
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.checkpoints.background import BackgroundSaves
@@ -37,7 +38,6 @@ from monarch_titan.training.progress import Progress
 from monarch_titan.training.roles import Member
 from monarch_titan.training.state import peer_status, rejoin, sources
 from monarch_titan.training.state.contents import Contents
-from monarch_titan.training.state.memory import Memory
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.quorum import ReplicaManager

@@ -17,6 +17,7 @@ LAYERS = [
     ["launch"],
     ["training"],
     ["titan"],
+    ["store"],
     ["data"],
     ["float8"],
     ["options"],

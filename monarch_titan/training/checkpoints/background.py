@@ -28,14 +28,14 @@ from monarch_titan.control.events import CheckpointSaved, SaveStarted, WriteFail
 from monarch_titan.control.folder.checkpoint_files import RankManifest, write_options, write_positions
 from monarch_titan.options.sections import DAY
 from monarch_titan.runtime import tasks
+from monarch_titan.store.slots import Written
+from monarch_titan.store.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.extra_state import REPLICA, RESIDUAL
 from monarch_titan.training.checkpoints.files import Activity, File, Saver, Shares
 from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.state.slots import Written
-from monarch_titan.training.state.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.tensors import local
 

@@ -27,7 +27,7 @@ import xxhash
 from monarch_titan.runtime import tasks
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import SHARE_SILENCE_SECONDS
-from monarch_titan.training.state.snapshot import as_bytes
+from monarch_titan.store.snapshot import as_bytes
 
 logger = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
 from monarch_titan.control.folder.checkpoint_files import manifest_path
+from monarch_titan.store.snapshot import identity, is_plain
 from monarch_titan.training.checkpoints.files import Activity, File, Item, Shares, divide, write_file
-from monarch_titan.training.state.snapshot import identity, is_plain
 
 
 class Sharing(Enum):

@@ -16,10 +16,10 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from monarch_titan.training.state.connection import Refused
+from monarch_titan.store.connection import Refused
+from monarch_titan.store.slots import Written
+from monarch_titan.store.store import Label
 from monarch_titan.training.state.peer_status import Activity, PeerStatus
-from monarch_titan.training.state.slots import Written
-from monarch_titan.training.state.store import Label
 
 TIMED_STEPS = 5
 """Number of recent steps whose median duration is published."""

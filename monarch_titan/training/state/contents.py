@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from monarch_titan.store.snapshot import VERSION, Parts, Snapshot, identity
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.state import healing
 from monarch_titan.training.state.server import TORCHFT
-from monarch_titan.training.state.snapshot import VERSION, Parts, Snapshot, identity
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.tensors import has_finite_norm, local, sharded
 

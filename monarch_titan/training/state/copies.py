@@ -23,13 +23,13 @@ from monarch_titan.control.copies import SLOTS, CopyLocation, CopySchedule, Stor
 from monarch_titan.control.events import CopiesOff, CopyKept
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
+from monarch_titan.store.connection import Refused
+from monarch_titan.store.slots import Written
+from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.store.store import Label
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.state.connection import Refused
 from monarch_titan.training.state.contents import Contents
-from monarch_titan.training.state.slots import Written
-from monarch_titan.training.state.snapshot import Snapshot
-from monarch_titan.training.state.store import Label
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.tensors import from_all_ranks

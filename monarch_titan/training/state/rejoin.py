@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from monarch_titan.control.events import StateServed
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
+from monarch_titan.store.snapshot import Parts, Snapshot
 from monarch_titan.titan import installed
 from monarch_titan.training.state import healing
 from monarch_titan.training.state.peer_status import (
@@ -28,7 +29,6 @@ from monarch_titan.training.state.peer_status import (
     slowest,
     step_to_reach,
 )
-from monarch_titan.training.state.snapshot import Parts, Snapshot
 from monarch_titan.training.tensors import from_rank_0
 
 if TYPE_CHECKING:

@@ -16,6 +16,8 @@ from monarch_titan.control.copies import CopyLocation, CopyLost
 from monarch_titan.control.events import CopyRestored, ReplicaRejoined, SourceUsed, StateAdopted
 from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Source
 from monarch_titan.errors import one_line
+from monarch_titan.store.slots import Place, RankSlots, Received
+from monarch_titan.store.store import Label
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.state.contents import OWN, Contents
 from monarch_titan.training.state.healing import PARAMETERS
@@ -30,8 +32,6 @@ from monarch_titan.training.state.peer_status import (
 )
 from monarch_titan.training.state.rejoin import Rejoin
 from monarch_titan.training.state.server import TORCHFT
-from monarch_titan.training.state.slots import Place, RankSlots, Received
-from monarch_titan.training.state.store import Label
 from monarch_titan.training.tensors import from_all_ranks, from_rank_0
 
 if TYPE_CHECKING:

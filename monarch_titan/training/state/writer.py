@@ -24,13 +24,13 @@ from monarch_titan.control.copies import SLOTS
 from monarch_titan.control.events import TransportLimited
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
+from monarch_titan.store.connection import socket_path
+from monarch_titan.store.rdma import Rdma
+from monarch_titan.store.slots import RankSlots, Written
+from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.store.store import Label
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.state.connection import socket_path
-from monarch_titan.training.state.rdma import Rdma
-from monarch_titan.training.state.slots import RankSlots, Written
-from monarch_titan.training.state.snapshot import Snapshot
-from monarch_titan.training.state.store import Label
 from monarch_titan.training.tensors import on_side_stream
 
 

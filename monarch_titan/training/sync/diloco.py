@@ -40,8 +40,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from monarch_titan.runtime import tasks
+from monarch_titan.store.snapshot import identity
 from monarch_titan.titan import installed
-from monarch_titan.training.state.snapshot import identity
 from monarch_titan.training.sync.comparison import Comparison
 from monarch_titan.training.sync.exchange import Exchange, PendingSum
 from monarch_titan.training.sync.fragments import FloatBuffers, Fragment, split

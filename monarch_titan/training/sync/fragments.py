@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from monarch_titan.training.state.snapshot import VERSION, is_plain
+from monarch_titan.store.snapshot import VERSION, is_plain
 from monarch_titan.training.tensors import (
     all_equal,
     digest,

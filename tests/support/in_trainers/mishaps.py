@@ -13,9 +13,9 @@ import torch.distributed.checkpoint as dcp
 
 import monarch_titan as mt
 from monarch_titan.control.folder.checkpoint_files import RankManifest
+from monarch_titan.store import rdma, transfer
+from monarch_titan.store.memory import Memory
 from monarch_titan.training.checkpoints import files
-from monarch_titan.training.state import rdma, transfer
-from monarch_titan.training.state.memory import Memory
 from tests.support.patches import before
 from tests.support.stores import until
 

@@ -31,6 +31,8 @@ from monarch_titan.control.folder.checkpoints import (
 )
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
+from monarch_titan.store.memory import Mapping
+from monarch_titan.store.snapshot import Snapshot
 from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
 from monarch_titan.training.checkpoints.background import failure_reason
@@ -38,8 +40,6 @@ from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
 from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.state.memory import Mapping
-from monarch_titan.training.state.snapshot import Snapshot
 from monarch_titan.training.state.writer import SnapshotWriter
 from tests.support.checkpoints import save
 from tests.support.stores import context_of, until

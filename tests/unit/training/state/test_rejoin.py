@@ -18,9 +18,11 @@ from monarch_titan.control.events import ReplicaRejoined, SourceUsed
 from monarch_titan.control.sources import NextQuorum, PeerCopy, Peers, Sources
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
+from monarch_titan.store.connection import Refused
+from monarch_titan.store.memory import Memory
+from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.store.store import Label
 from monarch_titan.training.state import board, healing, rejoin, server, sources
-from monarch_titan.training.state.connection import Refused
-from monarch_titan.training.state.memory import Memory
 from monarch_titan.training.state.peer_status import (
     Activity,
     PeerStatus,
@@ -29,8 +31,6 @@ from monarch_titan.training.state.peer_status import (
     snapshot_step,
     step_to_reach,
 )
-from monarch_titan.training.state.snapshot import Snapshot
-from monarch_titan.training.state.store import Label
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import digest

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.training.state.snapshot import as_bytes
-from monarch_titan.training.state.store import Range
+from monarch_titan.store.snapshot import as_bytes
+from monarch_titan.store.store import Range
 
 logger = logging.getLogger(__name__)
 
