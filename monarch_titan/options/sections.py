@@ -145,6 +145,18 @@ class FaultTolerance:
     communication with training. The fragment's updates in these steps are discarded, except for the share
     ``fragment_update_alpha``."""
 
+    align_windows: bool | None = None
+    """After a window that ended early, shorten the next one, so that outer steps stay at multiples of ``sync_steps /
+    num_fragments``. Default: true, or that of the run that continues."""
+
+    weigh_by_tokens: bool | None = None
+    """Weigh each replica's gradient or pseudo-gradient by the tokens that count in its loss. False weighs by steps and
+    micro-batches, which differs if labels are masked, as in chats. Default: true, or that of the run that continues."""
+
+    seed_per_replica: bool | None = None
+    """Give each replica its own random numbers, as for dropout, once all have the same initial weights. Default: true,
+    or that of the run that continues."""
+
     outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
 
     process_group: Literal["auto", "gloo", "nccl"] = "auto"
