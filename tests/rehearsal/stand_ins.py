@@ -53,8 +53,8 @@ def peers(replicas, ranks):
             upstream,
             connect_nccl=lambda *where, timeout, **_: HollowGroup(*where, timeout),
             NcclHandle=lambda _: SimpleNamespace(error=lambda _: ""),
-            _nccl_is_rewritten=lambda: True,
         ),
+        mock.patch("monarch_titan.upstream.nccl._nccl_is_rewritten", lambda: True),
         mock.patch.multiple(
             dist,
             init_process_group=functools.partial(dist.init_process_group, store=store, rank=0, world_size=ranks),

@@ -1,4 +1,4 @@
-"""Imports point downward, folders import only what they may, and private names stay in upstream.py."""
+"""Imports point downward, folders import only what they may, and private names stay in upstream/."""
 
 from __future__ import annotations
 
@@ -246,7 +246,7 @@ def made_by(node: ast.AST) -> Iterator[str]:
 
 def test_only_upstream_touches_private_names():
     for module in modules():
-        if module.name not in ("upstream", "titan.compat", "titan.v3.compat", "titan.v4.compat"):
+        if module.folder != "upstream" and module.name not in ("titan.compat", "titan.v3.compat", "titan.v4.compat"):
             assert sorted({*private_imports(module), *foreign_attributes(module)}) == [], module.name
 
 

@@ -1,0 +1,134 @@
+"""Private APIs of torch, TorchFT, Monarch and smaller libraries, and workarounds for their faults.
+
+Those of TorchTitan are in ``titan``. Other folders use the names below, as in ``upstream.accelerator()``. A library is
+imported only when a function needs it.
+
+Each entry gives its reason and the affected version. A test in ``tests/unit/upstream`` fails when it can go.
+"""
+
+from monarch_titan.upstream.configuration import edit_hydra_files, quiet_libraries
+from monarch_titan.upstream.dataloading import (
+    WORKER_POLL_SECONDS,
+    after_worker_signal_handlers,
+    as_unfinished,
+    end_workers_with_their_trainer,
+    install_loaded_positions,
+)
+from monarch_titan.upstream.devices import (
+    accelerator,
+    can_be_forked,
+    gpu_described_as,
+    hide_accelerators,
+    pin_memory,
+    share_compile_caches,
+    unpin_memory,
+    use_huge_pages,
+)
+from monarch_titan.upstream.distributed import (
+    CONTEXT_PARALLEL_BLOCK,
+    FsdpGroup,
+    all_to_all_rows,
+    flight_record,
+    in_backward,
+    replica_store,
+    root_cause,
+    stored_at,
+)
+from monarch_titan.upstream.loopback import LOOPBACK, LOOPBACK_INTERFACE, bind_to_loopback, hide_manager_server
+from monarch_titan.upstream.monarch import (
+    LOCAL_START_TIMEOUTS,
+    MONARCH_ENVIRONMENT,
+    MONARCH_POLL,
+    ORPHAN_TIMEOUT,
+    RUN_POLL_SECONDS,
+    TLS,
+    UNPOLLED_SECONDS,
+    WATCHDOG_TIMEOUT,
+    close_abstract_socket,
+    listen_with_tls,
+    monarch_bootstrap_main,
+    monarch_cluster_timeouts,
+    read_process_report,
+    set_monarch_environment,
+    socket_folder,
+)
+from monarch_titan.upstream.nccl import (
+    NcclHandle,
+    connect_nccl,
+    disable_nccl_monitor,
+    limit_nccl_connecting,
+    nccl_abort_may_exit,
+    nonfatal_nccl_errors,
+    wait_on_stream,
+)
+from monarch_titan.upstream.torchao import TorchaoKernels, float8_grouped_mm, scaled_grouped_mm
+from monarch_titan.upstream.torchft import TORCHFT_ENVIRONMENT, QuorumClient, reach_managers, traces_are_optional
+
+__all__ = [
+    "CONTEXT_PARALLEL_BLOCK",
+    "LOCAL_START_TIMEOUTS",
+    "LOOPBACK",
+    "LOOPBACK_INTERFACE",
+    "MONARCH_ENVIRONMENT",
+    "MONARCH_POLL",
+    "ORPHAN_TIMEOUT",
+    "RUN_POLL_SECONDS",
+    "TLS",
+    "TORCHFT_ENVIRONMENT",
+    "UNPOLLED_SECONDS",
+    "WATCHDOG_TIMEOUT",
+    "WORKER_POLL_SECONDS",
+    "FsdpGroup",
+    "NcclHandle",
+    "QuorumClient",
+    "TorchaoKernels",
+    "accelerator",
+    "after_worker_signal_handlers",
+    "all_to_all_rows",
+    "as_unfinished",
+    "bind_to_loopback",
+    "can_be_forked",
+    "close_local_monarch",
+    "connect_nccl",
+    "disable_nccl_monitor",
+    "edit_hydra_files",
+    "end_workers_with_their_trainer",
+    "ends_with_its_run",
+    "flight_record",
+    "float8_grouped_mm",
+    "gpu_described_as",
+    "hide_accelerators",
+    "hide_manager_server",
+    "in_backward",
+    "install_loaded_positions",
+    "limit_nccl_connecting",
+    "listen_with_tls",
+    "monarch_bootstrap_main",
+    "monarch_cluster_timeouts",
+    "nccl_abort_may_exit",
+    "nonfatal_nccl_errors",
+    "pin_memory",
+    "quiet_libraries",
+    "reach_managers",
+    "read_process_report",
+    "replica_store",
+    "root_cause",
+    "scaled_grouped_mm",
+    "set_monarch_environment",
+    "share_compile_caches",
+    "socket_folder",
+    "stored_at",
+    "traces_are_optional",
+    "unpin_memory",
+    "use_huge_pages",
+    "wait_on_stream",
+]
+
+ends_with_its_run = False
+"""Set by a command. A program that calls ``train`` may go on to a local run, or to actors of its own."""
+
+
+def close_local_monarch() -> None:
+    """In a command, close the socket for Monarch's processes on this host. None can start afterwards."""
+    if ends_with_its_run:  # callers assign to the name in this module, which no other would see
+        close_abstract_socket()

@@ -1,0 +1,55 @@
+"""Hydra's loading of files, and the libraries' messages about configurations."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+from collections.abc import Callable, Generator
+from typing import Any
+
+
+def edit_hydra_files(edit: Callable[[Any, str], dict[str, Any]]) -> None:
+    """Pass the content and name of each file through ``edit`` before the current Hydra instance merges it.
+
+    Hydra 1.3 has no public hook between placing a file in its package and merging it.
+    """
+    from hydra.core.global_hydra import GlobalHydra
+    from omegaconf import OmegaConf
+
+    loader = GlobalHydra.instance().config_loader()
+    load = loader._load_single_config
+
+    def load_edited(default: Any, repo: Any) -> Any:
+        file = copy.copy(load(default, repo))
+        content = OmegaConf.to_container(file.config)
+        if isinstance(content, dict) and (edited := edit(content, default.config_path)) != content:
+            file.config = OmegaConf.create(edited)
+        return file
+
+    loader._load_single_config = load_edited
+
+
+@contextlib.contextmanager
+def quiet_libraries() -> Generator[None]:
+    """Suppress the libraries' log messages about configurations in a program that has not set up logging.
+
+    TorchTitan 0.3 logs to the root logger, and warns about one of its own defaults for every new configuration.
+    """
+    root, pytree, null_handler = logging.getLogger(), logging.getLogger("torch.utils._pytree"), logging.NullHandler()
+    level, checkpointer = pytree.level, logging.getLogger("torchtitan.components.checkpointer.base")
+
+    def worth_reading(record: logging.LogRecord) -> bool:
+        return not str(record.msg).startswith("initial_load_model_only=True has no effect")
+
+    root.addHandler(null_handler)
+    root.addFilter(worth_reading)
+    checkpointer.addFilter(worth_reading)  # TorchTitan 0.4 has a logger per module
+    pytree.setLevel(logging.ERROR)  # importing torchao on torch 2.13 logs a warning
+    try:
+        yield
+    finally:
+        pytree.setLevel(level)
+        root.removeFilter(worth_reading)
+        checkpointer.removeFilter(worth_reading)
+        root.removeHandler(null_handler)

@@ -1,0 +1,71 @@
+"""Positions in datasets and torchdata, and the workers of torch's dataloader."""
+
+from __future__ import annotations
+
+import copy
+import multiprocessing
+from collections.abc import Callable
+from typing import Any
+
+WORKER_POLL_SECONDS = 1.0
+"""Interval at which an idle dataloader worker checks that its trainer is alive. A replica can restart in less than
+torch's default of 5 s."""
+
+
+def install_loaded_positions() -> None:
+    """Make a streaming dataset report the position that was just loaded into it.
+
+    Until the next read, datasets 4.7 reports the previous position or the start. TorchTitan would save that, and a
+    replica that heals or gets its shard back would continue from there.
+    """
+    from datasets import IterableDataset
+
+    original = IterableDataset.load_state_dict
+    if original.__module__ == __name__:
+        return
+
+    def load_state_dict(self: IterableDataset, state_dict: dict[str, Any]) -> None:
+        original(self, state_dict)
+        self._state_dict = copy.deepcopy(state_dict)
+
+    IterableDataset.load_state_dict = load_state_dict
+
+
+def as_unfinished(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a state of torchdata's dataloader from which it asks its dataset for more, even after the end."""
+    fetcher = {"fetcher_state": saved | {"fetcher_ended": False}} if (saved := state.get("fetcher_state")) else {}
+    return state | fetcher | {"_iterator_finished": False}
+
+
+def end_workers_with_their_trainer() -> None:
+    """Make a dataloader worker exit with its trainer. Call it in the worker, before torch's loop starts.
+
+    Torch 2.13 checks whether the parent process has changed. Under Monarch, the parent is a fork server that lives as
+    long as the workers, so they would outlive the trainer.
+    """
+    import torch.utils.data._utils.worker as torch_worker
+    import torchdata.stateful_dataloader.worker as torchdata_worker
+
+    def is_alive(_: object) -> bool:
+        trainer = multiprocessing.parent_process()
+        return trainer is not None and trainer.is_alive()
+
+    torch_worker.ManagerWatchdog.is_alive = is_alive  # type: ignore[method-assign]
+    for module in (torch_worker, torchdata_worker):
+        module.MP_STATUS_CHECK_INTERVAL = WORKER_POLL_SECONDS
+
+
+def after_worker_signal_handlers(callback: Callable[[], None]) -> None:
+    """Call ``callback`` in each dataloader worker once torch has installed its signal handlers.
+
+    Torch 2.13 makes a worker die of SIGTERM, and its only hook after that, ``worker_init_fn``, belongs to the user.
+    """
+    from torch.utils.data._utils import signal_handling
+
+    install = signal_handling._set_worker_signal_handlers
+
+    def install_and_call() -> None:
+        install()
+        callback()
+
+    signal_handling._set_worker_signal_handlers = install_and_call  # type: ignore[assignment]

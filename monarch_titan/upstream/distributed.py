@@ -1,0 +1,133 @@
+"""Private parts of ``torch.distributed`` and autograd: FSDP, collectives, the store and checkpoints."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from monarch_titan.upstream.devices import accelerator
+
+if TYPE_CHECKING:
+    import torch
+
+CONTEXT_PARALLEL_BLOCK = 128
+"""Block size in tokens. Torch 2.14 builds context-parallel masks only if each rank gets whole blocks of a sequence."""
+
+
+class FsdpGroup:
+    """The parameters of an FSDP module that share a message: one group per mesh, so two in a layer with experts.
+
+    Torch 2.13 and 2.14 support custom collectives only for modules with a single group, and have no public API for the
+    contents of a message.
+    """
+
+    def __init__(self, group: Any) -> None:
+        self._group = group
+
+    @staticmethod
+    def of(module: Any) -> list[FsdpGroup]:
+        """Return the groups of an ``FSDPModule``. A module without its own parameters has none."""
+        return [FsdpGroup(group) for group in module._get_fsdp_state()._fsdp_param_groups]
+
+    @property
+    def ranks(self) -> int:
+        """Number of ranks over which the parameters are sharded."""
+        return getattr(self._group.mesh_info, "shard_mesh_size", 1)
+
+    def parameters(self) -> list[tuple[torch.nn.Module, str, torch.nn.Parameter]]:
+        """Return (owning module, name, parameter) for each parameter, in the order of an all-gather."""
+        infos = [(param._module_info, param.sharded_param) for param in self._group.fsdp_params]
+        return [(info.module, info.param_name, parameter) for info, parameter in infos]
+
+    def gradient_order(self) -> list[int]:
+        """Return the indices of :meth:`parameters` in the order of a reduce-scatter.
+
+        Torch 2.15 and later group them by the dtype of their gradients, in the first forward pass.
+        """
+        return list(getattr(self._group, "_reduce_scatter_param_indices", range(len(self._group.fsdp_params))))
+
+    def shard_numels(self) -> list[int]:
+        """Return the current size of each parameter in a rank's part of a message, in elements, including padding.
+
+        The sizes change for the all-gather after a forward pass that resharded over fewer ranks. They do not match the
+        message if :attr:`transforms` is true.
+        """
+        resharded = [getattr(param, "_sharded_post_forward_param_data", None) for param in self._group.fsdp_params]
+        kept = [param._sharded_param_data for param in self._group.fsdp_params]
+        return [
+            (shard if post_forward is None else post_forward).numel()
+            for shard, post_forward in zip(kept, resharded, strict=True)
+        ]
+
+    @property
+    def transforms(self) -> bool:
+        """Whether a parameter customises its all-gather, as torchao's do."""
+        return any(hasattr(param._sharded_local_tensor, "fsdp_pre_all_gather") for param in self._group.fsdp_params)
+
+    def set_all_gather(self, all_gather: Callable[..., Any]) -> None:
+        self._group._all_gather_comm = all_gather
+
+    def set_reduce_scatter(self, reduce_scatter: Callable[..., Any]) -> None:
+        """Set the reduce-scatter. It only has to support sums, because FSDP is told to do the division."""
+        self._group._reduce_scatter_comm = reduce_scatter
+        self._group.force_sum_reduction_for_comms = True
+
+
+def all_to_all_rows(
+    rows: torch.Tensor, output_sizes: list[int], input_sizes: list[int], group: torch.distributed.ProcessGroup
+) -> torch.Tensor:
+    """Exchange rows with every rank of a group. Not differentiable.
+
+    This uses the functional collective, which torch.compile can trace and whose result TorchTitan's selective
+    checkpointing saves. Torch has it only in a private module, which TorchTitan also uses.
+    """
+    from torch.distributed._functional_collectives import all_to_all_single, wait_tensor
+
+    return wait_tensor(all_to_all_single(rows, output_sizes, input_sizes, group))
+
+
+def in_backward() -> bool:
+    """Return whether autograd is computing gradients. Torch's public API offers this only in module hooks."""
+    import torch
+
+    return torch._C._current_graph_task_id() != -1
+
+
+def flight_record() -> bytes:
+    """Return this rank's recent collectives on its device, in the format that ``torchfrtrace`` reads.
+
+    Torch has no public call for it, and dumps the record only at its own timeout, long after a hung rank is killed.
+    """
+    import torch
+
+    c10d: Any = importlib.import_module("torch._C._distributed_c10d")
+    if accelerator() != "cuda":
+        return c10d._dump_fr_trace(True, False, False)  # collectives, without stacks, including finished ones
+    world: Any = torch.distributed.group.WORLD
+    if (backend := world._get_backend(torch.device("cuda")).name()) == "nccl":
+        return c10d._dump_nccl_trace(True, False, False)
+    return c10d._dump_fr_trace(True, False, False, backend)  # the rewritten NCCL backend
+
+
+def replica_store() -> Any:
+    """Return the store through which the ranks of the default process group have met."""
+    from torch.distributed.distributed_c10d import _get_default_store
+
+    return _get_default_store()
+
+
+def stored_at(file: str, offset: int, length: int) -> Any:
+    """Return the record with which the ``.metadata`` of a distributed checkpoint points into one of its files."""
+    from torch.distributed.checkpoint.filesystem import _StorageInfo
+
+    return _StorageInfo(file, offset, length)
+
+
+def root_cause(error: BaseException) -> BaseException:
+    """Return the first failed rank's error from a CheckpointException, or any other error unchanged.
+
+    Torch's CheckpointException only names the ranks, and is not an ``Exception``.
+    """
+    cause, _ = next(iter(getattr(error, "failures", {}).values()), (error, None))
+    return cause

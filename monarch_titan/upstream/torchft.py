@@ -1,0 +1,99 @@
+"""TorchFT's variables, quorum ids, traces and connections to managers."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import types
+import zlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    import torchft
+
+M = TypeVar("M", bound="torchft.Manager")
+
+TORCHFT_ENVIRONMENT = (
+    "TORCHFT_MANAGER_PORT",
+    "TORCHFT_TIMEOUT_SEC",
+    "TORCHFT_QUORUM_TIMEOUT_SEC",
+    "TORCHFT_CONNECT_TIMEOUT_SEC",
+    "TORCHFT_QUORUM_RETRIES",
+)
+"""Variables that override the arguments of TorchFT 0.2. TorchFT's examples export a fixed port, with which only one
+replica per host can start."""
+
+
+class QuorumClient:
+    """TorchFT's quorum client with quorum ids that stay unique when the lighthouse is restarted.
+
+    The lighthouse of TorchFT 0.2 counts quorums from 1 after each start, and managers reconfigure their process
+    group only when the id changes, under a store prefix made of the id: after a restart an old group could pass for
+    the new one. The controller announces each restart (``lighthouse_attempt``) before the new lighthouse exists, so
+    that all ranks of all replicas shift the ids of the same quorum by the same amount. The announcement can overtake
+    the old lighthouse's last answer, so the id that the manager gets (``group_id``) also depends on the members.
+
+    Args:
+        formed: called with the names of a quorum's replicas before the manager connects to them. The manager does
+            not expose them.
+    """
+
+    IDS_PER_LIGHTHOUSE = 1_000_000
+
+    def __init__(
+        self, manager: torchft.Manager, lighthouse_attempt: Callable[[], int], formed: Callable[[list[str]], None]
+    ) -> None:
+        self._attempt, self._formed = lighthouse_attempt, formed
+        self.quorum_id = self.group_id = 0
+        self.heal = False
+        self._client = manager._client
+        manager._client = self  # type: ignore[assignment]
+
+    def _quorum(self, **request: Any) -> types.SimpleNamespace:
+        result = self._client._quorum(**request)
+        names = [name for name in dir(result) if not name.startswith("_")]
+        quorum = types.SimpleNamespace(**{name: getattr(result, name) for name in names})
+        # Read the attempt only now: the lighthouse may have restarted during the request.
+        self.quorum_id, self.heal = quorum.quorum_id + self._attempt() * self.IDS_PER_LIGHTHOUSE, quorum.heal
+        members = zlib.crc32(" ".join(quorum.replica_ids).encode()) % 2**24
+        self.group_id = quorum.quorum_id = self.quorum_id * 2**24 + members
+        # TorchFT appends a unique suffix to each name.
+        self._formed([replica_id.partition(":")[0] for replica_id in quorum.replica_ids])
+        return quorum
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+
+def traces_are_optional(manager: type[M]) -> type[M]:
+    """Make a TorchFT manager class ignore failures to create the folder for PyTorch's traces.
+
+    TorchFT 0.2 creates one while joining each quorum, so nothing would commit on a full disk.
+    """
+    make_folder = manager._update_fr_path
+
+    def make_folder_if_possible(self: Any) -> None:
+        with contextlib.suppress(OSError):
+            make_folder(self)
+
+    manager._update_fr_path = make_folder_if_possible  # type: ignore[method-assign]
+    return manager
+
+
+def reach_managers(reach: Callable[[str, Callable[[str], Any]], Any]) -> None:
+    """Make TorchFT get each client of a manager from ``reach(url, connect)``. TorchFT 0.2 knows only plain HTTP."""
+    manager: Any = importlib.import_module("torchft.manager")
+    connect = manager.ManagerClient
+
+    class Client:
+        """Unlike TorchFT's own class, this one allows weak references."""
+
+        def __init__(self, url: str, **options: Any) -> None:
+            self._client = connect(url, **options)
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._client, name)
+
+    manager.ManagerClient = lambda url, **options: reach(url, functools.partial(Client, **options))
