@@ -9,7 +9,7 @@ from monarch_titan.control.contracts import LighthouseServer
 from monarch_titan.control.events import Event, LighthouseFailed
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.errors import one_line
-from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.runtime.tasks import ConditionSignal, finish_uncancelled, first_result
 from monarch_titan.runtime.timeouts import LAST_ANSWER_SECONDS
 
 
@@ -48,7 +48,7 @@ class Lighthouse:
         server = server or await self._start_with_retries()
         while True:
             try:
-                cause = await self._wait_for_end(server)
+                cause = await first_result(server.run(), self._until_quorum_size_changes())
                 if cause is not None:
                     self._log(LighthouseFailed(cause=cause))
             finally:
@@ -75,12 +75,5 @@ class Lighthouse:
             await asyncio.sleep(self._policy.delay(failures))
             await self._next_attempt()
 
-    async def _wait_for_end(self, server: LighthouseServer) -> str | None:
-        """Wait until the server fails and return the cause, or return None once it must be replaced."""
-        run = asyncio.ensure_future(server.run())
-        replace = asyncio.create_task(self._changes.until(lambda: self._needed() != self._min_quorum))
-        try:
-            await asyncio.wait([run, replace], return_when=asyncio.FIRST_COMPLETED)
-            return run.result() if run.done() else None
-        finally:
-            await cancel(run, replace)
+    async def _until_quorum_size_changes(self) -> None:
+        await self._changes.until(lambda: self._needed() != self._min_quorum)
