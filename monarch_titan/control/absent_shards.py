@@ -30,6 +30,7 @@ class AbsentShards:
     def note(self, report: ShardOpened) -> None:
         """Record that a replica needs the positions of a shard."""
         self._opened.append(report)
+        self._changes.notify()
 
     async def keep(self) -> None:
         """Broadcast new positions. Never returns."""

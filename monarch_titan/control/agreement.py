@@ -23,7 +23,6 @@ from monarch_titan.control.events import (
 )
 from monarch_titan.control.fingerprint import difference, right_members
 from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.runtime.tasks import ConditionSignal
 
 # Number of recent outer steps kept for comparison. A month of them would exhaust the memory.
 KEPT_OUTER_STEPS = 2
@@ -38,13 +37,9 @@ class Agreement:
     """
 
     def __init__(
-        self,
-        records: Sequence[ReplicaRecord],
-        changes: ConditionSignal,
-        log: Callable[[Event], None],
-        fail: Callable[[str], None],
+        self, records: Sequence[ReplicaRecord], log: Callable[[Event], None], fail: Callable[[str], None]
     ) -> None:
-        self._records, self._changes, self._log, self._fail = records, changes, log, fail
+        self._records, self._log, self._fail = records, log, fail
         self._lineages, self._states = Lineages(), States()
         self._failed = False
 
@@ -85,10 +80,7 @@ class Agreement:
         others = f"replica{'s' if len(differ.right) > 1 else ''} {', '.join(map(str, differ.right))}"
         for wrong in differ.wrong:
             cause = f"its state {after} differs from that of {others}"
-            self._records[wrong].attempt.forced_failure = Failure(
-                cause=cause, rank=differ.rank, state_fault=StateFault.DIFFERS
-            )
-        self._changes.notify()
+            self._records[wrong].force_failure(Failure(cause=cause, rank=differ.rank, state_fault=StateFault.DIFFERS))
 
 
 class Lineages:

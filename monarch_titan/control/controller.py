@@ -53,7 +53,7 @@ from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.replica_launcher import ReplicaLauncher
-from monarch_titan.control.replica_record import Origin, ReplicaRecord
+from monarch_titan.control.replica_record import Attempt, LeaveReason, Origin, ReplicaRecord
 from monarch_titan.control.restart import Checkpoints, Restart
 from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.slow.replacement import Replacement
@@ -106,20 +106,20 @@ class Controller:
         self._hosted_lighthouse = hosted_lighthouse
         self._replicas_needed = replicas_needed
         self._policy, self._log = policy, log
+        self._changes = ConditionSignal()
+        origins = {each: Origin(step=load_step or 0) for each in range(num_replicas) if each not in without_state}
         self._records = [
             ReplicaRecord(
                 replica_id,
                 ranks_per_replica,
+                self._changes,
                 outer_steps,
+                attempt=Attempt.starting_from(origins.get(replica_id)),
                 wanted=replica_id < num_replicas,
                 joined=replica_id < num_replicas,
             )
             for replica_id in range(max_replicas or num_replicas)
         ]
-        for record in self._records:
-            if record.wanted and record.replica_id not in without_state:
-                record.attempt.begin_with(Origin(step=load_step or 0))
-        self._changes = ConditionSignal()
         self._barrier = EndBarrier(self._records, self._changes)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
         hosts = Pool(cluster)
@@ -127,7 +127,7 @@ class Controller:
         self._spares = Spares(cluster, hosts, policy, self._changes, log)
         self._ledger = ledger or DataLedger()
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
-        self._agreement = Agreement(self._records, self._changes, log, self._fail_with)
+        self._agreement = Agreement(self._records, log, self._fail_with)
         self._stragglers = Stragglers(policy.straggler_factor)
         self._limits = WindowLimits(self._records, policy.window_factor)
         self._replacement = Replacement(
@@ -211,8 +211,7 @@ class Controller:
                 failure = None
                 if (launched := await self._launcher.processes(record, action)) is not None:
                     training = launched.spare_run or asyncio.ensure_future(launched.replica.run())
-                    record.replica = launched.replica
-                    self._changes.notify()
+                    record.note_running(launched.replica)
                     await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
                     failure = await self._wait_for_end(record, training, launched.hosts)
             except (LaunchError, HostsLost) as error:
@@ -224,12 +223,13 @@ class Controller:
             if failure is None:
                 assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
                 if record.attempt.recalled and record.wanted:
-                    self._end_attempt(record)
+                    record.end_attempt()
+                    self._agreement.forget(record.replica_id)
                     return Action.RESPAWN
                 return self._record_departure(record)
             return self._record_failure(record, failure)
         finally:
-            record.replica = None
+            record.note_stopped()
             if launched is not None and training is not None:
                 ended = (cancel(training), launched.replica.stop(), self._tell_peers(record, attempt))
                 await finish_uncancelled(asyncio.gather(*ended))
@@ -242,7 +242,7 @@ class Controller:
         over = lambda: attempt.forced_failure is not None or attempt.dismissed or attempt.recalled  # noqa: E731
         stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
         longest_save = self._policy.stall_timeout_seconds
-        moves = asyncio.create_task(move_or_save(record, hosts, self._changes, self._tell_all, longest_save))
+        moves = asyncio.create_task(move_or_save(record, hosts, self._tell_all, longest_save))
         try:
             await asyncio.wait([training, stopped, lost], return_when=asyncio.FIRST_COMPLETED)
             if training.done():
@@ -257,8 +257,8 @@ class Controller:
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
         """Record a failure and return the next action. May fail the whole run."""
         attempt, fault = record.attempt.number, (record.attempt.forced_failure or failure).state_fault
-        record.failures += 1
-        self._end_attempt(record)
+        record.fail()
+        self._agreement.forget(record.replica_id)
         action, cause = self._next_action(record, failure)
         # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
         harmless = fault is StateFault.DIVERGED and self._restart.single
@@ -283,7 +283,7 @@ class Controller:
         where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
         self._last_failure = where, cause
         if action is Action.GIVE_UP and record.wanted:
-            record.lost = True
+            record.give_up()
             self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
         if stateless:
             self._fail_without_state()
@@ -318,16 +318,11 @@ class Controller:
     def _record_departure(self, record: ReplicaRecord) -> Action:
         """Record that a replica left, because the run scaled down, it moves to other hosts, or it is replaced."""
         attempt = record.attempt
-        record.copies.forget("it has left its hosts")
-        self._end_attempt(record)
-        self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=attempt.moves))
-        record.slow_hosts = attempt.gives_way
-        return Action.RESPAWN if attempt.gives_way else Action.START
-
-    def _end_attempt(self, record: ReplicaRecord) -> None:
-        record.end_attempt()
+        record.depart()
         self._agreement.forget(record.replica_id)
-        self._changes.notify()
+        moves = attempt.leaving is LeaveReason.TIME_LIMIT
+        self._log(ReplicaLeft(replica=record.replica_id, attempt=attempt.number, moves=moves))
+        return Action.RESPAWN if attempt.leaving is LeaveReason.SLOW else Action.START
 
     async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
         """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
@@ -351,26 +346,16 @@ class Controller:
             return
         match message:
             case Step():
-                record = self._records[message.replica]
-                record.take_step(message.step)
-                if not record.wanted or record.attempt.changes_hosts:
-                    self._changes.notify()  # it may leave now
+                self._records[message.replica].take_step(message.step)
             case OuterStep(committed=True):
-                record = self._records[message.replica]
-                record.step = message.step  # its peers' step, if it has healed
-                # The outer step after healing involves no training. If it counted as progress, a replica that fails in
-                # every window would never be given up.
-                if message.contributed:
-                    record.note_progress(message.step)
+                self._records[message.replica].take_outer_step(message.step, contributed=message.contributed)
             case ReplicaStarted(attempt=attempt) if attempt != self._records[message.replica].attempt.number:
                 return
             case CopiesOff():
-                copies = self._records[message.replica].copies
-                copies.location, copies.lack = None, "copies are off"
+                self._records[message.replica].copies.turn_off()
             case CheckpointSaved() | WriteFailed(replica=int()):
                 assert message.replica is not None
-                self._records[message.replica].attempt.saving.discard(message.step)
-                self._changes.notify()  # it may leave now
+                self._records[message.replica].note_save_ended(message.step)
             case SpareReady():
                 self._spares.note_ready(message.spare)
         self._log(message)
@@ -393,10 +378,9 @@ class Controller:
         if record.attempt.behind and not behind:
             self._log(ReplicaBehind(replica=report.replica))
         if isinstance(report, OuterStepCommitted):
-            for late in (each for each in self._records if each.queued):
-                late.attempt.begin_with(None)
             for peer in self._records:
-                peer.attempt.overtaken = peer is not record
+                if peer is not record:
+                    peer.note_peer_commit()
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
         if isinstance(report, QuorumRequested):
@@ -407,7 +391,6 @@ class Controller:
             self._absent_shards.note(report)
         if isinstance(report, TrainerFinished) and record.held and len(record.outer_steps) == 1:
             self._log(ReplicaFinished(replica=report.replica, step=report.step, outer_step=report.outer_step))
-        self._changes.notify()
 
     def scale(self, replicas: int, reason: str) -> str:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""

@@ -113,7 +113,7 @@ class CopyRecord:
     """The copies from which a replica may restart."""
 
     location: CopyLocation | None = None
-    lack: str = "it has none"
+    missing_reason: str = "it has none"
     """The reason why there is no location."""
     step: int = 0
     """Step of the newest copy."""
@@ -147,4 +147,8 @@ class CopyRecord:
     def forget(self, reason: str) -> None:
         """Use the copies no more. The reason is shown if the replica needs a worse source."""
         if self.location is not None:
-            self.location, self.lack = None, reason
+            self.location, self.missing_reason = None, reason
+
+    def turn_off(self) -> None:
+        """Record that the replica takes no copies."""
+        self.location, self.missing_reason = None, "copies are off"

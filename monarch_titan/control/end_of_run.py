@@ -54,11 +54,10 @@ class EndBarrier:
         while True:
             await self._changes.until(lambda: record.held and self._quorum_wanted())
             assert record.replica is not None
-            record.attending = True
+            record.enter_final_quorum()
             with contextlib.suppress(Exception):  # the replica is failing; its supervisor reports the cause
                 await record.replica.tell(JoinQuorum())
-            record.attending = False
-            self._changes.notify()
+            record.leave_final_quorum()
             await self._changes.until(lambda: not self._quorum_wanted(), within=ATTEND_AGAIN_SECONDS)
 
     def _quorum_wanted(self) -> bool:
@@ -100,4 +99,4 @@ class EndBarrier:
 
     def _aligned(self) -> bool:
         outer_steps = set().union(*(record.outer_steps for record in self._records))
-        return self._all_held() and len(outer_steps) == 1 and not any(record.attending for record in self._records)
+        return self._all_held() and len(outer_steps) == 1 and not any(each.in_final_quorum for each in self._records)

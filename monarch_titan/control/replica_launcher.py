@@ -7,7 +7,6 @@ import secrets
 from collections.abc import Sequence
 
 from monarch_titan.control.contracts import (
-    Allocation,
     Cluster,
     DataPositions,
     HostsLost,
@@ -25,7 +24,7 @@ from monarch_titan.control.recovery import Action
 from monarch_titan.control.replica_record import ReplicaRecord
 from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Sources
 from monarch_titan.control.spares import Launched, Spares
-from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
+from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled, first_result
 from monarch_titan.runtime.timeouts import QUEUE_SECONDS
 
 MAX_PEERS = 4
@@ -65,7 +64,7 @@ class ReplicaLauncher:
         if action is not Action.START and (spare := await self._assign_spare(record, action)) is not None:
             return spare
         if record.hosts is None:
-            record.hosts = await self._new_hosts(record)
+            await self._request_hosts(record)
         if record.hosts is None:
             return None
         launch = await self._begin_launch(record, action)
@@ -100,44 +99,44 @@ class ReplicaLauncher:
 
         spare = await self._spares.take(launch, settled)
         if spare is None:
-            record.attempt.launched = record.attempt.recalled = False
-            self._changes.notify()
+            record.cancel_launch()
             return None
         if record.hosts is not None:
             self._hosts.leave(record.hosts)
-        record.hosts, record.queued = spare.hosts, False
+        record.receive_hosts(spare.hosts)
         return spare
 
-    async def _new_hosts(self, record: ReplicaRecord) -> Allocation | None:
-        allocation = asyncio.ensure_future(self._hosts.take(f"replica{record.replica_id}"))
-        unwanted = asyncio.create_task(self._changes.until(lambda: self.over or not record.wanted))
+    async def _request_hosts(self, record: ReplicaRecord) -> None:
+        """Wait until the replica has hosts, or needs none any more. It counts as queued after ``QUEUE_SECONDS``."""
+
+        async def unwanted() -> None:
+            await self._changes.until(lambda: self.over or not record.wanted)
+
+        timer = asyncio.get_running_loop().call_later(QUEUE_SECONDS, record.enter_queue)
         try:
-            done, _ = await asyncio.wait(
-                [allocation, unwanted], timeout=QUEUE_SECONDS, return_when=asyncio.FIRST_COMPLETED
-            )
-            if not done:
-                record.queued = True
-                self._changes.notify()
-                await asyncio.wait([allocation, unwanted], return_when=asyncio.FIRST_COMPLETED)
-            record.queued = allocation.done() and allocation.exception() is not None  # it will request hosts again
-            return allocation.result() if allocation.done() else None
+            hosts = await first_result(self._hosts.take(f"replica{record.replica_id}"), unwanted())
+        except Exception:
+            record.enter_queue()  # it will request hosts again
+            raise
         finally:
-            await cancel(allocation, unwanted)
+            timer.cancel()
+        if hosts is None:
+            record.leave_queue()
+        else:
+            record.receive_hosts(hosts)
 
     async def release_hosts(self, record: ReplicaRecord, *, bad: str = "") -> None:
         """Release a replica's hosts, so that its next attempt gets new ones. ``bad`` is a reason to exclude them."""
-        hosts, record.hosts, record.slow_hosts = record.hosts, None, False
-        if hosts is not None:
+        if (hosts := record.hand_back_hosts()) is not None:
             await hosts.release(bad=bad)
 
     async def _begin_launch(self, record: ReplicaRecord, action: Action) -> Launch:
         """Describe a launch, once it is known where its state comes from: see ``control.restart``."""
         await self._changes.until(lambda: any(each.has_state for each in self._records))
-        attempt = record.attempt
-        attempt.launched = True
+        record.begin_launch()
         return Launch(
             replica=record.replica_id,
-            attempt=attempt.number,
+            attempt=record.attempt.number,
             action=action,
             positions=self._ledger.for_launch(record.replica_id, self._running()),
             lighthouse_attempt=self._lighthouse.attempt,
@@ -153,7 +152,7 @@ class ReplicaLauncher:
     def _sources_of(self, record: ReplicaRecord) -> Sources:
         origin, location = record.attempt.origin, record.copies.location
         own = [] if location is None else [OwnCopy(location=location, min_step=origin.step if origin else 0)]
-        missing = {} if own or not record.attempt.number else {OwnCopy.name: record.copies.lack}
+        missing = {} if own or not record.attempt.number else {OwnCopy.name: record.copies.missing_reason}
         if origin is not None:
             return Sources((*own, *(() if origin.from_copy else (Saved(origin.step),))), missing)
         # The next replicas by number come first, so that simultaneous restarts use different peers.

@@ -1,8 +1,13 @@
-"""The controller's record of a replica across all its attempts."""
+"""The controller's record of a replica across all its attempts.
+
+Other modules read its fields, and change them only through the methods of ``ReplicaRecord``. Each method names an
+event in the replica's life, and wakes the tasks that wait for a condition on the records.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import Enum, auto
 
 from monarch_titan.control.contracts import Allocation, Failure, Replica
 from monarch_titan.control.copies import CopyRecord
@@ -17,6 +22,7 @@ from monarch_titan.control.events import (
     StateServed,
     TrainerFinished,
 )
+from monarch_titan.runtime.tasks import ConditionSignal
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -26,6 +32,15 @@ class Origin:
     step: int = 0
     """Step of the checkpoint, or 0 for the initial state. With ``from_copy``, the copy must be at least as new."""
     from_copy: bool = False
+
+
+class LeaveReason(Enum):
+    """The reason why a replica leaves its hosts after an outer step, to return on others."""
+
+    TIME_LIMIT = auto()
+    """The time limit of its hosts is near."""
+    SLOW = auto()
+    """It stays slow, and a spare is ready to replace it."""
 
 
 @dataclass(slots=True)
@@ -43,23 +58,21 @@ class Attempt:
     """Whether it has to start again, because all replicas return to a saved state."""
     forced_failure: Failure | None = None
     """Reason for the controller to stop the attempt although it still runs."""
+    leaving: LeaveReason | None = None
+    """Why it is to change hosts after its next outer step; None if it stays."""
     dismissed: bool = False
-    """Whether it may leave, because the run scaled down or it moves to other hosts."""
-    moves: bool = False
-    """Whether it has to leave its hosts soon."""
+    """Whether it may leave now, because the run scaled down or it changes hosts."""
     slow_windows: int = 0
     """Windows in a row in which it was slow, see ``control.slow.window_limits``."""
     speed: float = 1.0
     """Its speed in the last of them, as a share of the usual one."""
-    gives_way: bool = False
-    """Whether it is to leave because it stays slow, and a spare is ready."""
     expiring: bool = False
     """Whether the time limit of its hosts is so near that a checkpoint is due."""
     asking: set[int] = field(default_factory=set)
     """Ranks that wait for a quorum."""
     behind: bool = False
     """Whether it has no state yet and has requested a quorum to heal in."""
-    overtaken: bool = False
+    missed_commit: bool = False
     """Whether another replica has committed an outer step since this attempt was last in a quorum."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
@@ -70,14 +83,10 @@ class Attempt:
     finished: dict[int, TrainerFinished] = field(default_factory=dict)
     """Ranks that have trained all steps and are held."""
 
-    def begin_with(self, origin: Origin | None) -> None:
-        """Choose the state that it starts with; None makes it heal."""
-        self.origin, self.has_state = origin, origin is not None
-
-    @property
-    def changes_hosts(self) -> bool:
-        """Whether it leaves after an outer step, to return on other hosts."""
-        return self.moves or self.gives_way
+    @classmethod
+    def starting_from(cls, origin: Origin | None, number: int = 0) -> Attempt:
+        """Return an attempt that starts with a saved state, or heals if ``origin`` is None."""
+        return cls(number=number, origin=origin, has_state=origin is not None)
 
     @property
     def votes(self) -> bool:
@@ -91,6 +100,8 @@ class ReplicaRecord:
 
     replica_id: int
     ranks: int
+    changes: ConditionSignal
+    """Notified when the record changes."""
     takes_outer_steps: bool = True
     hosts: Allocation | None = None
     """The replica's hosts, which a respawn reuses."""
@@ -103,7 +114,7 @@ class ReplicaRecord:
     attempt: Attempt = field(default_factory=Attempt)
     copies: CopyRecord = field(default_factory=CopyRecord)
     failures: int = 0
-    """Consecutive failures without progress, see ``note_progress``."""
+    """Consecutive failures without progress, see ``_note_progress``."""
     step: int = 0
     furthest: int = 0
     """The highest step that any attempt has reached."""
@@ -115,12 +126,12 @@ class ReplicaRecord:
     lost: bool = False
     probation: int = 0
     """Windows of the usual speed that it must train before it may be replaced, see ``control.slow.replacement``."""
-    attending: bool = False
+    in_final_quorum: bool = False
     """Whether it is held at the end and currently in a quorum to help its peers."""
     outer_step: int = 0
     """The last outer step that any of its ranks committed."""
     committed: set[int] = field(default_factory=set)
-    """Ranks that have taken an outer step since this was last cleared."""
+    """Ranks that have taken an outer step since it was last asked to leave."""
     stepped_since_commit: bool = False
     """Whether it has continued since its last outer step, which implies that a checkpoint due there has begun."""
 
@@ -140,6 +151,11 @@ class ReplicaRecord:
         return (self.wanted and not self.lost and not self.queued) or self.replica is not None
 
     @property
+    def wants_to_leave(self) -> bool:
+        """Whether it is to leave after an outer step, for good or to return on other hosts."""
+        return not self.wanted or self.attempt.leaving is not None
+
+    @property
     def held(self) -> bool:
         """Whether all ranks have finished training and wait at the end barrier."""
         held = len(self.attempt.finished) == self.ranks and self.attempt.forced_failure is None
@@ -150,14 +166,140 @@ class ReplicaRecord:
         """Outer steps at which the ranks are held; several while only some ranks have reported healing."""
         return {report.outer_step for report in self.attempt.finished.values()}
 
-    def take_step(self, step: int) -> None:
-        """Record an inner step."""
-        self.step, self.stepped_since_commit = step, True
-        if self.takes_outer_steps:
-            return
-        self.note_progress(step)
+    # Hosts -----------------------------------------------------------------------------------------------------------
 
-    def note_progress(self, step: int) -> None:
+    def enter_queue(self) -> None:
+        """Record that it waits for hosts, so that the run goes on without it."""
+        self.queued = True
+        self.changes.notify()
+
+    def leave_queue(self) -> None:
+        """Record that it needs no hosts any more."""
+        self.queued = False
+        self.changes.notify()
+
+    def receive_hosts(self, hosts: Allocation) -> None:
+        """Record its new hosts. The caller disposes of any earlier ones."""
+        self.hosts, self.queued = hosts, False
+        self.changes.notify()
+
+    def hand_back_hosts(self) -> Allocation | None:
+        """Forget its hosts, and return them for the caller to release."""
+        hosts, self.hosts, self.slow_hosts = self.hosts, None, False
+        if hosts is not None:
+            self.changes.notify()
+        return hosts
+
+    def note_hosts_expiring(self) -> None:
+        """Record that its hosts are about to be taken away, so that a checkpoint is urgent."""
+        self.attempt.expiring = True
+        self.changes.notify()
+
+    # The start and the end of an attempt -----------------------------------------------------------------------------
+
+    def begin_launch(self) -> None:
+        """Record that the source of this attempt's state is settled. Only ``recall`` can change it now."""
+        self.attempt.launched = True
+        self.changes.notify()
+
+    def cancel_launch(self) -> None:
+        """Undo ``begin_launch``, because no process has received the launch."""
+        self.attempt.launched = self.attempt.recalled = False
+        self.changes.notify()
+
+    def note_running(self, replica: Replica) -> None:
+        """Record that its processes are up."""
+        self.replica = replica
+        self.changes.notify()
+
+    def note_stopped(self) -> None:
+        """Record that its processes take no more orders."""
+        self.replica = None
+        self.changes.notify()
+
+    def force_failure(self, failure: Failure) -> None:
+        """Stop the attempt as failed, although it still runs."""
+        self.attempt.forced_failure = failure
+        self.changes.notify()
+
+    def end_attempt(self) -> None:
+        """Advance to the next attempt. An attempt that never had hosts has lost no state."""
+        self.attempt = Attempt.starting_from(self.attempt.origin if self.queued else None, self.attempt.number + 1)
+        self.joined = self.joined and self.wanted
+        self.changes.notify()
+
+    def fail(self) -> None:
+        """End the attempt, and count it as a failure."""
+        self.failures += 1
+        self.end_attempt()
+
+    def give_up(self) -> None:
+        """Restart it no more, unless scaling admits it again."""
+        self.lost = True
+        self.changes.notify()
+
+    # Scaling, and changing hosts -------------------------------------------------------------------------------------
+
+    def admit(self) -> None:
+        """Include it in the run. A replica that was removed or given up starts without failures."""
+        if self.lost or not self.wanted:
+            self.wanted, self.lost, self.failures = True, False, 0
+        self.changes.notify()
+
+    def remove(self) -> None:
+        """Exclude it from the run: after its next outer step if it runs, else at once."""
+        if self.wanted:
+            self.wanted = False
+            self.committed.clear()
+        if self.replica is None:
+            self.joined = False
+            self._begin_with(None)  # even if it was never launched
+        self.changes.notify()
+
+    def leave(self, reason: LeaveReason) -> None:
+        """Ask it to change hosts after its next outer step. The last reason before its dismissal counts."""
+        if not self.attempt.dismissed:
+            self.attempt.leaving = reason
+            self.committed.clear()
+        self.changes.notify()
+
+    def cancel_leave(self, reason: LeaveReason) -> None:
+        """Let it stay, unless it is leaving for another reason."""
+        if self.attempt.leaving is reason:
+            self.attempt.leaving = None
+        self.changes.notify()
+
+    def dismiss(self) -> None:
+        """Let it leave now, because its peers no longer need it."""
+        self.attempt.dismissed, self.joined = True, self.joined and self.wanted
+        self.changes.notify()
+
+    def depart(self) -> None:
+        """End an attempt that has left without a failure."""
+        self.slow_hosts = self.attempt.leaving is LeaveReason.SLOW
+        self.copies.forget("it has left its hosts")
+        self.end_attempt()
+
+    # Progress --------------------------------------------------------------------------------------------------------
+
+    def take_step(self, step: int) -> None:
+        """Record an inner step. Steps are frequent, so only one that may let it leave wakes the waiting tasks."""
+        self.step, self.stepped_since_commit = step, True
+        if not self.takes_outer_steps:
+            self._note_progress(step)
+        if self.wants_to_leave:
+            self.changes.notify()
+
+    def take_outer_step(self, step: int, *, contributed: bool) -> None:
+        """Record a committed outer step at the inner ``step``, which is that of its peers if it has healed."""
+        self.step = step
+        # The outer step after healing involves no training. If it counted as progress, a replica that fails in every
+        # window would never be given up.
+        if contributed:
+            self._note_progress(step)
+        self.changes.notify()
+
+    def _note_progress(self, step: int) -> None:
         """Record an outer step that the replica contributed to, or an inner step if there are no outer steps.
 
         Steps repeated from the same checkpoint are not progress: the replica could fail there forever.
@@ -175,7 +317,7 @@ class ReplicaRecord:
                 attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():
                 attempt.asking.discard(report.rank)
-                attempt.overtaken = False
+                attempt.missed_commit = False
                 # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
                     attempt.with_state.add(report.rank)
@@ -185,7 +327,7 @@ class ReplicaRecord:
             case StateAdopted():
                 attempt.has_state, self.outer_step = True, report.outer_step
             case OuterStepCommitted():
-                attempt.has_state = True
+                attempt.has_state, attempt.missed_commit = True, False
                 self.committed.add(report.rank)
                 self.stepped_since_commit = False
                 self.outer_step = report.outer_step
@@ -197,9 +339,66 @@ class ReplicaRecord:
                 attempt.has_state = True
                 attempt.finished[report.rank] = report
         self.joined = self.joined or (self.wanted and attempt.has_state)
+        self.changes.notify()
 
-    def end_attempt(self) -> None:
-        """Advance to the next attempt. An attempt that never had hosts has lost no state."""
-        ended, self.attempt = self.attempt, Attempt(number=self.attempt.number + 1)
-        self.attempt.begin_with(ended.origin if self.queued else None)
-        self.joined = self.joined and self.wanted
+    def note_peer_commit(self) -> None:
+        """Record another replica's outer step. A queued replica's saved state is now out of date, so it will heal."""
+        self.attempt.missed_commit = True
+        if self.queued:
+            self._begin_with(None)
+        self.changes.notify()
+
+    def note_save_ended(self, step: int) -> None:
+        """Record that the checkpoint of a step is written, or has failed."""
+        self.attempt.saving.discard(step)
+        self.changes.notify()
+
+    def enter_final_quorum(self) -> None:
+        """Record that it is held at the end, and joins a quorum to help its peers."""
+        self.in_final_quorum = True
+        self.changes.notify()
+
+    def leave_final_quorum(self) -> None:
+        """Record that it has returned from that quorum."""
+        self.in_final_quorum = False
+        self.changes.notify()
+
+    # Speed -----------------------------------------------------------------------------------------------------------
+
+    def note_slow_window(self, speed: float) -> None:
+        """Record a window in which it trained at ``speed``, a share of the usual speed."""
+        self.attempt.slow_windows += 1
+        self.attempt.speed = speed
+        self.changes.notify()
+
+    def note_usual_window(self) -> None:
+        """Record a window of the usual speed, which counts towards its probation."""
+        self.attempt.slow_windows, self.probation = 0, max(0, self.probation - 1)
+        self.changes.notify()
+
+    def start_probation(self, windows: int) -> None:
+        """Rule out its replacement until it has trained this many windows at the usual speed."""
+        self.probation = windows
+        self.changes.notify()
+
+    # The restart of all replicas -------------------------------------------------------------------------------------
+
+    def recall(self) -> None:
+        """Stop the attempt without counting a failure, because all replicas return to a saved state."""
+        self.attempt.recalled = True
+        self.changes.notify()
+
+    def roll_back(self, outer_step: int, *, replay_from: int | None) -> None:
+        """Record that the run returns to an outer step. Steps after ``replay_from`` count as progress again."""
+        self.outer_step = min(self.outer_step, outer_step)
+        if replay_from is not None:
+            self.furthest = min(self.furthest, replay_from)
+        self.changes.notify()
+
+    def restart_from(self, origin: Origin) -> None:
+        """Start the next launch with a saved state, instead of healing."""
+        self._begin_with(origin)
+        self.changes.notify()
+
+    def _begin_with(self, origin: Origin | None) -> None:
+        self.attempt.origin, self.attempt.has_state = origin, origin is not None

@@ -106,7 +106,6 @@ class Restart:
             if not await self._choose(await self._recall()):
                 return
             self._hosts_failed = False
-            self._changes.notify()
 
     async def _recall(self) -> list[int]:
         """Stop all replicas, including those that are launched meanwhile, and return their numbers."""
@@ -117,9 +116,8 @@ class Restart:
 
         while launched():
             for record in launched():  # one that waits for a peer's state takes no orders
-                record.attempt.recalled = True
+                record.recall()
                 stopped.add(record.replica_id)
-            self._changes.notify()
             await self._changes.until(lambda: not launched() or not all(each.attempt.recalled for each in launched()))
         return sorted(stopped)
 
@@ -140,7 +138,7 @@ class Restart:
     def _setback(self) -> tuple[int, int] | None:
         """Return the newest outer step of a state and that of the run, if all replicas that took the latter failed."""
         live = [record for record in self._records if record.has_state]
-        if not (live and self._use_disk and all(record.attempt.overtaken for record in live)):
+        if not (live and self._use_disk and all(record.attempt.missed_commit for record in live)):
             return None
         kept, reached = (max(record.outer_step for record in each) for each in (live, self._records))
         return (kept, reached) if kept < reached else None
@@ -162,14 +160,14 @@ class Restart:
             self._ledger.add(checkpoint.ledger)
         else:
             return False
+        # If a long replay were no progress, all failures in it would count as consecutive.
+        replay_from = None if self.single or origin.from_copy else step
         for record in self._records:
-            record.outer_step = min(record.outer_step, outer_step)
-            if not (self.single or origin.from_copy):  # or all failures of a long replay would count as consecutive
-                record.furthest = min(record.furthest, step)
+            record.roll_back(outer_step, replay_from=replay_from)
             if record not in chosen or not origin.from_copy:
                 record.copies.forget("it is not part of the newest state")  # its outer steps may now be repeated
         for record in chosen:
-            record.attempt.begin_with(origin)
+            record.restart_from(origin)
         replicas = [record.replica_id for record in chosen]
         self._log(Restarted(source=source, step=step, outer_step=outer_step, replicas=replicas, stopped=stopped))
         return True

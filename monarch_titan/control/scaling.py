@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from monarch_titan.control.events import Event, Scaled
 from monarch_titan.control.folder.requests import Refused
-from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.replica_record import LeaveReason, ReplicaRecord
 from monarch_titan.runtime.tasks import ConditionSignal
 
 
@@ -45,19 +45,11 @@ class Scaling:
         before = sum(record.wanted for record in self._records)
         if before == replicas and not any(record.lost for record in self._records[:replicas]):
             return f"it has {replicas} replicas"
-        for record in self._records:
-            wanted = record.replica_id < replicas
-            if wanted and (record.lost or not record.wanted):
-                record.lost, record.failures = False, 0
-            if record.wanted and not wanted:
-                record.committed.clear()
-            record.wanted = wanted
+        for record in self._records[:replicas]:
+            record.admit()
+        for record in self._records[replicas:]:
+            record.remove()
         self._log(Scaled(from_replicas=before, to_replicas=replicas, reason=reason))
-        for record in self._records:
-            if not record.wanted and record.replica is None:
-                record.joined = False
-                record.attempt.begin_with(None)  # even if it was never launched
-        self._changes.notify()
         return f"from {before} to {replicas} replicas"
 
     async def dismiss(self) -> None:
@@ -66,23 +58,25 @@ class Scaling:
             await self._changes.until(lambda: self._dispensable() is not None)
             record = self._dispensable()
             assert record is not None
-            record.attempt.dismissed, record.joined = True, record.joined and record.wanted
-            self._changes.notify()
+            record.dismiss()
 
     def _dispensable(self) -> ReplicaRecord | None:
         """Return a running replica that is unwanted or must move, and can leave safely."""
-        leaving = (each for each in self._records if each.replica is not None and not each.attempt.dismissed)
-        unwanted = (each for each in leaving if not each.wanted or each.attempt.changes_hosts)
-        return next((each for each in unwanted if self._can_leave(each)), None)
+        running = (each for each in self._records if each.replica is not None and not each.attempt.dismissed)
+        return next((each for each in running if each.wants_to_leave and self._can_leave(each)), None)
 
     def _can_leave(self, record: ReplicaRecord) -> bool:
         others = [peer for peer in self._records if peer.wanted and peer.healthy and peer is not record]
         if not any(peer.attempt.has_state for peer in others):
             return False
         away = (peer.attempt.dismissed or not peer.attempt.has_state for peer in others if peer.present)
-        if record.attempt.changes_hosts and any(away):
+        if record.attempt.leaving is not None and any(away):
             return False  # replicas move one at a time
-        if record.attempt.gives_way and record.wanted and any(peer.attempt.finished for peer in others):
+        if (
+            record.attempt.leaving is LeaveReason.SLOW
+            and record.wanted
+            and any(peer.attempt.finished for peer in others)
+        ):
             return False
         # Its updates are safe once all peers have committed an outer step with it.
         peers_caught_up = all(peer.outer_step >= record.outer_step for peer in others if peer.attempt.has_state)

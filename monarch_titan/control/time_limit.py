@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from monarch_titan.control.contracts import Allocation, Order, SaveNow
-from monarch_titan.control.replica_record import ReplicaRecord
-from monarch_titan.runtime.tasks import ConditionSignal, first_result
+from monarch_titan.control.replica_record import LeaveReason, ReplicaRecord
+from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import SAVE_MARGIN_SECONDS
 
 
@@ -43,26 +43,19 @@ async def time_to_save(seconds_left: Callable[[], Awaitable[float | None]], long
 
 
 async def move_or_save(
-    record: ReplicaRecord,
-    hosts: Allocation,
-    changes: ConditionSignal,
-    tell_all: Callable[[Order], Awaitable[None]],
-    longest: float,
+    record: ReplicaRecord, hosts: Allocation, tell_all: Callable[[Order], Awaitable[None]], longest: float
 ) -> None:
     """Let a replica leave its hosts before their time limit. All replicas save if it is late, or the hosts get SIGTERM.
 
     Cancel this call when the replica has left.
     """
-    await first_result(hosts.stopping(), _move(record, hosts, changes, longest))
+    await first_result(hosts.stopping(), _move(record, hosts, longest))
     await tell_all(SaveNow())
-    record.attempt.expiring = True
-    changes.notify()
+    record.note_hosts_expiring()
 
 
-async def _move(record: ReplicaRecord, hosts: Allocation, changes: ConditionSignal, longest: float) -> None:
+async def _move(record: ReplicaRecord, hosts: Allocation, longest: float) -> None:
     """Near the time limit, mark a replica to leave after an outer step. Return when a checkpoint is due instead."""
     left = await hosts.near_time_limit()
-    record.committed.clear()
-    record.attempt.moves = True
-    changes.notify()
+    record.leave(LeaveReason.TIME_LIMIT)
     await asyncio.sleep(left - save_margin(left, longest))  # it stays if its window is long, or no peer has the state

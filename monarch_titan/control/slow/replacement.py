@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from monarch_titan.control.events import Event, ReplicaReplaced
-from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.replica_record import LeaveReason, ReplicaRecord
 from monarch_titan.control.spares import Spares
 from monarch_titan.runtime.tasks import ConditionSignal, cancel
 
@@ -45,7 +45,8 @@ class Replacement:
         self._starts_spare, self._ending, self._log = starts_spare, ending, log
 
     def _stays_slow(self, record: ReplicaRecord) -> bool:
-        slow = record.attempt.slow_windows >= SLOW_WINDOWS and not (record.probation or record.attempt.moves)
+        moves_anyway = record.attempt.leaving is LeaveReason.TIME_LIMIT
+        slow = record.attempt.slow_windows >= SLOW_WINDOWS and not (record.probation or moves_anyway)
         return slow and record.wanted and not record.attempt.finished and not self._ending()
 
     async def replace_slow_replicas(self) -> None:
@@ -65,8 +66,7 @@ class Replacement:
             failure = await self._spares.start_once(0)
             if attempt.dismissed or (failure is not None and failure.hopeless):
                 break
-        record.probation = PROBATION_WINDOWS
-        self._changes.notify()
+        record.start_probation(PROBATION_WINDOWS)
 
     async def _replace(self, record: ReplicaRecord) -> None:
         """Let the replica train until a spare is ready, and leave after an outer step. Return once it is back."""
@@ -74,15 +74,13 @@ class Replacement:
         await self._changes.until(lambda: self._spares.any_ready or not self._stays_slow(record))
         if not self._stays_slow(record):
             return
-        record.committed.clear()
-        attempt.gives_way = True
-        self._changes.notify()
+        record.leave(LeaveReason.SLOW)
         gone = lambda: attempt.dismissed or record.attempt is not attempt  # noqa: E731
         await self._changes.until(lambda: gone() or not (self._spares.any_ready and self._stays_slow(record)))
         if not attempt.dismissed:
-            attempt.gives_way = False
+            record.cancel_leave(LeaveReason.SLOW)
             return
-        record.probation = PROBATION_WINDOWS
+        record.start_probation(PROBATION_WINDOWS)
         self._log(
             ReplicaReplaced(replica=record.replica_id, speed=round(attempt.speed, 4), windows=attempt.slow_windows)
         )

@@ -63,12 +63,12 @@ class WindowLimits:
 
     def _judge(self, report: QuorumRequested, usual: float) -> None:
         record, seconds = self._records[report.replica], report.window_seconds or 0.0
-        if (attempt := record.attempt).number != report.attempt:
+        if record.attempt.number != report.attempt:
             return
         if seconds <= usual + self._grace(usual):
-            attempt.slow_windows, record.probation = 0, max(0, record.probation - 1)
+            record.note_usual_window()
             return
-        attempt.slow_windows, attempt.speed = attempt.slow_windows + 1, usual / seconds
+        record.note_slow_window(usual / seconds)
         self._send(record, WindowLimit(report.outer_step + 1, usual))
 
     def _limit_late(self, usual: float) -> None:
