@@ -17,10 +17,10 @@ from monarch_titan import titan_flags, upstream
 from monarch_titan.released import VERSION, MovedModules
 
 if TYPE_CHECKING:
+    from monarch_titan.api import train
     from monarch_titan.config.loader import load
     from monarch_titan.control.recovery import Action, RecoveryPolicy
     from monarch_titan.errors import ConfigError, RunFailed
-    from monarch_titan.run import train
     from monarch_titan.training.callbacks import Callback
     from monarch_titan.training.trainer import MonarchTrainer
 
@@ -37,7 +37,7 @@ _HOMES = {
     "RecoveryPolicy": "monarch_titan.control.recovery",
     "RunFailed": "monarch_titan.errors",
     "load": "monarch_titan.config.loader",
-    "train": "monarch_titan.run",
+    "train": "monarch_titan.api",
 }
 
 __all__ = [

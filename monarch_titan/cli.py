@@ -128,7 +128,7 @@ def train(options: argparse.Namespace) -> int:
         return _train_as_rank(options)
     with _loaded_config(options, notes=options.dry_run, trains=not options.dry_run) as config:
         if options.dry_run:
-            from monarch_titan.run import planned
+            from monarch_titan.preflight import planned
 
             print("\n\n".join(planned(config)) or "Everything would run on this host.")
             return 0
@@ -142,7 +142,7 @@ def manifests(options: argparse.Namespace) -> int:
 
     Pipe them to: kubectl apply -f -
     """
-    from monarch_titan.run import kubernetes_manifests
+    from monarch_titan.preflight import kubernetes_manifests
 
     with _loaded_config(options, hardware="monarch.scheduler=kubernetes") as config:
         print(kubernetes_manifests(config, storage=options.storage), end="")
@@ -206,7 +206,7 @@ def check(options: argparse.Namespace) -> int:
                 f"--table must be used without CONFIG, because it measures this host, got {options.config}."
             )
         with _loaded_config(options, notes=False) as config:
-            from monarch_titan.run import check_hosts
+            from monarch_titan.preflight import check_hosts
 
             return check_hosts(config, options.output)
     from monarch_titan.gpu_check.check import check
@@ -372,12 +372,12 @@ def _run_in_view(
     """Train with the terminal view. Once the run has started, ``print_end`` is called however it ends."""
     from rich.console import Console
 
-    from monarch_titan import run
+    from monarch_titan import api
     from monarch_titan.monitor.terminal import shown, terminal
 
     # The run redirects this process's output to a file, so the view keeps its own handle on the terminal.
     with terminal() as output, shown(Console(file=output), print_end) as view:
-        run.train(config, observers=[view, *observers])
+        api.train(config, observers=[view, *observers])
 
 
 def _parser() -> argparse.ArgumentParser:

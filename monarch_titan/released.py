@@ -93,6 +93,9 @@ MOVED = {
 }
 """Former homes of modules. Queued jobs of an earlier version run two of them with ``python -m``."""
 
+MOVED_NAMES = {"monarch_titan.run": {"train": "monarch_titan.api"}}
+"""Module -> a name that it used to define -> the module that defines it now."""
+
 TITAN_NAMES = {
     "{version}.base_config": "base_config debug_config extend_config",
     "{version}.checkpoint_format": "CheckpointFormat",
@@ -163,6 +166,17 @@ class MovedModules(MetaPathFinder, Loader):
         """Return what ``python -m`` runs for an old name."""
         source = f"import runpy; runpy.run_module({MOVED[fullname]!r}, run_name='__main__', alter_sys=True)"
         return compile(source, fullname, "exec")
+
+
+def moved_names(module: str) -> Callable[[str], Any]:
+    """Return a module's ``__getattr__`` for its entries in ``MOVED_NAMES``."""
+
+    def find(name: str) -> Any:
+        if (home := MOVED_NAMES[module].get(name)) is None:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(home), name)
+
+    return find
 
 
 def new_path(path: str, renamed: dict[str, str] = RENAMED) -> str:

@@ -1,4 +1,4 @@
-"""The entry point of a run: checks the configuration, then connects controller, actors and scheduler."""
+"""One start of a run: prepares it, opens the event log, and connects the controller to a cluster."""
 
 from __future__ import annotations
 
@@ -7,206 +7,67 @@ import contextlib
 import functools
 import os
 import signal
-import sys
 import time
-from collections.abc import Callable, Generator, Iterable
-from pathlib import Path
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
-from rich.console import Console
-
-from monarch_titan import titan, upstream, versions
-from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
-from monarch_titan.config.data import RunData, list_data
-from monarch_titan.config.earlier_starts import keep_defaults
-from monarch_titan.config.loader import load
-from monarch_titan.config.notes import notes
-from monarch_titan.config.resume import RunCheckpoints, checkpoint_to_continue
-from monarch_titan.config.writer import to_toml
+from monarch_titan import upstream
+from monarch_titan.config.resume import RunCheckpoints
 from monarch_titan.control.contracts import Cluster
 from monarch_titan.control.controller import Controller
-from monarch_titan.control.events import Event, Resumed, RunFinished, RunStarted
+from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.faults import Injector
 from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.event_log import EventLog
-from monarch_titan.control.folder.requests import Interrupted, interruptible, terminable
+from monarch_titan.control.folder.requests import Interrupted, interruptible
 from monarch_titan.control.time_limit import time_to_save
 from monarch_titan.errors import ConfigError, RunFailed
-from monarch_titan.estimate.job import check_memory
-from monarch_titan.host.forkserver_early import discard_server
-from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
-from monarch_titan.launch.agents.session import monarch_timeouts
-from monarch_titan.launch.gpu_variables import set_gpu_environment
-from monarch_titan.launch.schedulers import manifests, own_job
-from monarch_titan.monitor.observers import build_observers
-from monarch_titan.monitor.prometheus import parse_address
-from monarch_titan.monitor.report import print_report
-from monarch_titan.monitor.summary import RunSummary
-from monarch_titan.monitor.terminal import messages, shown
-from monarch_titan.options.given import require
-from monarch_titan.runtime.files import output_to, write_atomically
+from monarch_titan.prepare import RunPlan, prepare
+from monarch_titan.released import moved_names
+from monarch_titan.runtime.files import output_to
 from monarch_titan.runtime.tasks import alongside, suspend_running_loop
-from monarch_titan.runtime.timeouts import LOCK_SECONDS
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.training.trainer import MonarchTrainer
 
-PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
+__all__ = ["ConfigError", "Interrupted", "RunFailed", "build_controller", "run"]
+
+__getattr__ = moved_names(__name__)
 
 TIME_LIMIT, STOP_COMMAND = "the job's time limit", "monarch-titan stop"
 
 
-@upstream.quiet_libraries()
-def train(
-    config: MonarchTrainer.Config | str | os.PathLike[str],
-    *,
-    observers: Iterable[Callable[[Event], None]] = (),
-    quiet: bool = False,
-) -> RunSummary:
-    """Train with all replicas to the end and return a summary of the run.
-
-    Without observers, ``sys.stderr`` shows the same output as ``monarch-titan train``.
+def run(
+    config: MonarchTrainer.Config, observers: Sequence[Callable[[Event], None]], summary: Callable[[Event], None]
+) -> None:
+    """Train with all replicas to the end. Raises ConfigError before anything is started, RunFailed or Interrupted.
 
     Args:
-        config: the result of ``load()`` or of a configuration function, the path of a TOML file, or a recipe's name.
-        observers: called with every event, in order, each on its own thread. An observer that raises or falls behind is
-            dropped and named in an event, and training continues.
-        quiet: show nothing, even without observers.
-
-    Raises:
-        ConfigError: the configuration cannot be run; nothing was started.
-        RunFailed: the run could not continue.
-        Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless a second signal came.
+        config: the configuration, which is completed in place.
+        observers: called with every event, each on its own thread.
+        summary: called with every event at once, on the controller's thread.
     """
-    if isinstance(config, str | os.PathLike):
-        config = load(config)
-    if not hasattr(config, "monarch"):  # the Config of another trainer has our sections, but not our class
-        rule = "be a MonarchTrainer.Config (see Config.based_on), the path of a TOML file or a recipe's name"
-        raise ConfigError(f"config must {rule}, got {type(config).__qualname__}.")
-    observers = list(observers)
-    if observers or quiet:
-        return _train(config, observers)
     with (
-        messages() as output,
-        shown(
-            Console(file=output, force_jupyter=False),
-            lambda console, summary: print_report(console, summary, config.dump_folder),
-        ) as view,
+        prepare(config, observers) as plan,  # holds the folder's lock
+        _event_log(plan, summary) as events,
+        output_to(plan.folder / "controller.log"),
+        suspend_running_loop(),
     ):
-        return _train(config, [view])
-
-
-def _train(config: MonarchTrainer.Config, observers: Iterable[Callable[[Event], None]]) -> RunSummary:
-    options = installed.titan_options(config)
-    if options.seed is None:
-        options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
-    kept = keep_defaults(config)
-    resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
-    if config.monarch.scheduler == "local":
-        set_gpu_environment()
-        installed.cpu().adapt_to_device(config)
-    else:
-        discard_server()  # the command could not know the scheduler that a configuration function sets
-    check(config, files=False)
-    data = list_data(config)
-    titan.check_weights(config)
-    check_here(config)
-    check_memory(config)
-    if config.torchtitan.model:  # after the other checks, because a download can take hours
-        titan.fetch_published(config)
-        titan.check_weights(config)
-    exportable = is_exportable(config)
-    folder = Path(config.dump_folder).absolute()
-    folder.mkdir(parents=True, exist_ok=True)
-    with terminable(), _lock_folder(folder, config.monarch.kubernetes.grace_seconds):
-        with keeping_hosts(folder):
-            _wait_for_previous_hosts(folder, quiet=not observers)
-            checkpoint = checkpoint_to_continue(config, folder, kept)
-            data = list_data(config, checkpoint.step, data)
-            data.store(folder)
-        observers = [*build_observers(config, folder), *observers]
-        _write_config(resolved, folder / "config.toml")
-        started = _run_started(config, folder, data, exportable=exportable)
-        return _run_with_event_log(config, started, checkpoint, data, observers)
+        asyncio.run(_run_controller(plan, events))
 
 
 @contextlib.contextmanager
-def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
-    """Lock the folder against other runs. The lock also shows commands that this run is alive.
-
-    A Kubernetes pod waits for the lock: it starts while its predecessor still saves, or just after its node has died.
-    """
-    with contextlib.ExitStack() as stack:
-        try:
-            wait = grace_seconds + LOCK_SECONDS if own_job.is_kubernetes_job() else 0
-            stack.enter_context(requests.lock_folder(folder, wait))
-        except requests.InUse as other:
-            value = f"{str(folder)!r}, where {other} writes"
-            raise ConfigError.must("dump_folder", "be no other run's", value) from other
-        yield
-
-
-def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
-    """Let trainers that outlived their controller save and stop, and collect their events."""
-    if Lease.all(folder) and not quiet:
-        with messages() as output:
-            print("waiting for the hosts of the previous controller to save and stop", file=output)
-    end_previous_run(folder)
-    merge_backlogs(folder)
-
-
-def _write_config(text: str, path: Path) -> None:
-    """Atomically replace the previous run's configuration, which may be this run's input file."""
-    try:
-        write_atomically(path, text)
-    except OSError as error:
-        raise ConfigError.must(
-            "dump_folder", f"have room for {path.name}", f"{str(path.parent)!r}: {error.strerror}"
-        ) from error
-
-
-def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
-    options, ranks = installed.titan_options(config), config.monarch.ranks_per_replica
-    return RunStarted(
-        dump_folder=str(folder),
-        num_replicas=config.monarch.num_replicas,
-        min_replicas=config.monarch.live_replicas_needed,
-        ranks_per_replica=ranks,
-        steps=options.steps,
-        method=config.fault_tolerance.semi_sync_method if config.fault_tolerance.enable else "none",
-        sync_steps=config.fault_tolerance.sync_steps,
-        device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
-        versions=_versions(),
-        spares=config.monarch.spares,
-        rank_tokens=options.step_batch * options.seq_len // ranks if options.is_language_model else 0,
-        notes=[*data.lines, *notes(config)],
-        exportable=exportable,
-    )
-
-
-def _run_with_event_log(
-    config: MonarchTrainer.Config,
-    started: RunStarted,
-    checkpoint: ResumePoint,
-    data: RunData,
-    observers: Iterable[Callable[[Event], None]],
-) -> RunSummary:
-    """Train and log every event, ending with RunFinished whatever the outcome."""
-    summary, folder = RunSummary(), Path(started.dump_folder)
-    events = EventLog(folder / "events.jsonl")
+def _event_log(plan: RunPlan, summary: Callable[[Event], None]) -> Generator[EventLog]:
+    """Yield the run's log after its first events, and end it with RunFinished whatever the outcome."""
+    events = EventLog(plan.folder / "events.jsonl")
     events.react(summary)
-    for observer in observers:
+    for observer in plan.observers:
         events.watch(observer)
     began = time.time()
     status, reason = "failed", "internal error"
-    events(started)
-    if checkpoint.step or checkpoint.ignored:
-        events(_resumed(checkpoint))
+    for event in plan.first_events:
+        events(event)
     try:
-        with output_to(folder / "controller.log"), suspend_running_loop():
-            asyncio.run(_run(config, folder, checkpoint, data, events))
+        yield events
         status, reason = "succeeded", ""
     except KeyboardInterrupt as stop:
         status, reason = "interrupted", str(stop) or signal.SIGINT.name
@@ -221,39 +82,26 @@ def _run_with_event_log(
         events.detach_failed_observers()
         events(RunFinished(status=status, seconds=round(time.time() - began, 3), reason=reason))
         events.close()
-    return summary
 
 
-def _resumed(checkpoint: ResumePoint) -> Resumed:
-    return Resumed(
-        step=checkpoint.step,
-        outer_step=checkpoint.outer_step,
-        replicas=checkpoint.replicas,
-        ignored=checkpoint.ignored,
-        notes=checkpoint.notes,
-    )
-
-
-async def _run(
-    config: MonarchTrainer.Config, folder: Path, checkpoint: ResumePoint, data: RunData, events: EventLog
-) -> None:
+async def _run_controller(plan: RunPlan, events: EventLog) -> None:
     """Train to the end; raises RunFailed or Interrupted."""
+    config, folder, checkpoint = plan.config, plan.folder, plan.checkpoint
     monarch, checkpoints = config.monarch, installed.titan_options(config).checkpoints
-    if monarch.scheduler != "local":
-        os.environ.update(monarch_timeouts(monarch.controller_timeout_seconds))
+    os.environ.update(plan.environment)
     upstream.set_monarch_environment(forks=True, here=monarch.scheduler == "local")
     from monarch_titan.actors.cluster import MonarchCluster
     from monarch_titan.launch.launcher import launcher
 
     async with (
-        launcher(monarch, folder, _host_requirements(config, data), events) as hosts,
+        launcher(monarch, folder, plan.host_requirements, events) as hosts,
         MonarchCluster(config, folder, hosts, events, preload=monarch.fork_server is not False) as cluster,
     ):
         injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
         controller = build_controller(cluster, config, RunCheckpoints(config, folder, checkpoint), events)
         stop_command = asyncio.Event()
-        time_limit = asyncio.create_task(_end_before_time_limit(config, controller))
+        time_limit = asyncio.create_task(_end_before_time_limit(plan, controller))
         background = [
             time_limit,
             asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller, stop_command))),
@@ -271,7 +119,7 @@ async def _run(
         except Interrupted as interrupted:
             if stop_command.is_set():
                 interrupted.args = (STOP_COMMAND,)
-                if own_job.is_kubernetes_job():
+                if plan.is_kubernetes_job:
                     interrupted.exit_code = 0  # after any other code, the Job would restart the run
             raise
         finally:
@@ -304,29 +152,13 @@ def build_controller(
     )
 
 
-async def _end_before_time_limit(config: MonarchTrainer.Config, controller: Controller) -> bool:
+async def _end_before_time_limit(plan: RunPlan, controller: Controller) -> bool:
     """End the run with a checkpoint before the controller's own job ends. Return whether the run is ending."""
     return (
-        installed.titan_options(config).checkpoints
-        and await time_to_save(own_job.seconds_left, config.monarch.recovery.stall_timeout_seconds)
+        installed.titan_options(plan.config).checkpoints
+        and await time_to_save(plan.seconds_left, plan.config.monarch.recovery.stall_timeout_seconds)
         and controller.end(TIME_LIMIT)
     )
-
-
-def _host_requirements(config: MonarchTrainer.Config, data: RunData) -> dict[str, Any]:
-    """Return the files, package versions and kernels that remote hosts need."""
-    options = installed.titan_options(config)
-    other = options.data.path if options.data.name != "local_text" and os.path.exists(options.data.path or "") else None
-    paths = [*data.first_files, other, options.tokenizer_folder, titan.first_weights(config)]
-    return {
-        "files": [str(Path(path).absolute()) for path in paths if path],
-        "versions": _versions(*(["torchao"] if options.quantized else [])),
-        "float8_experts": options.float8_experts,
-    }
-
-
-def _versions(*more: str) -> dict[str, str]:
-    return {name: version for name in (*PACKAGES, *more) if (version := versions.running(name))}
 
 
 def _handle_request(controller: Controller, stop_command: asyncio.Event, request: dict[str, Any]) -> str:
@@ -336,51 +168,3 @@ def _handle_request(controller: Controller, stop_command: asyncio.Event, request
         os.kill(os.getpid(), signal.SIGTERM)
         return "the run is stopping; repeat the command to stop it immediately"
     return controller.scale(request["replicas"], reason="monarch-titan scale")
-
-
-# Commands that look at a run without starting it -------------------------------------------------------------------
-
-
-def planned(config: MonarchTrainer.Config) -> list[str]:
-    """Print the data that ``train`` would read, and return the commands that it would submit. Raises ConfigError."""
-    from monarch_titan.launch import launcher
-
-    check(config, files=False)
-    for line in list_data(config).lines:
-        print(line, file=sys.stderr)
-    check_here(config, create=False)
-    return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
-
-
-def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
-    """Allocate the hosts of a run, test their links and return the exit code. Raises ConfigError."""
-    from monarch_titan.gpu_check.cluster import check_cluster
-    from monarch_titan.training.sync.process_groups import backend_of
-
-    rule = "name a cluster to test (check without CONFIG tests this host)"
-    require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
-    check(config, files=False)
-    requirements = _host_requirements(config, list_data(config))
-    check_here(config)
-    backend = backend_of(config.fault_tolerance, on_gpus=not installed.titan_options(config).offloads)
-    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report, backend)
-
-
-def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
-    """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
-    options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus
-    if storage:
-        require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
-        require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)
-        return manifests.render_storage(options)
-    config.monarch.scheduler = "kubernetes"
-    check(config, files=False)
-    check_kubernetes(options)
-    check_folder_on_volume(config.dump_folder, options)
-    if options.storage:
-        print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
-    port = parse_address(metrics)[1] if metrics else None
-    return manifests.render(to_toml(config), options, Path(config.dump_folder), port)
-
-
-__all__ = ["ConfigError", "Interrupted", "RunFailed", "train"]

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import titan
+from monarch_titan.api import train
 from monarch_titan.control.events import Step, to_json
 from monarch_titan.errors import ConfigError, RunFailed
 from monarch_titan.gpu_check.runs import Job
-from monarch_titan.run import train
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import plain_trainer
 

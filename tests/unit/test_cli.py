@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from monarch_titan import run
+from monarch_titan import api, prepare, run
 from monarch_titan.cli import main, run_and_report
 from monarch_titan.config import loader
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
@@ -82,7 +82,7 @@ def outcome(monkeypatch):
             if error is not None:
                 raise error
 
-        monkeypatch.setattr(run, "train", train)
+        monkeypatch.setattr(api, "train", train)
         return runs
 
     return outcome
@@ -203,10 +203,10 @@ def test_configuration_of_the_last_run_stays_where_there_is_no_room_for_a_new_on
 
     with monkeypatch.context() as patch, pytest.raises(ConfigError, match="No space left on device"):
         patch.setattr(os, "fsync", full)
-        run._write_config("the next one", path)
+        prepare._write_config("the next one", path)
     assert [file.name for file in tmp_path.iterdir()] == ["config.toml"]
     assert path.read_text() == "the last one"
-    run._write_config("the next one", path)
+    prepare._write_config("the next one", path)
     assert path.read_text() == "the next one"
 
 
@@ -277,7 +277,7 @@ class Soaked:
 
     def __init__(self, monkeypatch, first_batch):
         self.first_batch = first_batch
-        monkeypatch.setattr(run, "train", self.train)
+        monkeypatch.setattr(api, "train", self.train)
 
     def train(self, config, *, observers):
         self.config = config

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from monarch_titan import run
+from monarch_titan import api, run
 from monarch_titan.config.loader import load
 from monarch_titan.monitor.summary import RunSummary
 from tests.support import ROOT
@@ -29,7 +29,7 @@ def config(tmp_path, monkeypatch):
                 observer(event)
         return summary
 
-    monkeypatch.setattr(run, "_train", train)
+    monkeypatch.setattr(api, "_train", train)
     return load(LOCAL, f"dump_folder={tmp_path}")
 
 
@@ -65,7 +65,7 @@ def test_failure_reaches_the_program_after_the_report(config, capfd, monkeypatch
             observers[0](event)
         raise run.RunFailed("1 of 3 replicas left, 2 needed")
 
-    monkeypatch.setattr(run, "_train", train)
+    monkeypatch.setattr(api, "_train", train)
     with pytest.raises(run.RunFailed, match="1 of 3 replicas left"):
         run.train(config)
     assert "Files in" in capfd.readouterr().err

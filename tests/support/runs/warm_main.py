@@ -14,10 +14,10 @@ import monarch_titan.host.preload  # the CPU device, before anything of TorchTit
 # isort: split
 import torchtitan.trainer
 
+import monarch_titan.api
 import monarch_titan.config.loader
 import monarch_titan.monitor.report
-import monarch_titan.monitor.terminal
-import monarch_titan.run  # noqa: F401
+import monarch_titan.monitor.terminal  # noqa: F401
 from monarch_titan import upstream
 from monarch_titan.gpu_check import devices, runs
 from monarch_titan.host import forkserver, watchdog

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from monarch_titan import run, titan, upstream
+from monarch_titan import prepare, titan, upstream
 from monarch_titan.cli import main
 from monarch_titan.config.earlier_starts import keep_defaults
 from monarch_titan.config.loader import find, load, load_given
@@ -118,7 +118,7 @@ def test_make_does_not_install_a_torch_for_nvidia_on_an_amd_machine(tmp_path):
 
 
 def test_hosts_of_float8_experts_need_torchao_and_the_kernel(monkeypatch):
-    needs = {name: run._host_requirements(load(name), SimpleNamespace(first_files=[])) for name in RUNS}
+    needs = {name: prepare.host_requirements(load(name), SimpleNamespace(first_files=[])) for name in RUNS}
     assert [("torchao" in each["versions"], each["float8_experts"]) for each in needs.values()] == [
         (False,) * 2,
         (True,) * 2,

@@ -9,7 +9,7 @@ import tomllib
 import pytest
 
 import monarch_titan as mt
-from monarch_titan import run
+from monarch_titan import prepare
 from monarch_titan.host.host_check import GpuCheck, identity, unmet_requirement
 from monarch_titan.launch.contracts import HOST_NAME
 from tests.support import ROOT
@@ -50,7 +50,7 @@ def test_host_without_gpus_is_refused_only_if_they_are_required(found, asked, fa
 
 def test_host_must_run_the_controllers_version_whatever_its_metadata_says(monkeypatch):
     monkeypatch.setattr(importlib.metadata, "version", lambda _: "0.1.0")
-    assert unmet_requirement([], run._versions()) is None
+    assert unmet_requirement([], prepare._versions()) is None
     refusal = f"it has monarch-titan {mt.__version__}, but the controller has 0.1.0"
     assert unmet_requirement([], {"monarch-titan": "0.1.0"}) == refusal
 
@@ -58,9 +58,9 @@ def test_host_must_run_the_controllers_version_whatever_its_metadata_says(monkey
 def test_agent_of_an_earlier_release_can_compare_the_versions():
     """It looks each name up in its metadata, and names the first one that differs."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert next(iter(run._versions().items())) == (project["name"], project["version"])
+    assert next(iter(prepare._versions().items())) == (project["name"], project["version"])
     assert project["version"] == mt.__version__ not in ("0.1.0", "0.2.0")
-    assert all(map(importlib.metadata.version, run._versions()))
+    assert all(map(importlib.metadata.version, prepare._versions()))
 
 
 def test_host_without_a_package_is_refused():

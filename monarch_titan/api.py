@@ -1,0 +1,64 @@
+"""``monarch_titan.train``: a run for a Python program, with the terminal view and a summary."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+
+from rich.console import Console
+
+from monarch_titan import upstream
+from monarch_titan.config.loader import load
+from monarch_titan.control.events import Event
+from monarch_titan.errors import ConfigError
+from monarch_titan.monitor.report import print_report
+from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.terminal import messages, shown
+from monarch_titan.run import run
+from monarch_titan.training.trainer import MonarchTrainer
+
+
+@upstream.quiet_libraries()
+def train(
+    config: MonarchTrainer.Config | str | os.PathLike[str],
+    *,
+    observers: Iterable[Callable[[Event], None]] = (),
+    quiet: bool = False,
+) -> RunSummary:
+    """Train with all replicas to the end and return a summary of the run.
+
+    Without observers, ``sys.stderr`` shows the same output as ``monarch-titan train``.
+
+    Args:
+        config: the result of ``load()`` or of a configuration function, the path of a TOML file, or a recipe's name.
+        observers: called with every event, in order, each on its own thread. An observer that raises or falls behind is
+            dropped and named in an event, and training continues.
+        quiet: show nothing, even without observers.
+
+    Raises:
+        ConfigError: the configuration cannot be run; nothing was started.
+        RunFailed: the run could not continue.
+        Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless a second signal came.
+    """
+    if isinstance(config, str | os.PathLike):
+        config = load(config)
+    if not hasattr(config, "monarch"):  # the Config of another trainer has our sections, but not our class
+        rule = "be a MonarchTrainer.Config (see Config.based_on), the path of a TOML file or a recipe's name"
+        raise ConfigError(f"config must {rule}, got {type(config).__qualname__}.")
+    observers = list(observers)
+    if observers or quiet:
+        return _train(config, observers)
+    with (
+        messages() as output,
+        shown(
+            Console(file=output, force_jupyter=False),
+            lambda console, summary: print_report(console, summary, config.dump_folder),
+        ) as view,
+    ):
+        return _train(config, [view])
+
+
+def _train(config: MonarchTrainer.Config, observers: list[Callable[[Event], None]]) -> RunSummary:
+    summary = RunSummary()
+    run(config, observers, summary)
+    return summary

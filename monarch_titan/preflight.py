@@ -1,0 +1,58 @@
+"""The commands that look at a run without starting it: ``train --dry-run``, ``check CONFIG`` and ``manifests``."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from monarch_titan.config.checks import check, check_folder_on_volume, check_here, check_kubernetes
+from monarch_titan.config.data import list_data
+from monarch_titan.config.writer import to_toml
+from monarch_titan.launch.schedulers import manifests
+from monarch_titan.monitor.prometheus import parse_address
+from monarch_titan.options.given import require
+from monarch_titan.prepare import host_requirements
+from monarch_titan.titan import installed
+from monarch_titan.training.trainer import MonarchTrainer
+
+
+def planned(config: MonarchTrainer.Config) -> list[str]:
+    """Print the data that ``train`` would read, and return the commands that it would submit. Raises ConfigError."""
+    from monarch_titan.launch import launcher
+
+    check(config, files=False)
+    for line in list_data(config).lines:
+        print(line, file=sys.stderr)
+    check_here(config, create=False)
+    return launcher.planned(config.monarch, Path(config.dump_folder).absolute())
+
+
+def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
+    """Allocate the hosts of a run, test their links and return the exit code. Raises ConfigError."""
+    from monarch_titan.gpu_check.cluster import check_cluster
+    from monarch_titan.training.sync.process_groups import backend_of
+
+    rule = "name a cluster to test (check without CONFIG tests this host)"
+    require(config.monarch.scheduler != "local", "monarch.scheduler", rule, config.monarch.scheduler)
+    check(config, files=False)
+    requirements = host_requirements(config, list_data(config))
+    check_here(config)
+    backend = backend_of(config.fault_tolerance, on_gpus=not installed.titan_options(config).offloads)
+    return check_cluster(config.monarch, Path(config.dump_folder).absolute(), requirements, report, backend)
+
+
+def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
+    """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
+    options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus
+    if storage:
+        require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
+        require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)
+        return manifests.render_storage(options)
+    config.monarch.scheduler = "kubernetes"
+    check(config, files=False)
+    check_kubernetes(options)
+    check_folder_on_volume(config.dump_folder, options)
+    if options.storage:
+        print("the volume claim is not included; create it once with manifests --storage", file=sys.stderr)
+    port = parse_address(metrics)[1] if metrics else None
+    return manifests.render(to_toml(config), options, Path(config.dump_folder), port)

@@ -1,0 +1,206 @@
+"""Turns a configuration into a ``RunPlan``: old defaults, checks, data, downloads, the checkpoint and observers.
+
+Everything that can refuse a run is here. The optional parts of the package reach ``run.py`` only through the plan.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Awaitable, Callable, Generator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from monarch_titan import titan, upstream, versions
+from monarch_titan.config.checks import check, check_here
+from monarch_titan.config.data import RunData, list_data
+from monarch_titan.config.earlier_starts import keep_defaults
+from monarch_titan.config.notes import notes
+from monarch_titan.config.resume import checkpoint_to_continue
+from monarch_titan.config.writer import to_toml
+from monarch_titan.control.events import Event, Resumed, RunStarted
+from monarch_titan.control.folder import requests
+from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.control.folder.event_backlog import merge_backlogs
+from monarch_titan.errors import ConfigError
+from monarch_titan.estimate.job import check_memory
+from monarch_titan.host.forkserver_early import discard_server
+from monarch_titan.launch.agents.leases import Lease, end_previous_run, keeping_hosts
+from monarch_titan.launch.agents.session import monarch_timeouts
+from monarch_titan.launch.gpu_variables import set_gpu_environment
+from monarch_titan.launch.schedulers import own_job
+from monarch_titan.monitor.observers import build_observers
+from monarch_titan.monitor.terminal import messages
+from monarch_titan.runtime.files import write_atomically
+from monarch_titan.runtime.timeouts import LOCK_SECONDS
+from monarch_titan.titan import installed
+from monarch_titan.titan.hf.export import is_exportable
+from monarch_titan.training.trainer import MonarchTrainer
+
+PACKAGES = (versions.NAME, "torch", "torchtitan", "torchft", "torchmonarch")
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunPlan:
+    """The decisions of one start of a run. It is valid while ``prepare`` holds the folder's lock."""
+
+    config: MonarchTrainer.Config
+    """Checked, adapted to this host, and with the defaults of the run filled in."""
+    folder: Path
+    """The absolute ``dump_folder``, which has this start's ``config.toml``."""
+    checkpoint: ResumePoint
+    """The checkpoint to continue from; its step is 0 for a new run."""
+    first_events: tuple[Event, ...]
+    """``RunStarted`` and, if the folder has checkpoints, ``Resumed``."""
+    observers: tuple[Callable[[Event], None], ...]
+    """The observers that the configuration enables, then the caller's."""
+    host_requirements: dict[str, Any]
+    """The files, package versions and kernels that remote hosts need."""
+    environment: dict[str, str]
+    """Variables to set before Monarch is imported."""
+    seconds_left: Callable[[], Awaitable[float | None]]
+    """Returns the time until the limit of the controller's own job, or None."""
+    is_kubernetes_job: bool
+    """Whether the controller runs in a Job, which restarts it after any exit code but 0."""
+
+
+@contextlib.contextmanager
+def prepare(config: MonarchTrainer.Config, observers: Sequence[Callable[[Event], None]]) -> Generator[RunPlan]:
+    """Check and complete ``config`` in place, lock its folder, and yield the plan. Raises ConfigError.
+
+    The lock comes before the choice of the checkpoint, which moves files, and is held until the block ends.
+    """
+    options, monarch = installed.titan_options(config), config.monarch
+    if options.seed is None:
+        options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
+    kept = keep_defaults(config)
+    resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
+    _adapt_to_host(config)
+    data = _check_and_download(config)
+    exportable = is_exportable(config)
+    folder = Path(config.dump_folder).absolute()
+    folder.mkdir(parents=True, exist_ok=True)
+    with requests.terminable(), _lock_folder(folder, monarch.kubernetes.grace_seconds):
+        with keeping_hosts(folder):
+            _wait_for_previous_hosts(folder, quiet=not observers)
+            checkpoint = checkpoint_to_continue(config, folder, kept)
+            data = list_data(config, checkpoint.step, data)
+            data.store(folder)
+        configured = build_observers(config, folder)
+        _write_config(resolved, folder / "config.toml")
+        yield RunPlan(
+            config=config,
+            folder=folder,
+            checkpoint=checkpoint,
+            first_events=(_run_started(config, folder, data, exportable=exportable), *_resumed(checkpoint)),
+            observers=(*configured, *observers),
+            host_requirements=host_requirements(config, data),
+            environment={} if monarch.scheduler == "local" else monarch_timeouts(monarch.controller_timeout_seconds),
+            seconds_left=own_job.seconds_left,
+            is_kubernetes_job=own_job.is_kubernetes_job(),
+        )
+
+
+def _adapt_to_host(config: MonarchTrainer.Config) -> None:
+    if config.monarch.scheduler == "local":
+        set_gpu_environment()
+        installed.cpu().adapt_to_device(config)
+    else:
+        discard_server()  # the command could not know the scheduler that a configuration function sets
+
+
+def _check_and_download(config: MonarchTrainer.Config) -> RunData:
+    """Check the options, data, weights, host and memory, then fetch a published model. Returns the data."""
+    check(config, files=False)
+    data = list_data(config)
+    titan.check_weights(config)
+    check_here(config)
+    check_memory(config)
+    if config.torchtitan.model:  # after the other checks, because a download can take hours
+        titan.fetch_published(config)
+        titan.check_weights(config)
+    return data
+
+
+@contextlib.contextmanager
+def _lock_folder(folder: Path, grace_seconds: float) -> Generator[None]:
+    """Lock the folder against other runs. The lock also shows commands that this run is alive.
+
+    A Kubernetes pod waits for the lock: it starts while its predecessor still saves, or just after its node has died.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            wait = grace_seconds + LOCK_SECONDS if own_job.is_kubernetes_job() else 0
+            stack.enter_context(requests.lock_folder(folder, wait))
+        except requests.InUse as other:
+            remedy = f"stop the run in {folder}, or use another dump_folder"
+            raise ConfigError(f"dump_folder is in use by {other}: {remedy}.", option="dump_folder") from other
+        yield
+
+
+def _wait_for_previous_hosts(folder: Path, *, quiet: bool) -> None:
+    """Let trainers that outlived their controller save and stop, and collect their events."""
+    if Lease.all(folder) and not quiet:
+        with messages() as output:
+            print("waiting for the hosts of the previous controller to save and stop", file=output)
+    end_previous_run(folder)
+    merge_backlogs(folder)
+
+
+def _write_config(text: str, path: Path) -> None:
+    """Atomically replace the previous run's configuration, which may be this run's input file."""
+    try:
+        write_atomically(path, text)
+    except OSError as error:
+        raise ConfigError.must(
+            "dump_folder", f"have room for {path.name}", f"{str(path.parent)!r}: {error.strerror}"
+        ) from error
+
+
+def _run_started(config: MonarchTrainer.Config, folder: Path, data: RunData, *, exportable: bool) -> RunStarted:
+    options, ranks = installed.titan_options(config), config.monarch.ranks_per_replica
+    return RunStarted(
+        dump_folder=str(folder),
+        num_replicas=config.monarch.num_replicas,
+        min_replicas=config.monarch.live_replicas_needed,
+        ranks_per_replica=ranks,
+        steps=options.steps,
+        method=config.fault_tolerance.semi_sync_method if config.fault_tolerance.enable else "none",
+        sync_steps=config.fault_tolerance.sync_steps,
+        device=(upstream.accelerator() or "cpu") if config.monarch.scheduler == "local" else config.monarch.scheduler,
+        versions=_versions(),
+        spares=config.monarch.spares,
+        rank_tokens=options.step_batch * options.seq_len // ranks if options.is_language_model else 0,
+        notes=[*data.lines, *notes(config)],
+        exportable=exportable,
+    )
+
+
+def _resumed(checkpoint: ResumePoint) -> list[Resumed]:
+    if not (checkpoint.step or checkpoint.ignored):
+        return []
+    event = Resumed(
+        step=checkpoint.step,
+        outer_step=checkpoint.outer_step,
+        replicas=checkpoint.replicas,
+        ignored=checkpoint.ignored,
+        notes=checkpoint.notes,
+    )
+    return [event]
+
+
+def host_requirements(config: MonarchTrainer.Config, data: RunData) -> dict[str, Any]:
+    """Return the files, package versions and kernels that remote hosts need."""
+    options = installed.titan_options(config)
+    other = options.data.path if options.data.name != "local_text" and os.path.exists(options.data.path or "") else None
+    paths = [*data.first_files, other, options.tokenizer_folder, titan.first_weights(config)]
+    return {
+        "files": [str(Path(path).absolute()) for path in paths if path],
+        "versions": _versions(*(["torchao"] if options.quantized else [])),
+        "float8_experts": options.float8_experts,
+    }
+
+
+def _versions(*more: str) -> dict[str, str]:
+    return {name: version for name in (*PACKAGES, *more) if (version := versions.running(name))}
