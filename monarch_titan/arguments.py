@@ -55,7 +55,7 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
         return getattr(stop, "exit_code", 128 + signal.SIGINT)
 
 
-def leave_ascii() -> None:
+def reexec_in_utf8() -> None:
     """Restart this program in Python's UTF-8 mode if the locale is ASCII and the mode is off.
 
     torch reads its own UTF-8 files in the locale's encoding.

@@ -31,11 +31,11 @@ from monarch_titan.arguments import (
     expand_model_options,
     fail,
     guarded,
-    leave_ascii,
     model_options,
     overrides,
     plan_options,
     positive,
+    reexec_in_utf8,
     write_new,
 )
 from monarch_titan.errors import ConfigError
@@ -67,7 +67,7 @@ CHAOS_STEPS = 10_000_000
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. Usage errors and failed runs print one line on stderr."""
     if arguments is None:
-        leave_ascii()
+        reexec_in_utf8()
         arguments = sys.argv[1:]
     if arguments and arguments[0] in RENAMED_COMMANDS:
         arguments = [RENAMED_COMMANDS[arguments[0]], *arguments[1:]]

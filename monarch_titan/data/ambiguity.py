@@ -28,7 +28,7 @@ REVISION = re.compile(r"(?:^|/)snapshots/[0-9a-f]{40}/")
 FEW_SCRIPTS = 2
 """Number of scripts and notes that are not the data, whatever their size."""
 
-Doubt: TypeAlias = tuple[str, str, list[str] | None]
+Ambiguity: TypeAlias = tuple[str, str, list[str] | None]
 """A broken rule, what breaks it, and the files that are probably meant. They are None if no other path helps."""
 
 
@@ -36,9 +36,9 @@ def refusal(path: str | None, listing: Listing, options: ReadOptions) -> ConfigE
     """Return the error for a path that has no data or is ambiguous, or None."""
     if not listing.files:
         return _without_data(path, listing, options)
-    if (doubt := _doubt(listing, options)) is None:
+    if (ambiguity := _ambiguity(listing, options)) is None:
         return None
-    rule, problem, wanted = doubt
+    rule, problem, wanted = ambiguity
     assert path is not None
     if wanted is None:
         return options.error(rule, f"{path!r} with {problem}")
@@ -63,7 +63,7 @@ def _without_data(path: str | None, listing: Listing, options: ReadOptions) -> C
     return options.error(f"hold a file that is not empty and ends in one of {endings}", value)
 
 
-def _doubt(listing: Listing, options: ReadOptions) -> Doubt | None:
+def _ambiguity(listing: Listing, options: ReadOptions) -> Ambiguity | None:
     found, files = listing.found, listing.files
     if found.kind == "folder" and is_run_folder(found.root, options.run_folder):
         return "be a folder that no run writes to", "the files of dump_folder", []
@@ -84,8 +84,8 @@ def _doubt(listing: Listing, options: ReadOptions) -> Doubt | None:
     return _larger_part(listing)
 
 
-def _larger_part(listing: Listing) -> Doubt | None:
-    """Return the doubt about a path whose data is probably among what is left out."""
+def _larger_part(listing: Listing) -> Ambiguity | None:
+    """Return the ambiguity of a path whose data is probably among what is left out."""
     rule, read = "hold mostly files that are read", sum(file.size for file in listing.files)
     for reason, limit in ((Reason.LFS, read), (Reason.SCRIPT, read), (Reason.TOKENS, TOKEN_BYTES * read)):
         example, size = _largest(listing, (reason,))
@@ -130,7 +130,7 @@ def _remedy(path: str, listing: Listing, wanted: list[str], options: ReadOptions
             tried = list_files(candidate, options)
         except ConfigError:
             continue
-        if {file.path for file in tried.files} == set(wanted) and _doubt(tried, options) is None:
+        if {file.path for file in tried.files} == set(wanted) and _ambiguity(tried, options) is None:
             relative = not os.path.isabs(os.path.expanduser(path))
             shown = candidate.removeprefix(os.path.join(absolute("."), "")) if relative else candidate
             return f"set it to {shlex.quote(shown)}{_dtype_hint(tried.files[0], options)}"

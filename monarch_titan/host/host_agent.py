@@ -158,7 +158,7 @@ class HostAgent:
             devices, fault = await self._gpus.check(request, environment, start)
             if fault is not None:
                 self.faulty = True
-                connection.send(ill=fault)
+                connection.send(host_fault=fault)
                 return fault
             cards = await asyncio.to_thread(rdma_fault) if devices else ""
             with ProbeServer(connection.local_address, request["network"]) as server:
@@ -167,7 +167,7 @@ class HostAgent:
                 return await self._run_session(connection, endpoint, request, environment, ready)
         except NoInterface as error:
             self.faulty = True
-            connection.send(ill=error.fault)
+            connection.send(host_fault=error.fault)
             return str(error)
         except ConnectionLost as lost:
             return f"the controller: {lost}"
@@ -290,7 +290,7 @@ class _Stop:
         if not self._free.is_set():
             print(time.strftime("%X"), "SIGTERM: this host stays for a checkpoint", flush=True)
             self._session.send(stopping=True)
-            self._session.hurry()
+            self._session.shorten_timeout()
             await self._free.wait()
         self.leave.set()
 

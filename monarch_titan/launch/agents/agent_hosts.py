@@ -191,8 +191,8 @@ class AgentLauncher:
             )
             # An agent of 0.1.0 compares the installed version, which after an upgrade is not the one that it runs.
             ready: dict[str, Any] = {"unfit": TOO_OLD} if "word" in hello else await connection.receive()
-            if "ill" in ready:
-                job.faulty = hello["host"], ready["ill"]
+            if "host_fault" in ready:
+                job.faulty = hello["host"], ready["host_fault"]
                 self._changes.notify()
                 return
             if "unfit" in ready:

@@ -111,11 +111,11 @@ class AgentSession(Session):
     ) -> None:
         super().__init__(connection)
         self._endpoint, self._name, self._lease, self._timeout, self._save = endpoint, name, lease, timeout, save
-        self._hurried = False
+        self._short_timeout = False
 
-    def hurry(self) -> None:
+    def shorten_timeout(self) -> None:
         """Wait as briefly as possible for an absent controller from now on, because this host is about to be killed."""
-        self._hurried = True
+        self._short_timeout = True
 
     async def _watch(self) -> str:
         while True:
@@ -134,7 +134,7 @@ class AgentSession(Session):
         """
         now = asyncio.get_running_loop().time
         while (silence := now() - self.connection.last_received) < self._timeout + REJOIN_SECONDS:
-            if self._hurried and silence > REJOIN_SECONDS:
+            if self._short_timeout and silence > REJOIN_SECONDS:
                 return "unreachable, and the job was stopped"
             try:
                 return await self._resume(await self._endpoint.connect())

@@ -172,7 +172,7 @@ def test_stopped_job_does_not_wait_for_the_timeout_before_it_saves(play):
     async def scenario(hosts):
         set_links(hosts, up=False)
         began = now()
-        hosts[0].agent.hurry()
+        hosts[0].agent.shorten_timeout()
         await asyncio.sleep(2 * REJOIN_SECONDS)
         assert hosts[0].saved_at > began + REJOIN_SECONDS - 1 and not hosts[1].saved_at
 
@@ -182,7 +182,7 @@ def test_stopped_job_does_not_wait_for_the_timeout_before_it_saves(play):
 def test_stopped_job_that_the_controller_has_given_up_does_not_end_the_run(play):
     async def scenario(hosts):
         hosts[0].up = False
-        hosts[0].agent.hurry()
+        hosts[0].agent.shorten_timeout()
         assert await hosts[0].stopped == DISMISSED and not hosts[0].saved_at
 
     play(scenario)
