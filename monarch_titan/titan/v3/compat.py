@@ -1,6 +1,6 @@
 """Private and version-specific APIs of TorchTitan 0.3, each with its reason.
 
-A contract test in ``tests/unit/test_upstream.py`` fails when one is no longer needed. Importing this module does not
+A contract test in ``tests/unit/upstream`` fails when one is no longer needed. Importing this module does not
 load TorchTitan.
 """
 

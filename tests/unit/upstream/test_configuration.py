@@ -1,0 +1,36 @@
+"""Contracts with Hydra, and with the messages of TorchTitan's configurations."""
+
+import re
+
+import hydra
+from hydra.experimental.callback import Callback
+from torchtitan.models.llama3.config_registry import llama3_debugmodel
+
+from monarch_titan import upstream
+
+
+def test_hydra_merges_files_before_any_public_hook_sees_them(tmp_path):
+    hooks = [name for name in dir(Callback) if re.search("load|merge|compose", name)]
+    assert not hooks, f"Hydra has the hooks {hooks} now: see whether they can replace edit_hydra_files()."
+    (tmp_path / "size").mkdir()
+    (tmp_path / "size" / "small.yaml").write_text("old: 1\n")
+    (tmp_path / "main.yaml").write_text("defaults: [{size: small}, _self_]\nsize: {new: 2, other: 3}\n")
+
+    def renamed(content, name):
+        return {"size": {"new": content["size"]["old"]}} if name == "size/small" else content
+
+    with hydra.initialize_config_dir(str(tmp_path), version_base=None):
+        assert hydra.compose("main") == {"size": {"old": 1, "new": 2, "other": 3}}
+        upstream.edit_hydra_files(renamed)
+        assert hydra.compose("main") == {"size": {"new": 2, "other": 3}}
+
+
+def test_torchtitan_warns_about_its_own_default(caplog):
+    def warns():
+        caplog.clear()
+        type(llama3_debugmodel().checkpoint)(enable=True)
+        return "initial_load_model_only=True has no effect" in caplog.text
+
+    with upstream.quiet_libraries():
+        assert not warns()
+    assert warns(), "TorchTitan accepts its default now: delete worth_reading() in quiet_libraries()."

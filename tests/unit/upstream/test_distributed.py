@@ -1,0 +1,148 @@
+"""Contracts with ``torch.distributed``, FSDP and autograd."""
+
+import errno
+import inspect
+import pickle
+import re
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, ShardPlacementResult
+from torch.distributed.tensor import Shard
+from torch.distributed.tensor.experimental._context_parallel._attention import _create_cp_block_mask
+
+from monarch_titan import upstream
+from monarch_titan.titan.v3 import compat
+
+
+def test_context_parallel_masks_come_in_blocks():
+    mesh, block = SimpleNamespace(size=lambda: 2), upstream.CONTEXT_PARALLEL_BLOCK
+    sized = "BLOCK_SIZE" in inspect.signature(_create_cp_block_mask).parameters  # from torch 2.16 on
+    for length, fits in ((2 * block, True), (3 * block, False)):
+        arguments = [lambda b, h, q, kv: q >= kv, 1, 1, length, length, *([(block, block)] if sized else [])]
+        try:
+            _create_cp_block_mask(*arguments, mesh)
+        except (NotImplementedError, ValueError):
+            assert not fits, "context parallelism knows larger blocks: correct upstream.CONTEXT_PARALLEL_BLOCK."
+        except AttributeError:  # where the mesh would be asked for its rank, after the check
+            assert fits, "context parallelism divides any sequence now: upstream.CONTEXT_PARALLEL_BLOCK can go."
+
+
+def test_fsdp_lets_only_modules_of_one_group_choose_how_they_communicate():
+    class Layer(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.dense, self.experts = torch.nn.Linear(3, 5), torch.nn.Parameter(torch.ones(6, 3, 3))
+
+        def forward(self, x):
+            return self.dense(x @ self.experts.sum(0))
+
+    asked = []
+
+    class Gather:
+        def allocate(self, size, *, dtype, device):
+            return torch.zeros(*size, dtype=dtype, device=device)
+
+        def __call__(self, output_tensor, input_tensor, group, async_op=False):
+            inside = input_tensor.untyped_storage().data_ptr() == output_tensor.untyped_storage().data_ptr()
+            asked.append((output_tensor.numel(), input_tensor.numel(), group.size(), async_op, inside))
+
+    with compat.fake_world(1, 4, "partial_dtensor"):
+        mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
+        inner = ShardPlacementResult(Shard(0), FSDPMeshInfo(mesh=mesh["inner"], shard_mesh_dim=0))
+        layer = fully_shard(
+            Layer(), mesh=mesh, shard_placement_fn=lambda parameter: inner if parameter.ndim == 3 else Shard(0)
+        )
+        dense, experts = sorted(upstream.FsdpGroup.of(layer), key=lambda group: len(group.parameters()), reverse=True)
+        try:
+            layer.set_custom_all_gather(Gather())
+            pytest.fail("FSDP takes communication for several groups now: FsdpGroup.set_... can be replaced.")
+        except ValueError as error:
+            assert "multiple param groups" in str(error)
+        assert [(name, parameter.ndim) for _, name, parameter in dense.parameters()] == [("weight", 2), ("bias", 1)]
+        assert experts.parameters() == [(layer, "experts", layer.experts)]
+        assert (dense.shard_numels(), experts.shard_numels()) == ([9, 3], [27])  # 5 rows on 2 ranks are 3 and 3
+        assert (dense.ranks, experts.ranks) == (2, 2) and not dense.transforms
+        for group in (dense, experts):
+            group.set_all_gather(Gather())
+        layer(torch.ones(2, 3))
+    assert asked == [(24, 12, 2, False, True), (54, 27, 2, False, True)]
+
+
+def test_rows_come_back_from_an_all_to_all(alone):
+    rows = torch.arange(6, dtype=torch.uint8).view(3, 2)
+    assert torch.equal(upstream.all_to_all_rows(rows, [3], [3], dist.group.WORLD), rows)
+
+
+def test_selective_checkpointing_keeps_the_rows_of_an_all_to_all():
+    from torchtitan.distributed.activation_checkpoint import SelectiveAC
+
+    kept = SelectiveAC.Config().build(dump_folder="").get_save_ops()
+    assert torch.ops._c10d_functional.all_to_all_single.default in kept
+
+
+def test_backward_is_seen():
+    seen = []
+
+    class Look(torch.autograd.Function):
+        @staticmethod
+        def forward(ctx, x):
+            seen.append(upstream.in_backward())
+            return x.clone()
+
+        @staticmethod
+        def backward(ctx, grad):
+            seen.append(upstream.in_backward())
+            return grad
+
+    Look.apply(torch.ones(1, requires_grad=True)).backward()
+    assert seen == [False, True]
+
+
+def test_torch_has_no_public_names_for_what_we_take_from_private_ones():
+    wanted = {
+        upstream.all_to_all_rows: (dist, "functional_collectives"),
+        upstream.flight_record: (dist, r"dump\w*trace"),
+        upstream.replica_store: (dist, r"get\w*store"),
+        upstream.stored_at: (dcp.filesystem, "StorageInfo"),
+        upstream.in_backward: (torch.autograd.graph, r"\w*(graph_task|in_backward)"),
+    }
+    for function, (module, pattern) in wanted.items():
+        public = [name for name in dir(module) if name[0] != "_" and re.match(pattern, name)]
+        assert not public, f"{module.__name__} has {public} now: use it instead of {function.__name__}()."
+
+
+def test_flight_record_has_the_format_of_torchfrtrace(alone):
+    dist.all_reduce(torch.ones(3))
+    assert {"version", "entries", "pg_config"} <= pickle.loads(upstream.flight_record()).keys()
+
+
+def test_replica_store_is_that_of_the_default_group():
+    dist.init_process_group("gloo", store=(store := dist.HashStore()), rank=0, world_size=1)
+    try:
+        upstream.replica_store().set("vote", "yes")
+        assert [store.get(key) for key in store.list_keys() if key.endswith("vote")] == [b"yes"]
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_stored_at_is_the_record_that_torch_writes(tmp_path):
+    dcp.save({"weight": torch.ones(3)}, checkpoint_id=tmp_path, no_dist=True)
+    [record] = dcp.FileSystemReader(tmp_path).read_metadata().storage_data.values()
+    [file] = tmp_path.glob("*.distcp")
+    assert upstream.stored_at(file.name, 0, file.stat().st_size) == record
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_failed_checkpoint_hides_its_cause(tmp_path):
+    (file := tmp_path / "file").touch()
+    with pytest.raises(dcp.CheckpointException) as failure:
+        dcp.save({"weight": torch.ones(3)}, checkpoint_id=file / "step", no_dist=True)
+    cause = upstream.root_cause(failure.value)
+    assert cause.errno == errno.ENOTDIR and upstream.root_cause(cause) is cause
+    assert failure.value.__cause__ is not cause, "CheckpointException has a __cause__ now: delete root_cause()."

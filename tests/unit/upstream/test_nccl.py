@@ -1,0 +1,98 @@
+"""Contracts with torch's NCCL backend that need no build for GPUs. ``tests/cuda`` runs the backend itself."""
+
+import ctypes
+import inspect
+import re
+import tomllib
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+import torchft.process_group
+from packaging.requirements import Requirement
+from torchtitan.distributed.utils import init_distributed
+
+from monarch_titan import upstream
+from monarch_titan.upstream import nccl
+from tests.support import ROOT
+
+
+def header(name):
+    """A C++ header of torch's backend. The build for CPUs has them too."""
+    return (Path(torch.__file__).parent / "include/torch/csrc/distributed/c10d" / name).read_text()
+
+
+def supports_torch(version):
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    return any(each.name == "torch" and version in each.specifier for each in map(Requirement, dependencies))
+
+
+@pytest.mark.parametrize(("version", "exits"), [("2.14.1", False), ("2.15.0+cu130", True), ("2.16.0.dev1", False)])
+def test_one_supported_torch_may_exit_in_an_abort(monkeypatch, version, exits):
+    assert supports_torch("2.15.0"), "No supported torch exits in an abort now: delete nccl_abort_may_exit()."
+    monkeypatch.setattr(torch, "__version__", version)
+    assert upstream.nccl_abort_may_exit() is exits
+
+
+@pytest.mark.parametrize(("rewritten", "blocking"), [(False, "1"), (True, "0")])
+def test_torchtitan_makes_errors_fatal_for_all_later_groups(environment, monkeypatch, rewritten, blocking):
+    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING" in inspect.getsource(init_distributed), (
+        "TorchTitan leaves the variable alone now: see whether nonfatal_nccl_errors() still has to set it."
+    )
+    monkeypatch.setattr(nccl, "_nccl_is_rewritten", lambda: rewritten)
+    environment["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
+    with upstream.nonfatal_nccl_errors():
+        assert environment == {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_BLOCKING_WAIT": blocking}
+        assert all(name in header("ProcessGroupNCCL.hpp") for name in environment)
+    assert environment == {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
+
+
+def test_all_groups_share_the_flag_that_makes_the_monitor_end_the_process(environment):
+    assert re.search(r"static std::atomic<bool> shouldDump_", header("ProcessGroupNCCL.hpp")), (
+        "The flag is no longer shared: disable_nccl_monitor() need not set TORCH_NCCL_ENABLE_MONITORING."
+    )
+    upstream.disable_nccl_monitor()
+    assert environment == {"TORCH_NCCL_ENABLE_MONITORING": "0", "NCCL_RAS_ENABLE": "0"}
+
+
+def test_old_backend_takes_its_timeout_for_connecting_from_the_environment(environment):
+    assert supports_torch("2.14.0"), "All supported backends use the group's timeout: delete limit_nccl_connecting()."
+    for limit in (2.5, 60):
+        upstream.limit_nccl_connecting(limit)
+    assert environment == {"TORCH_NCCL_NONBLOCKING_TIMEOUT": "3"}
+
+
+@pytest.mark.parametrize(("rewritten", "calls"), [(False, ["get_future", "get_future().wait"]), (True, ["wait"])])
+def test_old_backend_waits_on_the_stream_only_through_a_future(monkeypatch, rewritten, calls):
+    assert supports_torch("2.14.0"), (
+        "No supported backend needs blocking waits: replace wait_on_stream() by work.wait()."
+    )
+    monkeypatch.setattr(nccl, "_nccl_is_rewritten", lambda: rewritten)
+    upstream.wait_on_stream(work := mock.Mock())
+    assert [name for name, _, _ in work.mock_calls] == calls
+
+
+def test_torchft_does_not_bind_its_group_to_a_gpu(environment, monkeypatch):
+    assert "device_id" not in inspect.getsource(torchft.process_group.ProcessGroupNCCL), (
+        "TorchFT binds its group to a GPU now: see whether it can replace connect_nccl()."
+    )
+    monkeypatch.setattr(nccl, "_nccl_is_rewritten", lambda: True)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
+    monkeypatch.setattr(dist, "ProcessGroupNCCL", backend := mock.Mock(), raising=False)
+    monkeypatch.setattr(dist, "ProcessGroup", mock.Mock())
+    upstream.connect_nccl(None, 1, 2, timeout=timedelta(seconds=5), name="replicas", ranks=[3, 11])
+    assert backend.call_args.kwargs == {"device_id": torch.device("cuda", 3)}
+
+
+@pytest.mark.parametrize("functions", [["ncclGetErrorString"], ["ncclGetErrorString", "ncclCommRevoke"]])
+def test_torch_cannot_revoke_a_communicator(monkeypatch, functions):
+    assert "revoke" not in (header("ProcessGroupNCCL.hpp") + header("NCCLUtils.hpp")).lower(), (
+        "Torch can revoke a communicator now: see whether NcclHandle can go."
+    )
+    group = SimpleNamespace(_get_backend=lambda _: SimpleNamespace(_comm_ptr=lambda: 4096))
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: mock.Mock(spec=functions))
+    assert upstream.NcclHandle(group).revoke() is ("ncclCommRevoke" in functions)
