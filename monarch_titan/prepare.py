@@ -35,6 +35,7 @@ from monarch_titan.monitor.terminal import messages
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS
 from monarch_titan.titan import installed
+from monarch_titan.titan.changed_defaults import with_version
 from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -75,7 +76,7 @@ def prepare(config: MonarchTrainer.Config, observers: Sequence[Callable[[Event],
     if options.seed is None:
         options.seed = 0  # replicas must start equal, and TorchTitan would draw a different seed for each
     kept = keep_defaults(config)
-    resolved = to_toml(config)  # before adapting it to this host, so that the file also works on others
+    resolved = with_version(to_toml(config))  # before adapting it to this host, so that the file works on others
     _adapt_to_host(config)
     data = _check_and_download(config)
     exportable = is_exportable(config)

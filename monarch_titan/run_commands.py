@@ -167,11 +167,11 @@ def export(options: argparse.Namespace) -> int:
     """Export a checkpoint for Hugging Face transformers."""
     from rich.console import Console
 
-    from monarch_titan.config.earlier_starts import tokenization_of
     from monarch_titan.config.resume import checkpoint_folders
     from monarch_titan.config.writer import load_for_export
     from monarch_titan.control.folder.checkpoint_files import MODELS, read_options
     from monarch_titan.control.folder.checkpoints import checkpoint_steps, newest_part
+    from monarch_titan.titan.changed_defaults import tokenization_of
 
     run, console = _run_folder(options), Console(stderr=True)
     if options.output is not None:

@@ -1,6 +1,6 @@
 """Pages that say what docstrings say: ``python -m tests.pages`` writes them, and a test compares them.
 
-They list all options, timeouts, folders and failure messages.
+They list all options, changed defaults, timeouts, folders and failure messages.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.runtime import timeouts
+from monarch_titan.titan.changed_defaults import CHANGED
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
 
@@ -92,11 +93,24 @@ def folders() -> str:
     return "\n".join(lines)
 
 
+def _with_table(name: str, table: str) -> str:
+    """A page with another table between its marks."""
+    before, mark, rest = (ROOT / "docs" / name).read_text().partition("python -m tests.pages -->\n")
+    return f"{before}{mark}{table}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+
+
 def architecture() -> str:
     """``docs/architecture.md``, with the current folders."""
-    text = (ROOT / "docs" / "architecture.md").read_text()
-    before, mark, rest = text.partition("python -m tests.pages -->\n")
-    return f"{before}{mark}{folders()}\n<!-- end -->{rest.partition('<!-- end -->')[2]}"
+    return _with_table("architecture.md", folders())
+
+
+def upgrading() -> str:
+    """``docs/upgrading.md``, with the defaults that a run keeps."""
+    lines = ["| option | changed in | old value | new default | applies |", "|---|---|---|---|---|"]
+    for each in CHANGED:
+        values = f"`{json.dumps(each.old)}` | `{json.dumps(each.new)}`"
+        lines.append(f"| `{each.option}` | {each.version.split('+')[-1]} | {values} | {each.scope or 'always'} |")
+    return _with_table("upgrading.md", "\n".join(lines))
 
 
 def timeout_page() -> str:
@@ -134,6 +148,7 @@ PAGES = {
     "timeouts.md": timeout_page,
     "options.md": options,
     "architecture.md": architecture,
+    "upgrading.md": upgrading,
     "troubleshooting.md": errors,
 }
 

@@ -1,12 +1,10 @@
-"""What a run keeps from its earlier starts: the defaults of then, its checkpoints, and the model that it began with."""
+"""Keeps the original defaults, the checkpoints and the first model of a run that continues."""
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import hashlib
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,8 +13,19 @@ import torch
 from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.control.folder.retention import KEEP, exempt_all
 from monarch_titan.errors import ConfigError
+from monarch_titan.options.given import lookup
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed, stored_options
+from monarch_titan.titan.changed_defaults import (
+    CHANGED,
+    COMPILE,
+    MOMENTUM,
+    PROCESS_GROUP,
+    RAMP,
+    ChangedDefault,
+    RunDefaults,
+    run_defaults,
+)
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.safetensors_folder import digest
 
@@ -27,44 +36,44 @@ FIRST_MODEL = "first_model.json"
 """The file in a run's folder that identifies its ``torchtitan.model``."""
 
 
-def tokenization_of(options: Mapping[str, Any]) -> Any:
-    """Return ``torchtitan.tokenization`` of a checkpoint's options. Version 0.1.0 had only TorchTitan's."""
-    return options.get("torchtitan", {}).get("tokenization", "torchtitan")
-
-
 def keep_defaults(config: MonarchTrainer.Config) -> list[str]:
-    """Give the options that are not set, and whose default has changed, the values of the run. Returns notes."""
-    run, options, notes = Path(config.dump_folder), installed.titan_options(config), []
-    previous = saved_options(run) if options.checkpoints else None
-    if config.torchtitan.tokenization is None:
-        kept = "transformers" if previous is None else tokenization_of(previous)
-        config.torchtitan = dataclasses.replace(config.torchtitan, tokenization=kept)
-        if kept == "torchtitan" and options.tokenizer_folder:
-            notes.append(
-                'torchtitan.tokenization stays "torchtitan", as when the run began; new runs use "transformers"'
-            )
-    outer, last = config.fault_tolerance.outer_optimizer, last_config(run) if previous is not None else {}
-    before = last.get("fault_tolerance", {}).get("outer_optimizer", {})
-    if outer.ramp_is_default and before.get("momentum") == outer.momentum:
-        outer.ramp_momentum = before.get("ramp_momentum", False)
-    if config.monarch.save_inner_optimizer == "auto":
-        inner = last.get("monarch", {}).get("save_inner_optimizer", "each")
-        config.monarch.save_inner_optimizer = "once" if previous is None else inner
-    if (recovery := config.monarch.recovery).max_window_factor is None:
-        earlier = last.get("monarch", {}).get("recovery", {}).get("max_window_factor", 0.0)
-        recovery.max_window_factor = recovery.window_factor if previous is None else earlier
-    if config.fault_tolerance.process_group == "auto" and _has_used_gloo_on_gpus(config, last):
-        config.fault_tolerance.process_group = "gloo"
-    return notes
+    """Fill in the unset options of ``CHANGED``: the run's values if it continues, else today's defaults.
+
+    Returns one note that names the options which keep an old value, or none.
+    """
+    options, kept = installed.titan_options(config), []
+    step = None if options.load_step == -1 else options.load_step
+    run = run_defaults(Path(config.dump_folder), step) if options.checkpoints else None
+    for change in CHANGED:
+        given = lookup(config, change.option)
+        if change is COMPILE or not _is_unset(config, change):  # only the loader knows what a recipe has set
+            continue
+        default = change.new if given == change.unset else given
+        value = run.value(change) if run is not None and _applies(config, change, run) else default
+        if value != given:
+            section, _, name = change.option.rpartition(".")
+            setattr(lookup(config, section), name, value)
+        if value == change.old != default:
+            kept.append(f"{change.option} = {json.dumps(value)}")
+    return [f"the run keeps its old defaults until you set them: {', '.join(kept)}"] if kept else []
 
 
-def _has_used_gloo_on_gpus(config: MonarchTrainer.Config, last: Mapping[str, Any]) -> bool:
-    """Return whether the run's last start did so. In version 0.1.0, ``auto`` meant gloo from torch 2.15 on."""
-    if not installed.titan_options(config).may_use_gpus:
-        return False
-    before = last.get("fault_tolerance", {}).get("process_group")
-    is_old = "state_transport" not in last.get("monarch", {})
-    return before == "gloo" or (before == "auto" and is_old and torch.__version__ >= "2.15")  # compared as versions
+def _is_unset(config: MonarchTrainer.Config, change: ChangedDefault) -> bool:
+    if change is RAMP:  # it always has a value, which follows the momentum
+        return config.fault_tolerance.outer_optimizer.ramp_is_default
+    return lookup(config, change.option) == change.unset
+
+
+def _applies(config: MonarchTrainer.Config, change: ChangedDefault, run: RunDefaults) -> bool:
+    """Return whether the run's value of an option is within the ``scope`` of its change."""
+    if change is RAMP:
+        momentum = lookup(config, MOMENTUM)
+        is_known = change.option in run.stored or run.value(change) == change.old
+        return is_known and run.stored.get(MOMENTUM, momentum) == momentum
+    if change is PROCESS_GROUP:
+        is_known = change.option in run.stored or torch.__version__ >= "2.15"  # compared as versions
+        return is_known and run.value(change) == change.old and installed.titan_options(config).may_use_gpus
+    return True
 
 
 def keep_checkpoints(config: MonarchTrainer.Config, folders: list[Path]) -> list[str]:
@@ -89,7 +98,7 @@ def keep_first_model(config: MonarchTrainer.Config, step: int) -> None:
     """Record the published model of a new run. Raises ConfigError if a run continues with another one.
 
     Args:
-        step: that of the checkpoint to continue from, or 0.
+        step: the step of the checkpoint to continue from, or 0.
     """
     base, run = config.torchtitan, Path(config.dump_folder)
     if not base.model or base.train_from_scratch:

@@ -19,7 +19,6 @@ from monarch_titan.config import legacy, published
 from monarch_titan.config.defaults import adjust_defaults
 from monarch_titan.config.notes import notes
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
-from monarch_titan.control.folder.checkpoints import last_config, saved_options
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import (
     OptionStatus,
@@ -34,7 +33,8 @@ from monarch_titan.options.given import (
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
-from monarch_titan.titan import installed, known_names, stored_options
+from monarch_titan.titan import installed, known_names
+from monarch_titan.titan.changed_defaults import COMPILE, run_defaults
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -109,10 +109,8 @@ def _continues_uncompiled(given: SourcedValue) -> bool:
     """Return whether the options continue a run whose model was not compiled, on any version of TorchTitan."""
     if (folder := lookup(_expand_home(given), "dump_folder")) is None:
         return False
-    run = Path(folder.text or str(folder.value))
-    if not (last := last_config(run)) or saved_options(run) is None:
-        return False
-    return not stored_options.compiled_its_model(last)
+    run = run_defaults(Path(folder.text or str(folder.value)))
+    return run is not None and not run.value(COMPILE)
 
 
 def load_given(given: SourcedValue) -> Loaded:

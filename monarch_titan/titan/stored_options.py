@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from monarch_titan.options.given import lookup
+
 
 def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
     """Return ``key=value`` for each option that would skip the newest checkpoint or end the run before it.
@@ -38,10 +40,15 @@ def keep_latest_k(stored: dict[str, Any], default: int) -> int:
     return _checkpoint(stored).get("keep_latest_k", default)
 
 
-def compiled_its_model(stored: dict[str, Any]) -> bool:
-    """Return whether the run compiled more than its loss."""
-    section, regions = stored.get("compile", {}), stored.get("model", {}).get("local_compile_regions", [])
-    return bool(set(regions) - {"loss"} or (section.get("enable") and "model" in section.get("components", ())))
+def saved_checkpoints(stored: dict[str, Any]) -> bool:
+    """Return whether checkpoints were enabled."""
+    return bool(lookup(_checkpoint(stored), "enable", True))
+
+
+def compiled_its_model(stored: Any) -> bool:
+    """Return whether the run compiled more than its loss. ``stored`` may also be a configuration."""
+    regions, components = lookup(stored, "model.local_compile_regions"), lookup(stored, "compile.components")
+    return bool(set(regions or ()) - {"loss"} or (lookup(stored, "compile.enable") and "model" in (components or ())))
 
 
 def _checkpoint(stored: dict[str, Any]) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import lookup
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.titan import installed
+from monarch_titan.titan.changed_defaults import RunDefaults, last_start
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
@@ -62,12 +63,13 @@ def recorded(config: Any) -> dict[str, Any]:
     """Return the options to record with a checkpoint, as JSON values by full name.
 
     Args:
-        config: a ``MonarchTrainer.Config``, or the content of its ``config.toml``.
+        config: a ``MonarchTrainer.Config``, or the content of its ``config.toml``, whose version and changed
+            defaults are left to ``last_start``.
     """
     extra = {}
     if not isinstance(config, Mapping):
         view = installed.checkpoint_format(config)
-        config, extra = view.to_record(), view.extra_records()
+        config, extra = view.to_record(), view.extra_records() | RunDefaults.of(config).record()
     sections = {name: _to_json(lookup(config, name)) or {} for name in SECTIONS}
     return sections | {name: _to_json(lookup(config, name)) for name in RECORDED} | extra
 
@@ -108,6 +110,7 @@ def checkpoint_options(run: Path, steps: list[Path]) -> dict[str, Any]:
         options = recorded(tomllib.loads((run / "config.toml").read_text(encoding="utf-8")))
     except (OSError, ValueError):
         return {}
+    options |= last_start(run).record()
     for step in steps:
         with contextlib.suppress(OSError):  # only later restarts need the copy
             write_options(step, options)

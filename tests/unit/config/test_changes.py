@@ -12,6 +12,7 @@ from monarch_titan.config.resume import resume_point
 from monarch_titan.config.writer import to_toml
 from monarch_titan.control.folder.checkpoint_files import read_options
 from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.titan.changed_defaults import with_version
 from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
 from tests.support.checkpoints import save
 
@@ -118,10 +119,13 @@ def test_another_dataset_is_refused():
 
 def test_options_of_an_old_checkpoint_are_those_of_its_configuration(tmp_path):
     """They stay when a start that saves nothing replaces config.toml."""
-    step, old = tmp_path / "step-20", config("training.steps=20", f"{ARGUMENTS}.betas=[0.8,0.9]")
+    step, old = (
+        tmp_path / "step-20",
+        config("training.steps=20", f"{ARGUMENTS}.betas=[0.8,0.9]", "checkpoint.enable=true"),
+    )
     step.mkdir()
     assert checkpoint_options(tmp_path, [step]) == {}
-    (tmp_path / "config.toml").write_text(to_toml(old))
+    (tmp_path / "config.toml").write_text(with_version(to_toml(old)))
     assert checkpoint_options(tmp_path, [step]) == read_options(step) == recorded(old)
     (tmp_path / "config.toml").write_text(to_toml(config()))
     assert checkpoint_options(tmp_path, [step]) == recorded(old)

@@ -1,0 +1,168 @@
+"""The defaults that have changed between versions, and the values that a run has had for these options.
+
+A run keeps its results: an option of ``CHANGED`` that the user has not set takes the run's value. Each checkpoint and
+``config.toml`` therefore store these values and this package's version. This module loads neither torch nor TorchTitan.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from packaging.version import InvalidVersion, Version
+
+from monarch_titan.control.folder.checkpoints import last_config, saved_options
+from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.options.given import lookup
+from monarch_titan.released import VERSION
+from monarch_titan.titan import stored_options
+
+FIRST, THIRD = "0.1.0", "0.1.0+84bb2be"
+"""Version 0.1.0 was released three times. The first two, 3c8985f and f89a996, have the same defaults."""
+
+VERSION_KEY, VALUES_KEY = "monarch_titan_version", "changed_defaults"
+"""The entries of a checkpoint's ``options.json``."""
+
+HEADING = "# Written by monarch-titan "
+"""Precedes the version in the first line of ``config.toml``. As a comment, it is no option when the file is trained."""
+
+MOMENTUM = "fault_tolerance.outer_optimizer.momentum"
+"""Stored too, because the default of its ramp depends on it."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ChangedDefault:
+    """An option that behaved like ``old`` before ``version``, and defaults to ``new`` since."""
+
+    option: str
+    version: str
+    old: Any
+    new: Any
+    unset: Any = None
+    """The value with which a configuration leaves the choice to the run."""
+    scope: str = ""
+    """The runs that it applies to, for the manual; empty for all."""
+
+
+RAMP = ChangedDefault(
+    option="fault_tolerance.outer_optimizer.ramp_momentum",
+    version=THIRD,
+    old=False,
+    new=True,
+    scope="while `momentum` is unchanged",
+)
+PROCESS_GROUP = ChangedDefault(
+    option="fault_tolerance.process_group",
+    version="0.2.0",
+    old="gloo",
+    new="auto",
+    unset="auto",
+    scope="on GPUs, where `auto` meant gloo from torch 2.15 on. Only gloo is kept",
+)
+COMPILE = ChangedDefault(
+    option="compile.enable",
+    version="0.2.0",
+    old=False,
+    new=True,
+    scope="in `llama3_8b_diloco` and the DeepSeek recipes for GPUs, with `compile.components = [model, loss]`",
+)
+CHANGED = (
+    ChangedDefault(option="fault_tolerance.align_windows", version="0.3.0", old=False, new=True),
+    ChangedDefault(option="fault_tolerance.weigh_by_tokens", version="0.3.0", old=False, new=True),
+    ChangedDefault(option="fault_tolerance.seed_per_replica", version="0.3.0", old=False, new=True),
+    ChangedDefault(option="torchtitan.tokenization", version="0.2.0", old="torchtitan", new="transformers"),
+    ChangedDefault(
+        option="monarch.recovery.max_window_factor", version="0.2.0", old=0.0, new=RecoveryPolicy().window_factor
+    ),
+    ChangedDefault(
+        option="monarch.save_inner_optimizer",
+        version="0.2.0",
+        old="each",
+        new="once",
+        unset="auto",
+        scope="with `auto`, as in the GPU recipes",
+    ),
+    PROCESS_GROUP,
+    COMPILE,
+    RAMP,
+)
+"""The table, newest first. ``python -m tests.pages`` copies it to docs/upgrading.md."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunDefaults:
+    """The version that wrote a checkpoint or a ``config.toml``, and the values stored there by full option name."""
+
+    version: str
+    stored: dict[str, Any]
+
+    @classmethod
+    def of(cls, config: Any, version: str = VERSION) -> RunDefaults:
+        """Collect the values of a ``MonarchTrainer.Config``, or of a parsed file that ``version`` wrote."""
+        values = {option: lookup(config, option) for option in (*(change.option for change in CHANGED), MOMENTUM)}
+        values[COMPILE.option] = stored_options.compiled_its_model(config) if config else None
+        for change in CHANGED:  # an old "auto" meant the old value
+            if values[change.option] == change.unset and Version(version) < Version(change.version):
+                del values[change.option]
+        return cls(version=version, stored={name: item for name, item in values.items() if item not in (None, "null")})
+
+    def value(self, change: ChangedDefault) -> Any:
+        """Return the stored value, else the old one if the version is older than the change, else the new one."""
+        is_older = Version(self.version) < Version(change.version)
+        return self.stored.get(change.option, change.old if is_older else change.new)
+
+    def record(self) -> dict[str, Any]:
+        """Return the entries for a checkpoint's ``options.json``."""
+        return {VERSION_KEY: self.version, VALUES_KEY: self.stored}
+
+
+def run_defaults(run: Path, step: int | None = None) -> RunDefaults | None:
+    """Return the version and the values of a run at a step, by default its newest. None without that checkpoint.
+
+    The checkpoint decides, because a later start may have saved nothing. ``config.toml`` adds the values that the
+    checkpoint does not store.
+    """
+    if (options := saved_options(run, step)) is None:
+        return None
+    version, last = _version(options.get(VERSION_KEY), options=options), last_start(run)
+    own = options.get(VALUES_KEY) or {"torchtitan.tokenization": tokenization_of(options)}
+    return RunDefaults(version=version, stored=last.stored | own)
+
+
+def last_start(run: Path) -> RunDefaults:
+    """Return the version and the values in a run's ``config.toml``. A start without checkpoints is another run."""
+    config, heading = last_config(run), None
+    if not config or not stored_options.saved_checkpoints(config):
+        return RunDefaults(version=FIRST, stored={})
+    with contextlib.suppress(OSError, ValueError):
+        heading = re.match(rf"{HEADING}(\S+)", (run / "config.toml").read_text(encoding="utf-8"))
+    return RunDefaults.of(config, _version(heading and heading[1], config=config))
+
+
+def with_version(text: str) -> str:
+    """Return the text of a ``config.toml`` with this package's version."""
+    return f"{HEADING}{VERSION}\n\n{text}"
+
+
+def tokenization_of(options: Mapping[str, Any]) -> Any:
+    """Return ``torchtitan.tokenization`` of a checkpoint's options. Version 0.1.0 had only TorchTitan's."""
+    return lookup(options, "torchtitan.tokenization") or "torchtitan"
+
+
+def _version(stored: object, *, options: object = None, config: object = None) -> str:
+    """Return the stored version. That of a release before 0.3.0 follows from the keys that its files have.
+
+    Args:
+        stored: the version in the file, or None.
+        options: a checkpoint's ``options.json``, which 84bb2be introduced.
+        config: or else a parsed ``config.toml``.
+    """
+    with contextlib.suppress(InvalidVersion):
+        return str(Version(str(stored)))
+    if lookup(options, "torchtitan.tokenization") or lookup(config, "monarch.state_transport"):
+        return "0.2.0"
+    return THIRD if options or lookup(config, RAMP.option) is not None else FIRST
