@@ -209,6 +209,7 @@ class Float8AllGather(_Allocator):
             return None
 
         def unpack() -> None:
+            assert work is not None  # it is asynchronous
             with counter.timed(device):
                 work.wait()
                 message.unpack(wire, output_tensor.view(ranks, -1))

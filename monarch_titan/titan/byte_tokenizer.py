@@ -35,6 +35,7 @@ class ByteTokenizer(BaseTokenizer):
         """Return the bytes of a text as token ids, by default between BOS and EOS."""
         # "surrogatepass" also encodes half of a surrogate pair, which Python strings can hold.
         ids = list(text.encode("utf-8", errors="surrogatepass"))
+        assert self.eos_id is not None  # TorchTitan allows tokenizers without one
         return [self.bos_id] * add_bos + ids + [self.eos_id] * add_eos
 
     def decode(self, ids: Iterable[int]) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, Literal, TypedDict
 
 import torch
 from torch.distributed.tensor import Shard
@@ -33,7 +33,13 @@ OTHERS = re.compile(r"bias[^.]*$|\.router\.|conv|embed|lora_[ab]")
 """Parameters of a block that have several dimensions, but do not map one hidden state to another. LoRA's
 adapters would need a much higher rate with Muon."""
 
-ARGUMENTS = {"momentum": 0.9, "adjust_lr_fn": "match_rms_adamw"}
+
+class Arguments(TypedDict):
+    momentum: float
+    adjust_lr_fn: Literal["match_rms_adamw"]
+
+
+ARGUMENTS: Arguments = {"momentum": 0.9, "adjust_lr_fn": "match_rms_adamw"}
 """TorchTitan's momentum of 0.95 ends with a higher loss under DiLoCo, whose outer step has a momentum too."""
 
 Named = list[tuple[str, torch.Tensor]]

@@ -9,7 +9,7 @@ import json
 import math
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from monarch_titan.options.given import require
 from monarch_titan.titan.hf.hub import OPTION, read_table
@@ -82,6 +82,14 @@ class Fields:
         return Fields(values, f"{name}.")
 
 
+class Heads(TypedDict):
+    """The sizes of grouped-query attention, as arguments of TorchTitan's functions."""
+
+    n_heads: int
+    n_kv_heads: int
+    head_dim: int
+
+
 class Architecture(Fields):
     """The ``config.json`` in a folder. Methods that return a dict use the names of TorchTitan's arguments."""
 
@@ -101,7 +109,7 @@ class Architecture(Fields):
         self.windows = self._windows()
         """The sliding window of each layer, or None for full attention."""
 
-    def heads(self) -> dict[str, int]:
+    def heads(self) -> Heads:
         """Return the sizes of grouped-query attention."""
         heads = self.size("num_attention_heads")
         groups = self.size("num_key_value_heads", heads if self.kind == "llama" else None)

@@ -71,7 +71,8 @@ def _llama(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list
             inner_attention=layer.attention.inner_attention,
             wqkv_param_init=builder.parts.linear_init,
             wo_param_init=layer.attention.wo.param_init,
-            **heads | builder.layer,
+            **heads,
+            **builder.layer,
         )
     return layers
 

@@ -12,7 +12,7 @@ import inspect
 import types
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from monarch_titan import upstream
 from monarch_titan.titan.compat import (
@@ -23,8 +23,11 @@ from monarch_titan.titan.compat import (
 
 if TYPE_CHECKING:
     import torch
+    from torch.distributed.pipelining import PipelineStage
     from torchtitan.distributed import ParallelDims
     from torchtitan.trainer import Trainer
+
+    from monarch_titan.titan.contract import TrainerConfig
 
 __all__ = ["owner"]
 
@@ -92,7 +95,7 @@ def pass_attributes(trainer: Any) -> dict[str, Any]:
     return {"train_context": context, "fwd_bwd_fn": trainer._forward_backward_body}
 
 
-def check_pipeline(config: Trainer.Config, dims: ParallelDims) -> None:
+def check_pipeline(config: TrainerConfig, dims: ParallelDims) -> None:
     """Raise ValueError for a pipeline that the first pipeline rank could not build; nothing is built.
 
     TorchTitan 0.3 and torch check the numbers of layers, stages and micro-batches only while they build a pipeline.
@@ -108,13 +111,14 @@ def check_pipeline(config: Trainer.Config, dims: ParallelDims) -> None:
         stages = len(parallelism.module_fqns_per_model_part)
     schedule = parallelism.pipeline_parallel_schedule
     indices = titan._get_pp_rank_to_stage_indices_mapping(0, dims.pp, schedule, stages)
+    stand_ins = [
+        types.SimpleNamespace(num_stages=stages, stage_index=index, group_size=dims.pp, group_rank=0, submod=None)
+        for index in indices
+    ]
     titan._build_pipeline_schedule(
         parallelism=parallelism,
         local_batch_size=config.training.local_batch_size,
-        stages=[
-            types.SimpleNamespace(num_stages=stages, stage_index=index, group_size=dims.pp, group_rank=0, submod=None)
-            for index in indices
-        ],
+        stages=cast("list[PipelineStage]", stand_ins),
         loss_fn=lambda: None,
     )
 

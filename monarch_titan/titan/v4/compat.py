@@ -10,13 +10,17 @@ import functools
 import sys
 from collections.abc import Callable, Generator
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from monarch_titan.titan.compat import (
     fake_ranks,
     owner,
     start_structured_log,
 )
+
+if TYPE_CHECKING:
+    from torch.distributed.pipelining import PipelineStage
+    from torchtitan.distributed.parallelism_context import ParallelismContext
 
 __all__ = ["owner"]
 
@@ -88,7 +92,8 @@ def fake_world(rank: int, world_size: int) -> Generator[None]:
         try:
             yield
         finally:
-            set_spmd_meshes(dense_mesh=None, sparse_mesh=None, dense_sp_enabled=False)
+            # TorchTitan reads None as no mesh, but has no call that unsets one.
+            set_spmd_meshes(dense_mesh=None, sparse_mesh=None, dense_sp_enabled=False)  # type: ignore[arg-type]
 
 
 @contextlib.contextmanager
@@ -157,7 +162,7 @@ def check_pipeline(config: Any) -> None:
     from torchtitan.distributed import pipeline_parallel as pipeline
 
     options, pp = config.parallelism, config.parallelism.pipeline_parallel_degree
-    sizes = pipeline._get_pipeline_metadata(SimpleNamespace(pp=pp), options, config.model)
+    sizes = pipeline._get_pipeline_metadata(cast("ParallelismContext", SimpleNamespace(pp=pp)), options, config.model)
     parts = options.pipeline_parallel_module_fqns_per_model_part or pipeline._generate_llm_fqn_per_model_part(*sizes)
     stages = [
         SimpleNamespace(num_stages=len(parts), stage_index=index, group_size=pp, group_rank=0, submod=None)
@@ -166,5 +171,8 @@ def check_pipeline(config: Any) -> None:
         )
     ]
     pipeline._build_pipeline_schedule(
-        parallelism=options, num_microbatches=options.num_pp_microbatches, stages=stages, loss_fn=lambda: None
+        parallelism=options,
+        num_microbatches=options.num_pp_microbatches,
+        stages=cast("list[PipelineStage]", stages),
+        loss_fn=lambda: None,
     )

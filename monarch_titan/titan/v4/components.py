@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from typing import Any
+from typing import Any, cast
 
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.data import GrainDataLoader
@@ -82,7 +82,7 @@ def _validator(config: Any, settings: Settings) -> Any:
         rule = "be false for this model, unless the configuration function makes a validator"
         settings.require(not enable or hasattr(config.model, "layers"), path, rule)
         section = Validator.Config(**(preset.validator if preset else {}))
-        section.dataloader.shuffle = preset is None
+        cast("GrainDataLoader.Config", section.dataloader).shuffle = preset is None
     settings.take(path)
     if hasattr(section, "dataloader"):
         section.dataloader = _loader(section.dataloader, settings, "validator.dataloader")
@@ -128,7 +128,7 @@ def _remat(present: Any, settings: Settings) -> Any:
     regions = {name: getattr(present, name) for name in ("save_regions", "recompute_regions")}
     custom = any(settings.value(f"activation_remat.{name}", value) != value for name, value in regions.items())
     if custom and type(present) in REMAT.values():
-        present = derive(present, ActivationRematConfig)
+        present = derive(present, ActivationRematConfig)  # type: ignore[arg-type]  # it takes any dataclass
     return apply(present, settings.take_table("activation_remat"), "activation_remat")
 
 

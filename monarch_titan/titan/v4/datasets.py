@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import is_dataclass, replace
 from typing import Any
 
 from torchtitan.components.data import ConcatThenSplitPackingConfig, GrainDataLoader
@@ -18,6 +18,7 @@ def packed(name: str, path: str | None = None) -> Any:
     if path:
         file = path if path.endswith((".json", ".jsonl")) else path + TEST_FILE
         change = {"load_dataset_kwargs": {"data_files": file}} if name == "c4_test" else {"path": path}
+        assert is_dataclass(dataset.source) and not isinstance(dataset.source, type)
         dataset = replace(dataset, source=replace(dataset.source, **change))
     return ConcatThenSplitPackingConfig(dataset=dataset)
 
@@ -30,9 +31,10 @@ def name_and_path(loader: Any) -> tuple[str, str | None]:
     source = getattr(getattr(dataset, "dataset", None), "source", None)
     if type(dataset) is ConcatThenSplitPackingConfig and source is not None:
         file = str(getattr(source, "load_dataset_kwargs", {}).get("data_files", ""))
+        processor = getattr(dataset.dataset, "processor", None)
         for path in (None, getattr(source, "path", None), file.removesuffix(TEST_FILE)):
             for name, known in DATASETS.items():
-                alike = type(known.source) is type(source) and known.processor == dataset.dataset.processor
+                alike = type(known.source) is type(source) and known.processor == processor
                 if alike and packed(name, path).dataset.source == source:
                     return name, path
     return "", None

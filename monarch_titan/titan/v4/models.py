@@ -93,7 +93,7 @@ def use_context_parallelism(model: Any, degree: int) -> None:
     if degree <= 1 or parts(model, cp_attention.CPInnerAttention):
         return
     varlen = bool(parts(model, attention.VarlenInnerAttention))
-    replacements = {
+    replacements: dict[type[attention.InnerAttention], type[attention.InnerAttention]] = {
         attention.FlexInnerAttention: cp_attention.AllGatherKVFlexInnerAttention,
         attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
         attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,

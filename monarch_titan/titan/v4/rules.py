@@ -47,7 +47,7 @@ def _check_optimizers(config: TrainerConfig) -> None:
         if type(optimizer) in param_groups.CLASSES.values():
             arguments = {name: getattr(optimizer, name) for name in param_groups.ARGUMENTS}
             common_rules.check_optimizer_arguments(path, param_groups.name_of(optimizer), arguments)
-            both = optimizer.fused and getattr(optimizer, "foreach", None)
+            both = getattr(optimizer, "fused", None) and getattr(optimizer, "foreach", None)
             require(not both, f"{path}.foreach", f"be false unless {path}.fused is", True)
 
 

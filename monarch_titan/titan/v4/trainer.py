@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import fields, replace
 from datetime import timedelta
 from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torchtitan.trainer
@@ -29,6 +29,7 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
+from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.local_text import data_record
@@ -110,7 +111,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
         # Attributes of the instance, so that they enclose the methods of every subclass.
-        self.engine_cls = functools.partial(self._build_engine, self.engine_cls)
+        self.engine_cls = functools.partial(self._build_engine, self.engine_cls)  # type: ignore[assignment]
         self.train_step = functools.partial(self._counted_step, self.train_step)
         self.microbatch_generator = self.batch_generator
         self._validates_all = False
@@ -119,8 +120,8 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         self.recorded_options |= model_record(config.model)
         for_loading(getattr(self.checkpointer, "sd_adapter", None))
         if self._validates_all:
-            config.validator.steps = self.validator.config.steps = -1
-            self.validator.dl_config.repeat = False
+            config.validator.steps = self.validator.config.steps = -1  # type: ignore[attr-defined]
+            self.validator.dl_config.repeat = False  # type: ignore[attr-defined]
         if isinstance(self.dataloader, LocalTextDataLoader):
             self.recorded_options |= data_record(self.dataloader.texts)
         self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
@@ -144,9 +145,10 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
             install_collectives(model, config, aliases=names_in_0_3)
         if not config.optim.enable_cuda_graph:  # a captured update runs no Python
             self._finite_clipper = FiniteClipper(engine.optim.gradient_clipper, lambda: (engine.loss, self.step))
-            engine.optim.gradient_clipper = self._finite_clipper
+            engine.optim.gradient_clipper = self._finite_clipper  # type: ignore[assignment]
         if self.replica_checkpointer_class is not None:
-            self.dataloader, checkpointer = self._open_data(self.dataloader), self.replica_checkpointer_class
+            build = cast("BuildShard", self.dataloader)  # see _build_engine
+            self.dataloader, checkpointer = self._open_data(build), self.replica_checkpointer_class
             engine.output_dir = config.dump_folder  # a spare has become a replica
         if type(config.checkpointer) in (CheckpointManager.Config, Checkpointer.Config):
             config.checkpointer.last_save_model_only |= config.checkpointer.last_save_in_hf

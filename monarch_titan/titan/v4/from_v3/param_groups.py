@@ -107,7 +107,7 @@ def take_optimizers(present: list[Any], settings: Settings) -> list[Any]:
         rule = f"be {' or '.join(CLASSES)} on TorchTitan 0.4, unless the configuration function makes this optimizer"
         settings.require(name in (*CLASSES, name_of(old)), f"{table}.name", rule)
         if name in CLASSES and (name != name_of(old) or (tables and type(old) is CLASSES[name])):
-            old = CLASSES[name](pattern="") if tables else derive(old, CLASSES[name])
+            old = CLASSES[name](pattern="") if tables else derive(present[index], CLASSES[name])
         settings.take(f"{table}.name")
         if settings.below(f"{table}.betas"):  # a single item needs a list to go into
             settings.default(f"{table}.betas", list(getattr(old, "betas", ())))
