@@ -33,7 +33,7 @@ READY := $(VENV)/.ready
 
 .PHONY: demo test test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
-	test-nccl-titan3 test-nccl-titan4 soak-nccl
+	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4
 
 demo: $(READY)
 	$(BIN)/monarch-titan demo
@@ -122,8 +122,14 @@ lint: $(READY)
 	$(BIN)/ruff format --check
 	$(BIN)/codespell
 
-types: $(READY)
+# Against the real types of each TorchTitan.
+types: types-titan3 types-titan4
+
+types-titan3: $(READY)
 	$(BIN)/pyrefly check --python-interpreter-path $(BIN)/python
+
+types-titan4: $(VENV4)/.ready
+	$(BIN)/pyrefly check --config tests/titan4/types/pyrefly.toml --python-interpreter-path $(VENV4)/bin/python
 
 # All measurements, which take most of a day, or one of them: bench-healing is tests/bench/healing.py.
 bench: $(READY)

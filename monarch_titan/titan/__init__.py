@@ -14,6 +14,7 @@ from monarch_titan.released import TITAN_NAMES
 from monarch_titan.titan.installed import version
 
 if TYPE_CHECKING:
+    from monarch_titan.titan.bases import Checkpointer, LocalTextDataLoader, Trainer
     from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
     from monarch_titan.titan.checks.common_rules import check_ids, check_test_data
     from monarch_titan.titan.checks.weight_checks import check_continued, check_weights, first_weights, model_notes
@@ -28,10 +29,6 @@ if TYPE_CHECKING:
     from monarch_titan.titan.model_size import costs, parameter_counts
     from monarch_titan.titan.muon import allocate_state, check_muon
     from monarch_titan.titan.optimizers import scale_learning_rate
-
-    # A base class must be one class for the type checker. ``trainer.BaseTrainer`` is the contract of both trainers.
-    from monarch_titan.titan.v3.text_loader import LocalTextDataLoader
-    from monarch_titan.titan.v3.trainer import Checkpointer, Trainer
 
 HOMES = {
     "{version}.text_loader": "LocalTextDataLoader",

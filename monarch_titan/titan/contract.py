@@ -4,28 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from monarch_titan import upstream
 
 if TYPE_CHECKING:
     from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
+    from monarch_titan.titan.bases import Trainer
 
 BuildShard: TypeAlias = Callable[[int], Any]
 """Builds this rank's dataloader for one of the ``monarch.data_shards`` shards of the data."""
 
 
-class TrainerConfig(Protocol):
-    """A ``MonarchTrainer.Config``: this package's sections, and TorchTitan's, which differ between its versions."""
+class Sections:
+    """This package's sections of a configuration. ``MonarchTrainer.Config`` makes them fields."""
 
     torchtitan: Base
     fault_tolerance: FaultTolerance
     float8_comm: Float8Comm
     monarch: Monarch
 
-    def __getattr__(self, name: str) -> Any: ...
 
-    def __setattr__(self, name: str, value: Any, /) -> None: ...
+if TYPE_CHECKING:
+    TrainerConfig: TypeAlias = Trainer.Config
+    """A ``MonarchTrainer.Config``: this package's sections, and those of the installed TorchTitan."""
+else:
+    TrainerConfig = Sections  # TorchTitan takes seconds to load
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

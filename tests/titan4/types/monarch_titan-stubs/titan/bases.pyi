@@ -1,0 +1,12 @@
+"""The base classes as the type checker sees them with TorchTitan 0.4, instead of ``monarch_titan/titan/bases.pyi``."""
+
+from dataclasses import dataclass
+
+from monarch_titan.titan.contract import Sections
+from monarch_titan.titan.v4 import trainer
+from monarch_titan.titan.v4.text_loader import LocalTextDataLoader as LocalTextDataLoader
+from monarch_titan.titan.v4.trainer import Checkpointer as Checkpointer
+
+class Trainer(trainer.Trainer):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Sections, trainer.Trainer.Config): ...
