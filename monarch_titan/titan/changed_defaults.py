@@ -129,7 +129,7 @@ def run_defaults(run: Path, step: int | None = None) -> RunDefaults | None:
     if (options := saved_options(run, step)) is None:
         return None
     version, last = _version(options.get(VERSION_KEY), options=options), last_start(run)
-    own = options.get(VALUES_KEY) or {"torchtitan.tokenization": tokenization_of(options)}
+    own = options.get(VALUES_KEY, {"torchtitan.tokenization": tokenization_of(options)})
     return RunDefaults(version=version, stored=last.stored | own)
 
 

@@ -55,7 +55,7 @@ def start(run: Path, *options: str, file: str | Path = "llama3_debug", saves: in
     config = load(file, f"dump_folder={run}", "checkpoint.enable=true", *auto, *options)
     notes = keep_defaults(config)
     run.mkdir(exist_ok=True)
-    if steps := sorted(run.glob("replica_0/checkpoint/step-*")):
+    if config.checkpoint.enable and (steps := sorted(run.glob("replica_0/checkpoint/step-*"))):
         checkpoint_options(run, steps[-1:])
     (run / "config.toml").write_text(with_version(to_toml(config)))
     if saves:
@@ -138,10 +138,12 @@ def test_option_that_is_set_wins_and_is_kept_once_it_is_saved(tmp_path):
     assert not start(run, "checkpoint.load_step=16")[0].fault_tolerance.align_windows
 
 
-def test_start_without_checkpoints_takes_no_value_from_an_old_run_and_leaves_it_none(tmp_path):
-    run = released("84bb2be", tmp_path)
+@pytest.mark.parametrize("commit", ["f89a996", "84bb2be"])
+def test_start_without_checkpoints_is_a_new_run_that_leaves_the_old_one_its_values(commit, tmp_path):
+    run = released(commit, tmp_path)
     assert old(start(run, "checkpoint.enable=false")[0]) == set()
-    assert old(start(run)[0]) == SINCE_THIRD
+    for _ in range(2):
+        assert old(start(run)[0]) == RELEASES[commit][3]
 
 
 def test_named_momentum_gets_no_ramp_from_a_step_that_stores_none(tmp_path):
