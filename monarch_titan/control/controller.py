@@ -191,7 +191,7 @@ class Controller:
             if not record.wanted or action is Action.START:
                 await self._launcher.release_hosts(record)
             if not record.wanted or record.lost:
-                record.copies.forget("it had left the run")
+                record.copies.forget("the replica had left the run")
                 self._free_copies(record.replica_id)
             await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
             if self._released:
@@ -264,7 +264,7 @@ class Controller:
         harmless = fault is StateFault.DIVERGED and self._restart.single
         record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=record.hosts is None)
         if action is not Action.RESPAWN:
-            record.copies.forget("its hosts are replaced")  # they may be faulty
+            record.copies.forget("its hosts were replaced")  # they may be faulty
         self._restart.note_failure(fault, host_lost=record.hosts is None, ending=self._barrier.early)
         if stateless := self._restart.needed and (self._failing is not None or not self._restart.possible):
             action = Action.GIVE_UP

@@ -113,7 +113,7 @@ class CopyRecord:
     """The copies from which a replica may restart."""
 
     location: CopyLocation | None = None
-    missing_reason: str = "it has none"
+    missing_reason: str = "none was taken"
     """The reason why there is no location."""
     step: int = 0
     """Step of the newest copy."""
@@ -138,11 +138,11 @@ class CopyRecord:
         """Record a failure, and forget the copies if they are incomplete or cannot be trusted any more."""
         self.failures, self.failed_at = self.failures + 1, step
         if unusable:
-            self.forget("the failure may lie in its state")
+            self.forget("may have caused the failure")
         elif host_lost and self.location is not None and not self.location.copies:
             self.forget("its host was lost")
         elif self.failures > RESTORES:
-            self.forget(f"{RESTORES} restarts from it have not got further")
+            self.forget(f"{RESTORES} restarts from it made no progress")
 
     def forget(self, reason: str) -> None:
         """Use the copies no more. The reason is shown if the replica needs a worse source."""

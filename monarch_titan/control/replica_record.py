@@ -277,7 +277,7 @@ class ReplicaRecord:
     def depart(self) -> None:
         """End an attempt that has left without a failure."""
         self.slow_hosts = self.attempt.leaving is LeaveReason.SLOW
-        self.copies.forget("it has left its hosts")
+        self.copies.forget("the replica changed hosts")
         self.end_attempt()
 
     # Progress --------------------------------------------------------------------------------------------------------

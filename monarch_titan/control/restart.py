@@ -165,7 +165,7 @@ class Restart:
         for record in self._records:
             record.roll_back(outer_step, replay_from=replay_from)
             if record not in chosen or not origin.from_copy:
-                record.copies.forget("it is not part of the newest state")  # its outer steps may now be repeated
+                record.copies.forget("not the state that the run restarted from")  # its outer steps may now be repeated
         for record in chosen:
             record.restart_from(origin)
         replicas = [record.replica_id for record in chosen]

@@ -28,13 +28,8 @@ QUIET_WINDOWS = 20
 SLOW_CPU_TOKENS = 1024
 """Tokens per step and rank that take seconds on a CPU, even with the smallest models."""
 
-PASSED_OVER = {
-    "own copy": "its own copy",
-    "peer's copy": "a peer's copy",
-    "peer": "a peer's snapshot",
-    "outer step": "an outer step",
-    "checkpoint": "a checkpoint",
-}
+SOURCE_LABELS = {"peer's copy": "peer copy", "peer": "peer snapshot"}
+"""Labels of skipped sources, where they differ from the names in ``SourceUsed``."""
 
 Kind = Literal["bad", "warning", "good", "info"]
 """Sets the colour of a line. The report leaves out ``info``."""
@@ -66,7 +61,7 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
                 yield "warning", f"skipped in the data: {why}"
         case events.ReplicasDiffer():
             wrong = f"{'replica' if len(event.wrong) == 1 else 'replicas'} {', '.join(map(str, event.wrong))}"
-            action = f"restarting {wrong}" if event.right else "none is known to be right"
+            action = f"restarting {wrong}" if event.right else "cannot tell which is correct"
             what = f"in their {event.what or 'state'} after outer step {event.outer_step}"
             yield "bad", f"replicas differ {what}: {action}"
         case events.ReplicaSlow():
@@ -80,13 +75,13 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
         case events.Resumed():
             yield from _resumed(event, run)
         case events.RunEnding():
-            action = "all replicas save and end after their current step"
-            action += "" if event.reason == events.TOO_FEW_REPLICAS else "; repeat it to stop without saving"
+            action = "saving and stopping after the current step"
+            action += "" if event.reason == events.TOO_FEW_REPLICAS else "; repeat to stop without saving"
             yield "warning", f"{event.reason}: {action}"
         case events.RunFinished():
             if event.status == "succeeded" and run.resumed < run.step < run.steps and not run.data_ended:
-                who = "a callback or the trainer" + (", or the end of the data," if len(run.replicas) == 1 else "")
-                yield "good", f"{who} has ended the run at step {run.step} of {run.steps}"
+                who = "a callback or the trainer" + (", or out of data" if len(run.replicas) == 1 else "")
+                yield "good", f"stopped early at step {run.step} of {run.steps} (requested by {who})"
             reason = f": {first_line(event.reason)}" if event.reason else ""
             kinds: dict[str, Kind] = {"succeeded": "good", "interrupted": "warning"}
             yield kinds.get(event.status, "bad"), f"run {event.status} after {event.seconds:.1f} s{reason}"
@@ -95,13 +90,15 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
         case events.ReplicaStarted():
             yield from _replica_started(event, run)
         case events.ReplicaFinished():
-            where = f"replica {event.replica} {'ended' if event.step < run.steps else 'finished'} at step {event.step}"
+            where = (
+                f"replica {event.replica} {'stopped' if event.step < run.steps else 'finished'} at step {event.step}"
+            )
             yield "info", f"{where}, waiting for its peers" if len(run.replicas) > 1 else where
         case events.ReplicaReplaced():
-            speed = f"{event.speed:.0%} of the others' speed, and was slow in {event.windows} windows in a row"
-            yield "warning", f"{_replica(run, event.replica).name_with_hosts} has {speed}; replacing it"
+            speed = f"{event.speed:.0%} of its peers' speed, slow for {event.windows} windows in a row"
+            yield "warning", f"{_replica(run, event.replica).name_with_hosts} runs at {speed}; replacing it"
         case events.ReplicaLeft():
-            why = ": its hosts are near their time limit, so it moves to others" if event.moves else ""
+            why = ": moving to new hosts before the time limit" if event.moves else ""
             yield "good", f"replica {event.replica} has left{why}"
         case events.Scaled():
             yield "good", f"scaled from {event.from_replicas} to {event.to_replicas} replicas ({event.reason})"
@@ -117,7 +114,7 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             after = f"{plural(event.failures, 'failure')}: {first_line(event.cause)}"
             yield "bad", f"replica {event.replica} lost after {after}"
         case events.SpareFailed():
-            action = "giving it up" if event.action == "give up" else "starting another"
+            action = "giving up" if event.action == "give up" else "starting another"
             log = f", log: {event.log}" if event.log else ""
             yield "bad", f"spare {event.spare} failed: {first_line(event.cause)}; {action}{log}"
         case events.LighthouseFailed():
@@ -128,7 +125,7 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             text = f"replica {event.replica} saves its model in PyTorch's format and not for transformers"
             yield "bad", f"{text}: {event.reason}"
         case events.ObserverFailed():
-            yield "bad", f"{event.observer} receives no more events: {event.error}; training continues"
+            yield "bad", f"{event.observer} is disabled: {event.error}; training continues"
 
         # Recovery
         case events.ReplicaRejoined() if _replica(run, event.replica).state in ALIVE:
@@ -140,8 +137,8 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             yield "info", f"replica {event.replica} loaded its copy of step {event.step}"
         case events.Restarted():
             source = "the copies in memory" if event.source == "copies" else "the checkpoint"
-            where = f"{source} of step {event.step}" if event.step else "step 0, because it has no checkpoint yet"
-            yield "warning", f"no replica has a state: the run restarts from {where}"
+            where = f"{source} of step {event.step}" if event.step else "step 0 (no checkpoint yet)"
+            yield "warning", f"no replica has the current training state: restarting from {where}"
         case events.LighthouseStarted() if run.lighthouse_failures:
             yield "good", f"lighthouse is back at {event.address}"
         case events.CopiesOff() if not run.copies_off:  # the other replicas have the same needs
@@ -152,7 +149,7 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
         # Hosts
         case events.HostsAwaited():
             job = f" (job {event.number})" if event.number else ""
-            yield "info", f"{_spaced(event.job)} waits for hosts{job}: {event.reason}"
+            yield "info", f"{_spaced(event.job)} is waiting for hosts{job}: {event.reason}"
         case events.HostsLent():
             gpus = ", ".join(dict.fromkeys(filter(None, event.devices))) or "no GPU reported"
             hosts = event.hosts[0] if len(event.hosts) == 1 else plural(len(event.hosts), "host")
@@ -185,7 +182,7 @@ def _outer_step(event: events.OuterStep, run: RunSummary) -> Lines:
         early = plural(event.steps_cut, "step") + " early"
         yield "warning", f"{replica.name_with_hosts} is slow and ended its window {early}"
     if replica.state in ALIVE and (replica.source is not None or replica.healed or replica.open_failures):
-        yield "good", _return(event, replica, "healed from its peers" if replica.healed else "commits again")
+        yield "good", _return(event, replica, "healed from its peers" if replica.healed else "rejoined")
 
 
 def _resumed(event: events.Resumed, run: RunSummary) -> Lines:
@@ -206,9 +203,9 @@ def _replica_started(event: events.ReplicaStarted, run: RunSummary) -> Lines:
     if first and run.started is not None and (tokens := run.started.rank_tokens):  # the first step may take minutes
         slow = run.started.device == "cpu" and tokens >= SLOW_CPU_TOKENS
         hint = "; on a CPU, a smaller training.local_batch_size or training.seq_len makes it faster" if slow else ""
-        yield "info", f"training begins, with {tokens:,} tokens for each rank{hint}"
+        yield "info", f"training started, {tokens:,} tokens per rank and step{hint}"
     if event.spare is not None:
-        yield "good", f"spare {event.spare} takes the place of replica {event.replica}"
+        yield "good", f"spare {event.spare} replaces replica {event.replica}"
 
 
 def _replica_failed(event: events.ReplicaFailed, run: RunSummary) -> str:
@@ -216,7 +213,7 @@ def _replica_failed(event: events.ReplicaFailed, run: RunSummary) -> str:
     if event.rank is not None and len({host for each in run.replicas.values() for host in each.hosts}) > 1:
         process += f" on {_replica(run, event.replica).hosts[event.rank]}"
     state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
-    action = "giving it up" if state is State.LOST else state.value
+    action = "giving up" if state is State.LOST else state.value
     log = f", log: {event.log}" if event.log else ""
     return f"{process} failed at step {event.step}: {first_line(event.cause)}; {action}{log}"
 
@@ -244,7 +241,7 @@ def _return(event: events.OuterStep | events.ReplicaRejoined, replica: ReplicaSu
 def _source(used: events.SourceUsed, step: int, after: str = "") -> str:
     """Describe a return at ``step``: its source, the recovery time ``after``, and why no better source was used."""
     older = "" if used.step == step else f" (of step {used.step})"
-    action = "continues" if used.step == step else "commits again"
+    action = "resumed" if used.step == step else "rejoined"
     how = {
         "own copy": f"continues from its copy in memory{older}",
         "peer's copy": f"healed from replica {used.peer}'s copy{older}",
@@ -254,8 +251,8 @@ def _source(used: events.SourceUsed, step: int, after: str = "") -> str:
         "initial state": f"loaded the initial state and {action}",
     }.get(used.source, f"continues from {used.source}")
     over = f" over {used.transport}" if used.transport in ("rdma", "tcp") else ""
-    reasons = " or ".join(f"{PASSED_OVER.get(source, source)} ({why})" for source, why in used.passed_over.items())
-    return f"replica {used.replica} {how}{over} at step {step}{after}" + (f"; not from {reasons}" if reasons else "")
+    skipped = ", ".join(f"{SOURCE_LABELS.get(source, source)} ({why})" for source, why in used.passed_over.items())
+    return f"replica {used.replica} {how}{over} at step {step}{after}" + (f"; skipped {skipped}" if skipped else "")
 
 
 def _spaced(job: str) -> str:
@@ -285,9 +282,9 @@ def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -
     if failure.started is not None:
         sentences.append(f"Its processes were up again after {failure.started - event.time:.1f} s.")
     if failure.back is not None:
-        sentences.append(f"It rejoined the training after {failure.back - event.time:.1f} s.")
+        sentences.append(f"It rejoined after {failure.back - event.time:.1f} s.")
     elif event.action == "give up":
-        sentences.append("It was given up.")
+        sentences.append("The controller gave up on it.")
     elif summary.finished is None and not earlier:
         sentences.append("It is not back yet.")
     else:

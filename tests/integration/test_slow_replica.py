@@ -35,7 +35,8 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
         assert run.left_over() == []
     old, new = (event.hosts[0] for event in run.events(ReplicaStarted) if event.replica == 1)
     assert old != new and [event.hosts for event in run.events(HostsLeftOut)] == [[old]]
-    assert f"replica 1 on {old} has " in run.terminal() and f"replica 1 on {old} is slow and ended" in run.terminal()
+    assert f"replica 1 on {old} runs at " in run.terminal()
+    assert f"replica 1 on {old} is slow and ended" in run.terminal()
     assert not run.events(ReplicaFailed) and run.verdict().sound and len(set(run.last_models())) == 1
 
     cut = [step for step in run.events(OuterStep) if step.steps_cut and step.committed]

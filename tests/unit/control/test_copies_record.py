@@ -68,7 +68,7 @@ def test_state_that_differs_from_the_peers_is_not_restored():
 
     launch = train(scenario)[2].launch
     assert (launch.attempt, own_copy(launch)) == (1, None)
-    assert launch.sources.missing == {"own copy": "the failure may lie in its state"}
+    assert launch.sources.missing == {"own copy": "may have caused the failure"}
 
 
 def test_sources_come_in_the_order_of_their_freshness():

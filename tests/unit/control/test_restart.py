@@ -71,7 +71,7 @@ def test_all_restart_from_the_newest_state_whichever_failed_last(copies, saved, 
         assert run[0].launch.sources.order == (OwnCopy(location=HERE, min_step=saved),)
         from_peer = PeerCopy(replica=0, location=HERE, restart_step=45)
         assert from_peer in run[2].launch.sources.order, "it need not wait for a quorum"
-    assert run[2].launch.sources.missing == {"own copy": "it is not part of the newest state"}
+    assert run[2].launch.sources.missing == {"own copy": "not the state that the run restarted from"}
 
 
 @pytest.mark.parametrize(("saved", "healed", "restarts"), [(40, False, True), (20, False, False), (40, True, False)])

@@ -54,4 +54,4 @@ def test_replica_that_moves_is_told():
     summary = RunSummary()
     for event in [*run_with_a_fault(), ReplicaLeft(time=START + 50, replica=1, attempt=1, moves=True)]:
         summary(event)
-    assert "moves to others" in summary.notes[-1].text
+    assert "moving to new hosts" in summary.notes[-1].text

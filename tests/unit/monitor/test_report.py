@@ -109,7 +109,7 @@ def test_a_row_a_replica_tells_attempts_steps_failures_and_recovery():
 def test_the_time_line_tells_each_failure_and_its_log():
     text = "\n".join(printed(run(FAILED), width=200))
     assert "[   17.4 s] replica 1 rank 1 failed at step 30: killed by SIGKILL; respawning, log: replica_1/rank" in text
-    assert "[   23.0 s] replica 1 commits again at step 40, back 5.6 s after its failure" in text
+    assert "[   23.0 s] replica 1 rejoined at step 40, back 5.6 s after its failure" in text
 
 
 def test_the_verdict_tells_how_it_ended_and_its_figures():
@@ -135,9 +135,9 @@ def test_the_reason_of_a_failed_run_is_told():
 
 def test_a_success_before_the_last_step_says_who_ended_the_run():
     started, *rest = run()
-    told = "a callback or the trainer has ended the run at step 40 of 100"
+    told = "stopped early at step 40 of 100 (requested by a callback or the trainer)"
     assert told in " ".join(printed(iter([dataclasses.replace(started, steps=100), *rest]), width=120))
-    assert "has ended the run" not in " ".join(printed(run(), width=120))
+    assert "stopped early" not in " ".join(printed(run(), width=120))
 
 
 def test_a_run_without_an_end_is_not_called_a_success():

@@ -33,7 +33,7 @@ def test_everything_that_is_known_is_told_in_order():
         "The fault was injected 0.1 s earlier. "
         "Outer step 3 was committed 1.5 s later, by 2 replicas. "
         "Its processes were up again after 3.0 s. "
-        "It rejoined the training after 15.5 s."
+        "It rejoined after 15.5 s."
     )
 
 
@@ -43,7 +43,7 @@ def test_what_did_not_happen_is_said():
     assert text.endswith("It is not back yet.")
     ended = RunFinished(time=START + 60, status="failed", seconds=60.0, reason="")
     assert told(KILLED, ended).endswith("It was not back when the run ended.")
-    assert told(dataclasses.replace(KILLED, action="give up")).endswith("It was given up.")
+    assert told(dataclasses.replace(KILLED, action="give up")).endswith("The controller gave up on it.")
 
 
 def test_replica_does_not_answer_its_own_failure():

@@ -38,7 +38,9 @@ def test_summary_returns_to_the_saved_step_and_knows_which_replicas_heal():
     before = [*life(0, 0, 34), *life(1, 0, 34), failure(0), failure(1)]
     summary = fold(RunSummary(), *before, RESTARTED, *life(0, 1, 11), *life(1, 1, 11))
     assert summary.step == 11 and [each.state for each in summary.replicas.values()] == [State.TRAINING, State.HEALING]
-    assert summary.notes[-1].text == "no replica has a state: the run restarts from the checkpoint of step 10"
+    assert (
+        summary.notes[-1].text == "no replica has the current training state: restarting from the checkpoint of step 10"
+    )
 
 
 def test_tokens_of_repeated_steps_count_once():

@@ -189,19 +189,18 @@ def test_the_dashboard_marks_checkpoints_without_overlap(browser, tmp_path, coun
         ),
         (
             [used("peer's copy", 25, peer=0, transport="rdma", passed_over=HOST_LOST), rejoined(0)],
-            f"healed from replica 0's copy over rdma at step 25, {BACK}; not from its own copy (its host was lost)",
+            f"healed from replica 0's copy over rdma at step 25, {BACK}; skipped own copy (its host was lost)",
         ),
         (
             [used("peer", 25, peer=0, transport="tcp", passed_over={"own copy": "a", "peer's copy": "b"}), rejoined(0)],
-            f"healed from replica 0's snapshot over tcp at step 25, {BACK}; "
-            "not from its own copy (a) or a peer's copy (b)",
+            f"healed from replica 0's snapshot over tcp at step 25, {BACK}; skipped own copy (a), peer copy (b)",
         ),
         (
             [HEALING, used("outer step", 30, passed_over={"peer": "too late"}), COMMIT],
-            f"healed from its peers in an outer step at step 30, {BACK}; not from a peer's snapshot (too late)",
+            f"healed from its peers in an outer step at step 30, {BACK}; skipped peer snapshot (too late)",
         ),
-        ([used("checkpoint", 20), COMMIT], f"loaded the checkpoint of step 20 and commits again at step 30, {BACK}"),
-        ([used("initial state", 0), COMMIT], f"loaded the initial state and commits again at step 30, {BACK}"),
+        ([used("checkpoint", 20), COMMIT], f"loaded the checkpoint of step 20 and rejoined at step 30, {BACK}"),
+        ([used("initial state", 0), COMMIT], f"loaded the initial state and rejoined at step 30, {BACK}"),
         ([used("own copy", 23), UP, rejoined(0)], f"healed from its peers at step 25, {BACK}"),
     ],
 )
@@ -223,7 +222,7 @@ def test_an_added_replica_names_its_source():
 def test_a_replica_without_outer_steps_names_its_source_at_once():
     single = dataclasses.replace(STARTED, num_replicas=1, method="none")
     assert notes(single, events.SourceUsed(replica=0, source="checkpoint", step=20, passed_over=HOST_LOST)) == [
-        "replica 0 loaded the checkpoint of step 20 and continues at step 20; not from its own copy (its host was lost)"
+        "replica 0 loaded the checkpoint of step 20 and resumed at step 20; skipped own copy (its host was lost)"
     ]
 
 

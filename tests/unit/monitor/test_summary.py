@@ -294,12 +294,12 @@ def test_spares_start_become_ready_and_take_places():
     summary(dataclasses.replace(started(17.5, 1, attempt=1), spare=0))
     assert summary.spares == {0: State.STARTING}
     assert (summary.replicas[1].state, summary.replicas[1].attempts) == (State.STARTING, 2)
-    assert summary.notes[-1].text == "spare 0 takes the place of replica 1"
+    assert summary.notes[-1].text == "spare 0 replaces replica 1"
 
 
 @pytest.mark.parametrize(
     ("action", "state", "then"),
-    [("respawn", State.RESPAWNING, "starting another"), ("give up", State.LOST, "giving it up")],
+    [("respawn", State.RESPAWNING, "starting another"), ("give up", State.LOST, "giving up")],
 )
 def test_spare_that_fails_is_noted(action, state, then):
     summary = RunSummary()

@@ -81,11 +81,11 @@ def test_first_step_is_announced_with_its_size():
     large = plain_lines(iter(begun(rank_tokens=16_384)))
     assert large[1].endswith("replica 0 started")
     assert large[2].endswith(
-        "training begins, with 16,384 tokens for each rank; on a CPU, a smaller training.local_batch_size or "
+        "training started, 16,384 tokens per rank and step; on a CPU, a smaller training.local_batch_size or "
         "training.seq_len makes it faster"
     )
     for options in ({"rank_tokens": 256}, {"rank_tokens": 16_384, "device": "cuda"}):
-        assert plain_lines(iter(begun(**options)))[-1].endswith(f"{options['rank_tokens']:,} tokens for each rank")
+        assert plain_lines(iter(begun(**options)))[-1].endswith(f"{options['rank_tokens']:,} tokens per rank and step")
     assert len(plain_lines(iter(begun()))) == 2, "older files do not say it"
 
 
@@ -206,7 +206,7 @@ def test_spares_are_shown():
     plain = plain_lines(with_spare())
     assert plain[0].startswith("[    0.0 s] 3 replicas x 2 ranks, 1 spare, diloco every 20 steps, cpu")
     assert "[    1.5 s] spare 0 is ready" in plain
-    assert "[   19.0 s] spare 0 takes the place of replica 1" in plain
+    assert "[   19.0 s] spare 0 replaces replica 1" in plain
     live = live_lines(until(lambda event: isinstance(event, Step) and event.step == 5, with_spare()))
     assert any(line.split() == ["spare", "0", "ready"] for line in live)
 
