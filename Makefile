@@ -31,7 +31,7 @@ FILES := --dist loadfile --no-loadscope-reorder
 PARALLEL := --numprocesses logical --maxprocesses 8 $(FILES)
 READY := $(VENV)/.ready
 
-.PHONY: demo test test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
+.PHONY: demo test test-all test-rest test-quick test-unit test-installed test-parallelism check-gpu soak-simulation test-newest wheel lint \
 	picture test-kubernetes kubernetes-programs test-titan4 types bench case-study soak venv clean test-nccl \
 	test-nccl-titan3 test-nccl-titan4 soak-nccl types-titan3 types-titan4
 
@@ -46,8 +46,16 @@ picture: $(READY)
 
 # Tests with real processes two at a time: some of them count seconds.
 test: $(READY)
-	$(PYTEST) $(PARALLEL) tests/kernels tests/unit
-	$(PYTEST) --numprocesses 2 $(FILES) tests/integration
+	$(PYTEST) $(PARALLEL) -m "not slow" tests/unit
+	$(PYTEST) --numprocesses 2 $(FILES) -m main_path tests/integration
+
+test-all: test test-rest test-titan4 test-nccl
+
+# What test leaves out on TorchTitan 0.3.
+test-rest: $(READY)
+	$(PYTEST) $(PARALLEL) -m slow tests/unit
+	$(PYTEST) $(PARALLEL) tests/kernels
+	$(PYTEST) --numprocesses 2 $(FILES) -m "not main_path" tests/integration
 
 # Unit tests and one real run, in which a replica dies twice.
 test-quick: $(READY)
@@ -61,7 +69,7 @@ test-unit: $(READY)
 test-installed: $(if $(SOURCE),$(READY),wheel)
 	MONARCH_TITAN_SOURCE="$(or $(SOURCE),$$(ls -t $(CURDIR)/dist/*.whl | head -n 1))" $(PYTEST) tests/installed
 
-# The tests of `make test` that also run on TorchTitan 0.4, except those that use flags, methods or fields of 0.3.
+# The tests for TorchTitan 0.3 that also run on TorchTitan 0.4, except those that use flags, methods or fields of 0.3.
 BOTH_VERSIONS := $(addprefix tests/integration/test_,muon.py published_run.py single_rank.py) \
 	$(addprefix tests/unit/titan/test_,known_names.py muon.py published_models.py titan.py tokenizer.py weight_checks.py) \
 	tests/unit/config/test_published_settings.py tests/unit/test_released.py \

@@ -13,7 +13,7 @@ import sys
 import types
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan_flags, upstream
+from monarch_titan import plugin, titan_flags, upstream
 from monarch_titan.released import VERSION, MovedModules
 
 if TYPE_CHECKING:
@@ -61,6 +61,13 @@ class _Package(types.ModuleType):
 
 
 sys.modules[__name__].__class__ = _Package
+
+
+@plugin.register
+def _build_run(config: Any) -> Any:
+    from monarch_titan.config_registry import TitanRun
+
+    return TitanRun(config)
 
 
 def __getattr__(name: str) -> Any:

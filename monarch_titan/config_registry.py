@@ -59,6 +59,3 @@ class TitanRun:
 
     def close(self) -> None:
         """Do nothing: ``train`` leaves nothing open."""
-
-
-MonarchTrainer.Config.launcher = TitanRun

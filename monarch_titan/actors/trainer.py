@@ -287,8 +287,8 @@ class TrainerActor(Actor):
     async def leave_quorum(self) -> None:
         """Stop the heartbeats to the lighthouse, so that a failed replica does not look alive while it shuts down."""
         self.will_save = False
-        if self.context is not None and self.context.leave_quorum is not None:
-            await asyncio.to_thread(self.context.leave_quorum)
+        if self.context is not None:
+            await asyncio.to_thread(self.context.on_failure.close)
 
     @concurrent_endpoint
     async def save_flight_record(self, folder: Path) -> None:

@@ -32,7 +32,6 @@ from monarch_titan.control.events import (
     MembersDiffer,
     OuterStep,
     OuterStepCommitted,
-    QuorumRequested,
     ReplicaBehind,
     ReplicaFailed,
     ReplicaFinished,
@@ -47,6 +46,7 @@ from monarch_titan.control.events import (
     StateAdopted,
     Step,
     TrainerFinished,
+    WindowTimed,
     WriteFailed,
 )
 from monarch_titan.control.folder.requests import Refused
@@ -58,7 +58,6 @@ from monarch_titan.control.restart import Checkpoints, Restart
 from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.slow.replacement import Replacement
 from monarch_titan.control.slow.stragglers import Stragglers
-from monarch_titan.control.slow.window_limits import WindowLimits
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.time_limit import move_or_save
 from monarch_titan.errors import RunFailed, one_line
@@ -128,8 +127,7 @@ class Controller:
         self._ledger = ledger or DataLedger()
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
         self._agreement = Agreement(self._records, log, self._fail_with)
-        self._stragglers = Stragglers(policy.straggler_factor)
-        self._limits = WindowLimits(self._records, policy.window_factor)
+        self._stragglers = Stragglers(self._records, policy, log)
         self._replacement = Replacement(
             self._records,
             self._spares,
@@ -180,7 +178,7 @@ class Controller:
                 background -= done  # a spare that was given up
         finally:
             await cancel(*pending, *background)
-            await self._limits.close()
+            await self._stragglers.close()
 
     # Replicas ------------------------------------------------------------------------------------------------------
 
@@ -359,8 +357,6 @@ class Controller:
             case SpareReady():
                 self._spares.note_ready(message.spare)
         self._log(message)
-        for slow in self._stragglers.take(message) if isinstance(message, OuterStep) else ():
-            self._log(slow)
         if isinstance(message, ReplicaState):
             self._agreement.take(message)
 
@@ -383,8 +379,8 @@ class Controller:
                     peer.note_peer_commit()
         if isinstance(report, OuterStepCommitted | StateAdopted):
             self._agreement.take(report)
-        if isinstance(report, QuorumRequested):
-            self._limits.take(report)
+        if isinstance(report, WindowTimed):
+            self._stragglers.take(report)
         if isinstance(report, MembersDiffer):
             self._agreement.judge(report)
         if isinstance(report, ShardOpened):

@@ -281,6 +281,8 @@ class Step(Event):
     float8: dict[str, dict[str, float]] = field(default_factory=dict)
     """Path of ``[float8_comm]`` inside the replica -> ``bytes`` that the first rank sent in FP8 since the previous
     ``step`` event, their size ``plain_bytes`` in the original dtype, and the ``seconds`` it took."""
+    loss_tokens: int = 0
+    """Tokens in ``loss``, which are its weight in the run's loss; 0 if the trainer does not tell them."""
 
 
 @_kind
@@ -292,6 +294,8 @@ class Validation(Event):
     step: int
     loss: float
     """Mean over the tokens that were validated; ``null`` in the file when it is not finite."""
+    loss_tokens: int = 0
+    """Their number with ``monarch.shard_validation``, which is the weight of ``loss`` in the run's; otherwise 0."""
 
 
 @_kind
@@ -432,7 +436,8 @@ class OuterStep(Event):
     shard: int | None = None
     """The shard read in this window: the replica's own, or that of an absent peer."""
     weight: float = 1.0
-    """Share of its window that the replica has trained, and its weight in the average. Always 1 in older files."""
+    """Share of its window's steps that the replica has trained. Masked labels lower its weight in the average further.
+    Always 1 in older files."""
     steps_cut: int = 0
     """Steps that it left out at the end of the window because it is slow."""
 
@@ -472,14 +477,16 @@ class ReplicasDiffer(Event):
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaSlow(Event):
-    """A replica was far slower than its peers in two windows in a row (``monarch.recovery.straggler_factor``)."""
+    """A replica keeps its peers waiting (``monarch.recovery.straggler_factor``, and see "Slow replicas")."""
 
     replica: int
     outer_step: int
     seconds: float
-    """The replica's training time for this outer step, scaled to the whole window if it ended that early."""
+    """The replica's time for ``cause`` before this outer step. Training is scaled to the whole window."""
     others: float
-    """Median training time of its peers."""
+    """The usual time of its peers for the same."""
+    cause: str = "training"
+    """``training``, ``user code`` (callbacks, loggers and validation) or ``saving``."""
 
 
 @_kind
@@ -645,9 +652,19 @@ class Report:
 class QuorumRequested(Report):
     """This rank is about to request a quorum, which peers held at the end must join."""
 
-    outer_step: int = 0
-    window_seconds: float | None = None
-    """Training time that its whole window has taken, or would have. None if the window does not show its pace."""
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class WindowTimed(Report):
+    """This rank has ended a window that shows its pace, and has spent these times in it."""
+
+    outer_step: int
+    """Outer steps before the window."""
+    training_seconds: float
+    """Time that the training of the whole window has taken, or would have."""
+    user_seconds: float = 0.0
+    saving_seconds: float = 0.0
+    may_cut: bool = True
+    """Whether its windows can end early."""
     cut: bool = False
     """Whether it has ended the window early because of a WindowLimit."""
 

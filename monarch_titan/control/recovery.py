@@ -8,6 +8,9 @@ from enum import Enum
 from monarch_titan.released import OldNames
 from monarch_titan.runtime.import_path import imported
 
+WINDOW_FACTOR = 1.25
+"""``max_window_factor`` of a new run."""
+
 
 class Action(Enum):
     START = "start"
@@ -79,7 +82,7 @@ class RecoveryPolicy(metaclass=OldNames):
     @property
     def window_factor(self) -> float:
         """``max_window_factor``, or its default for a new run."""
-        return 1.25 if self.max_window_factor is None else self.max_window_factor
+        return WINDOW_FACTOR if self.max_window_factor is None else self.max_window_factor
 
     def load_policy(self) -> RecoveryPolicy:
         """Instantiate the class that ``policy`` names with these options, or return self if it is empty.

@@ -63,7 +63,7 @@ class Attempt:
     dismissed: bool = False
     """Whether it may leave now, because the run scaled down or it changes hosts."""
     slow_windows: int = 0
-    """Windows in a row in which it was slow, see ``control.slow.window_limits``."""
+    """Windows in a row in which it was slow, see ``control.slow.stragglers``."""
     speed: float = 1.0
     """Its speed in the last of them, as a share of the usual one."""
     expiring: bool = False

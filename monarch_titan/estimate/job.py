@@ -41,6 +41,8 @@ class RankGroup:
     """The number of ranks in the group."""
     parameters: int
     """The number of parameter elements on ``rank``."""
+    trained: int
+    """Those of them that are not frozen, and that replicas exchange."""
     tensors: int
     """The number of its parameter tensors."""
     stages: int
@@ -197,6 +199,7 @@ def _rank_group(model: BaseMetaModel, part: titan.Part) -> RankGroup:
         coordinates=part.coordinates,
         ranks=model.world_size // model.dims.pp,
         parameters=sum(shard.numel() for shard in part.shards()),
+        trained=sum(shard.numel() for shard in part.shards(trained=True)),
         tensors=len(part.shards()),
         stages=len(part.modules),
         memory=rank_memory(model.config, part),

@@ -127,13 +127,15 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
     section = config.fault_tolerance
     diloco = section.enable and section.semi_sync_method == "diloco"
     resets = diloco and section.num_fragments == 1 and not section.fragment_update_alpha
-    derived = state["parameters"] if resets else 0
+    frozen = sum(local(p).untyped_storage().nbytes() for _, p in parameters if not p.requires_grad)
+    derived = state["parameters"] - frozen if resets else 0
     residual = FP32 * _numel(parameters) if _has_residual(config, _numel(parameters)) else 0
     return Memory(state=state, training={}, exchange={}, derived=derived, residual=residual)
 
 
 def _numel(parameters: list[tuple[str, torch.Tensor]]) -> int:
-    return sum(local(parameter).numel() for _, parameter in parameters)
+    """Return the elements that replicas exchange: those of the parameters that are not frozen."""
+    return sum(local(parameter).numel() for _, parameter in parameters if parameter.requires_grad)
 
 
 def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
@@ -163,7 +165,7 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
     numel = _numel(parameters)
     match section.semi_sync_method:
         case "none":
-            return 0, FP32 * sum(local(p).numel() for _, p in parameters if p.requires_grad)
+            return 0, FP32 * numel
         case "local_sgd":
             copies, fragment = 1, numel
         case "diloco":

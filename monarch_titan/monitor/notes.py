@@ -31,6 +31,8 @@ SLOW_CPU_TOKENS = 1024
 SOURCE_LABELS = {"peer's copy": "peer copy", "peer": "peer snapshot"}
 """Labels of skipped sources, where they differ from the names in ``SourceUsed``."""
 
+SLOW_CAUSES = {"user code": " in callbacks, logging or validation", "saving": " in copies or checkpoints"}
+
 Kind = Literal["bad", "warning", "good", "info"]
 """Sets the colour of a line. The report leaves out ``info``."""
 
@@ -65,7 +67,8 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             what = f"in their {event.what or 'state'} after outer step {event.outer_step}"
             yield "bad", f"replicas differ {what}: {action}"
         case events.ReplicaSlow():
-            times = f"{event.seconds:.1f} s for outer step {event.outer_step}, the others {event.others:.1f} s"
+            spent = f"{event.seconds:.1f} s{SLOW_CAUSES.get(event.cause, '')}"
+            times = f"{spent} for outer step {event.outer_step}, the others {event.others:.1f} s"
             yield "warning", f"replica {event.replica} is slow: {times}"
 
         # The start and the end of the run

@@ -230,7 +230,7 @@ class RunMetrics:
             ("sent_bytes", "Payload of a replica in outer steps", each(lambda it: self._bytes[it.replica])),
             ("replica_failures", "Failures of a replica", each(lambda it: len(it.failures))),
             ("replica_steps_cut", "Steps that a slow replica has left out", each(lambda it: it.steps_cut)),
-            ("replica_slow", "Times that a replica became a straggler", each(lambda it: self._slow[it.replica])),
+            ("replica_slow", "Times that a replica kept its peers waiting", each(lambda it: self._slow[it.replica])),
         ):
             yield _counter(name, text, values, "replica")
 

@@ -10,7 +10,7 @@ MAX_STEPS = 1000
 
 
 class StepMeans:
-    """Averages a value that replicas report per step.
+    """Averages a value that replicas report per step, weighted by its tokens if all of them tell these.
 
     Args:
         from_all: whether every training replica reports the value. If not, wait only for replicas that have reported it
@@ -19,15 +19,15 @@ class StepMeans:
 
     def __init__(self, *, from_all: bool = True) -> None:
         self._from_all = from_all
-        self._reported: dict[int, dict[int, float]] = {}
-        """Step -> replica -> value, in ascending order of the steps, from the newest mean on."""
+        self._reported: dict[int, dict[int, tuple[float, int]]] = {}
+        """Step -> replica -> value and tokens, in ascending order of the steps, from the newest mean on."""
         self._last: dict[int, int] = {}
         """Replica -> its newest step."""
         self._repeated = False
         """Whether any replica has reported twice. By then every reporting replica should have reported once."""
         self._newest: tuple[int, float] | None = None
 
-    def add(self, replica: int, step: int, value: float) -> None:
+    def add(self, replica: int, step: int, value: float, tokens: int = 0) -> None:
         """Add one replica's value. If the replica went back to an earlier step, drop its later values."""
         if step <= self._last.get(replica, -1):
             for later in [each for each in self._reported if each >= step]:
@@ -40,7 +40,7 @@ class StepMeans:
         self._last[replica] = step
         if step not in self._reported and self._reported and step < next(reversed(self._reported)):
             self._reported = dict(sorted([*self._reported.items(), (step, {})]))
-        self._reported.setdefault(step, {})[replica] = value
+        self._reported.setdefault(step, {})[replica] = value, tokens
         if len(self._reported) > MAX_STEPS:
             del self._reported[next(iter(self._reported))]
 
@@ -57,7 +57,8 @@ class StepMeans:
                 break
             awaited = [replica for replica, since in training.items() if since <= step]
             if awaited and all(replica in values for replica in awaited):
-                self._newest = step, fmean(value for replica, value in values.items() if replica in training)
+                means, tokens = zip(*(each for replica, each in values.items() if replica in training), strict=True)
+                self._newest = step, fmean(means, tokens if all(tokens) and len(set(tokens)) > 1 else None)
                 for earlier in [each for each in self._reported if each < step]:
                     del self._reported[earlier]
                 break

@@ -246,7 +246,7 @@ class RunSummary:
             case events.Step():
                 self._add_step(event)
             case events.Validation():
-                self._validations.add(event.replica, event.step, event.loss)
+                self._validations.add(event.replica, event.step, event.loss, event.loss_tokens)
             case events.DataEnded():
                 self.data_ended = True
             case events.RowsLeftOut():
@@ -374,7 +374,7 @@ class RunSummary:
         elif replica.state is State.HEALING and self.method == "none":
             replica.state, replica.reports_from = State.TRAINING, event.step
         if replica.state in SHARING and event.step >= replica.reports_from:
-            self._losses.add(event.replica, event.step, event.loss)
+            self._losses.add(event.replica, event.step, event.loss, event.loss_tokens)
 
     def _add_quorum(self, event: events.Quorum) -> None:
         replica = self._replica(event.replica)

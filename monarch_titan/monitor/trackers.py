@@ -67,13 +67,13 @@ class Tracker:
             case events.Step():
                 if self._summary.committed_tokens == before and not self._heals(event.replica):
                     self._windows[event.replica] = self._windows.get(event.replica, 0) + event.tokens
-                self._add(LOSS, event, event.loss)
+                self._add(LOSS, event, event.loss, event.loss_tokens)
             case events.OuterStep(committed=True):
                 self._windows.pop(event.replica, None)
                 if event.steps_cut:
                     self._write_means()
             case events.Validation():
-                self._add(VALIDATION, event, event.loss)
+                self._add(VALIDATION, event, event.loss, event.loss_tokens)
             case events.Metrics():
                 for name, value in event.values.items():
                     self._add(name, event, value)
@@ -88,13 +88,15 @@ class Tracker:
         replicas = self._summary.replicas
         return replica in replicas and replicas[replica].state is State.HEALING
 
-    def _add(self, name: str, event: events.Step | events.Validation | events.Metrics, value: float) -> None:
+    def _add(
+        self, name: str, event: events.Step | events.Validation | events.Metrics, value: float, tokens: int = 0
+    ) -> None:
         if self._writers is None:
             self._writers = self._open()
         if self._heals(event.replica):
             return
         metric = self._metrics.setdefault(name, _Metric(means=StepMeans(from_all=name in FROM_ALL)))
-        metric.means.add(event.replica, event.step, value)
+        metric.means.add(event.replica, event.step, value, tokens)
         metric.time = self._now
         self._write_mean(name, metric)
 

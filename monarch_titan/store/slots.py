@@ -81,12 +81,13 @@ class RankSlots:
         secret: str,
         transport: str = "auto",
         rdma: Rdma | None = None,
+        keeps_copies: bool = False,
     ) -> None:
         self.store, self.replica, self.rank, self.rdma = store, replica, rank, rdma
         self._hostname, self.secret, self._transport = hostname, secret, transport
         self.kept = 0
         """The slot of the newest copy."""
-        self.lasting = False
+        self.keeps_copies = keeps_copies
         """Whether the slots hold copies. If not, their memory is freed when no snapshot is in use."""
         self.keeps_memory = False
         """Whether the memory stays even so, for the next snapshot."""
@@ -139,11 +140,20 @@ class RankSlots:
         older = (self.kept + 1) % SLOTS
         return self.kept if older in in_use and self.kept not in in_use else older
 
+    def protect(self, slot: int) -> None:
+        """Mark the slot of the newest copy, so that the next snapshot goes to the other one."""
+        self.kept = slot
+
+    def stop_keeping(self) -> None:
+        """Keep no further copies, and free the memory that nobody reads."""
+        self.keeps_copies = self.keeps_memory = False
+        self.release()
+
     def release(self, label: Label | None = None) -> None:
         """End the use of a snapshot that was written with ``hold``, and free the memory if nothing needs it."""
         if label is not None:
             self._held.pop(label, None)
-        if self.lasting or self.keeps_memory:
+        if self.keeps_copies or self.keeps_memory:
             return
         with self._lock:
             if not self._held:
@@ -295,7 +305,7 @@ class RankSlots:
     def _release_received(self, label: Label) -> None:
         with self._lock:
             # The targets of a failed RDMA read keep the whole file alive, so dropping it would free nothing.
-            if not (self.lasting or self.keeps_memory) and self._memory is not None and self._memory.retired:
+            if not (self.keeps_copies or self.keeps_memory) and self._memory is not None and self._memory.retired:
                 for block in self._held.get(label, ()):
                     self._memory.discard(block)
             self.release(label)
@@ -303,7 +313,7 @@ class RankSlots:
     def _receive(
         self, place: Place, blocks: Sequence[Range], offer: tuple[str, Callable[[], Connection]] | None, timeout: float
     ) -> tuple[Callable[[int], torch.Tensor], str]:
-        """Fetch blocks into the spare slot. Returns a function from their offsets to their bytes, and the way."""
+        """Fetch blocks into the spare slot. Returns a function from offset to bytes, and the transport used."""
         with self._emptied(self.spare_slot(self.in_use())) as (connection, memory, taken):
             self._unchanged, self._last, transport = {}, None, "tcp"
 

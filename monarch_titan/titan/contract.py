@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from monarch_titan import upstream
 
@@ -14,6 +15,24 @@ if TYPE_CHECKING:
 
 BuildShard: TypeAlias = Callable[[int], Any]
 """Builds this rank's dataloader for one of the ``monarch.data_shards`` shards of the data."""
+
+
+class ModelExport(Protocol):
+    """The export of a checkpoint's model for ``transformers``."""
+
+    @property
+    def partial(self) -> Path:
+        """The folder that is written before the export is complete."""
+
+    def obstacle(self) -> str:
+        """Return the reason why ``transformers`` would not run the trained model, or an empty string."""
+
+    def on_all_ranks(self) -> None:
+        """Write the export. All ranks of a replica call this together."""
+
+
+Exporter: TypeAlias = Callable[[Path, Path], ModelExport]
+"""Prepares the export of a checkpoint to a folder."""
 
 
 class Sections:

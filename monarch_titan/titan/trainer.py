@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -12,8 +13,12 @@ import torch
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
 from monarch_titan.titan import compat, cpu, installed
-from monarch_titan.titan.contract import BuildShard
+from monarch_titan.titan.contract import BuildShard, ModelExport
+from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.optimizers import follow_schedules
+
+TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state", "ema")
+"""The keys of the states that TorchTitan itself gives its checkpointer."""
 
 
 class BaseTrainer:
@@ -28,6 +33,10 @@ class BaseTrainer:
     lr_schedulers: Any
     parallel_dims: Any
     pp_has_last_stage: bool
+    tokenizer: Any
+
+    _loss_tokens: torch.Tensor | None = None
+    """The replica's tokens that count in the loss of the step in progress, if the trainer tells them."""
 
     replica_checkpointer_class: Any = None
     """The class that replaces TorchTitan's checkpointer, but not a user's. Set it to build a rank of a replica."""
@@ -68,6 +77,14 @@ class BaseTrainer:
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
         """Return the replica's tokens and the seconds since the last logged step. Call it once per logged step."""
 
+    @abstractmethod
+    def full_step_tokens(self) -> int:
+        """Return the replica's tokens in a step with the present gradient accumulation."""
+
+    @abstractmethod
+    def count_loss_tokens(self, batch: Any) -> int:
+        """Return the tokens of a language model's batch that count in the loss."""
+
     # The same in all versions, unless one overrides them -------------------------------------------------------------
 
     def _become_replica(self) -> None:
@@ -92,8 +109,16 @@ class BaseTrainer:
         return isinstance(error, FloatingPointError)
 
     def other_tensor_states(self) -> dict[str, Any]:
-        """Return the stateful objects besides model and optimizers whose tensors a healing replica needs, by name."""
+        """Return the objects besides model and optimizers that the optimizer step changes, by name."""
         return {}
+
+    def registered_states(self) -> dict[str, Any]:
+        """Return the ``states`` of the checkpointer, to which a user's code may add. Empty if checkpoints are off."""
+        return getattr(getattr(self, "checkpointer", None), "states", {})
+
+    def prepare_export(self, checkpoint: Path, folder: Path) -> ModelExport:
+        """Return the export of the model in one of this trainer's checkpoints."""
+        return Export.of(self.config, checkpoint, folder, tokenizer=self.tokenizer, record={})
 
 
 def sharded_loader(loader: Any, shards: int, open_data: Callable[[BuildShard], Any]) -> Any:

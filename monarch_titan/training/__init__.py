@@ -1,1 +1,1 @@
-"""The trainer of one rank: its roles, data positions and callbacks, with ``sync``, ``state`` and ``checkpoints``."""
+"""The trainer of one rank: its clock, its state's parts and its loop, with ``sync``, ``state`` and ``checkpoints``."""

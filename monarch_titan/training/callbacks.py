@@ -5,17 +5,16 @@ from __future__ import annotations
 import logging
 import pickle
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan import titan
 from monarch_titan.runtime.import_path import imported
-from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.progress import Account, Progress
 
 if TYPE_CHECKING:
     from monarch_titan.control.events import ReplicaFailed
     from monarch_titan.options.sections import Monarch
-    from monarch_titan.training.trainer import MonarchTrainer
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +26,8 @@ class Callback:
     at any time, and all replicas apply the request together after their next outer step.
     """
 
-    trainer: MonarchTrainer
-    """Set before ``on_begin``. Not available on the controller."""
+    trainer: Any
+    """The rank's ``MonarchTrainer``. Set before ``on_begin``. Not available on the controller."""
 
     def on_begin(self) -> None:
         """Called before the first step after each start or restart of a replica, once the checkpoint is loaded."""
@@ -124,41 +123,26 @@ def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> Non
 
 
 class Callbacks:
-    """A trainer's callbacks and their pending request to all replicas."""
+    """The callbacks of one rank. ``trainer`` is only handed on to them."""
 
-    def __init__(self, trainer: MonarchTrainer) -> None:
-        self._trainer = trainer
-        self._callbacks = build_callbacks(trainer.config.monarch, trainer.config.monarch.callbacks)
+    def __init__(self, config: Monarch, clock: Clock, trainer: object) -> None:
+        self._clock, self._callbacks = clock, build_callbacks(config, config.callbacks)
         for callback in self._callbacks.values():
             callback.trainer = trainer
-        self._pending = self._submitted = GlobalRequest()
         self._healed = False
-        self.lr_factor = 1.0
-        self.ended = False
-        """Whether a callback has ended training. Only used by a trainer without peers."""
 
-    def begin(self) -> None:
-        """Call ``on_begin``, then the hooks of the outer step that a healing replica has already taken."""
-        self.call("on_begin")
-        self._call_outer_step_hooks()
+    def parts(self) -> list[Part]:
+        """Return their part of the state."""
+        return [Part("callbacks", Use.ALL, self._save, self.load_state_dict, heal=self.heal, template=self._template)]
 
-    def step(self) -> None:
-        """Call the hooks of an inner step, and of the outer step if one followed."""
-        if not self._callbacks:
-            return
-        self.call("on_step")
-        self._call_outer_step_hooks()
-        if self._trainer.membership is None:
-            agreed = self.submit().on_all_ranks(self._trainer.device)
-            self.apply(agreed)
-            self.ended = agreed.ends
-
-    def _call_outer_step_hooks(self) -> None:
+    def after(self, method: str, outer_step: int) -> None:
+        """Call ``on_begin`` or ``on_step``, then the hooks of the healing and the outer step that came before it."""
         healed, self._healed = self._healed, False
+        self.call(method)
         if healed:
             self.call("on_heal")
-        if (membership := self._trainer.membership) is not None and membership.committed:
-            self.call("on_outer_step", membership.manager.current_step())
+        if self._clock.committed:
+            self.call("on_outer_step", outer_step)
 
     def call(self, method: str, *arguments: Any) -> None:
         """Call a method of each callback."""
@@ -172,29 +156,19 @@ class Callbacks:
             self.call("on_log", metrics)
 
     def request(self, **fields: Any) -> None:
-        """Set fields of the pending request."""
-        self._pending = replace(self._pending, **fields)
+        """Set fields of the request that all replicas apply after their next outer step."""
+        self._clock.request(**fields)
 
     @property
-    def pending(self) -> GlobalRequest:
-        """The request that no outer step has applied yet."""
-        return self._pending
+    def lr_factor(self) -> float:
+        return self._clock.lr_factor
 
-    def submit(self) -> GlobalRequest:
-        """Return the pending request for an outer step. It stays pending until that step commits."""
-        self._submitted = self._pending
-        return self._submitted
+    def _save(self) -> dict[str, Any]:
+        """A learning-rate factor persists, even if the run is continued without callbacks."""
+        return self.state_dict() if self._callbacks or self.lr_factor != 1.0 else {}
 
-    def apply(self, agreed: GlobalRequest) -> None:
-        """Apply the request of a committed outer step, and clear the pending one unless it has changed since."""
-        if self._pending == self._submitted:
-            self._pending = GlobalRequest()
-        if agreed.lr_factor:
-            self._set_lr_factor(agreed.lr_factor)
-
-    def _set_lr_factor(self, factor: float) -> None:
-        self.lr_factor = factor
-        titan.scale_learning_rate(self._trainer.lr_schedulers, factor)
+    def _template(self, keys: object) -> dict[str, Any]:
+        return self.state_dict()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for checkpoints and peers. It is pickled, because a callback may store any object."""
@@ -208,22 +182,23 @@ class Callbacks:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the state. A callback that was added since it was saved keeps its initial state."""
-        states = pickle.loads(state["states"])
+        states = pickle.loads(state["states"]) if state else {}
         for path, callback in self._callbacks.items():
             if path in states:
                 callback.load_state_dict(states[path])
-        self._set_lr_factor(state["lr_factor"])
+        self._clock.set_lr_factor(state.get("lr_factor", 1.0))
 
 
 class CallbackLogger:
     """A wrapper for TorchTitan's logger that also passes the metrics to the callbacks."""
 
-    def __init__(self, logger: Any, callbacks: Callbacks) -> None:
-        self._logger, self._callbacks = logger, callbacks
+    def __init__(self, logger: Any, callbacks: Callbacks, progress: Progress) -> None:
+        self._logger, self._callbacks, self._progress = logger, callbacks, progress
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
-        self._logger.log(metrics, step)
-        self._callbacks.log(metrics)
+        with self._progress.spending(Account.USER_CODE):  # TorchTitan logs within its step
+            self._logger.log(metrics, step)
+            self._callbacks.log(metrics)
 
     def close(self) -> None:
         self._logger.close()

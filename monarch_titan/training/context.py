@@ -6,6 +6,7 @@ None of it exists under plain torchrun.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import hmac
 import queue
@@ -21,7 +22,6 @@ from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.events import Event, Report
 from monarch_titan.control.recovery import RecoveryPolicy
 from monarch_titan.control.sources import Sources
-from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.training.progress import Progress
 from monarch_titan.training.sync.process_groups import QuorumPeers, member_name
 
@@ -49,17 +49,13 @@ class ReplicaContext:
     """The context variables of the rank's Monarch actor, which RDMA needs."""
     positions: KnownPositions = field(default_factory=KnownPositions)
     """Dataloader positions for this rank, as reported by earlier readers of each shard."""
-    load_shard: Callable[[int], Any] | None = None
-    """Builds this rank's dataloader for any shard. Set when the replica's own dataloader is built."""
     idle: bool = False
     """Whether the current inner step has no data, because the replica's shards have ended."""
-    texts: list[LocalTextDataset] = field(default_factory=list)
-    """The local text datasets that this rank reads."""
     progress: Progress = field(default_factory=lambda: Progress(RecoveryPolicy()))
     members: QuorumPeers = field(default_factory=QuorumPeers)
     """Members of the current quorum. The actor marks failed peers here."""
-    leave_quorum: Callable[[], None] | None = None
-    """Stops the heartbeats of a failed replica. Called from another thread; None until the manager exists."""
+    on_failure: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    """The actor closes this when the replica has failed, so that it does not look alive to the lighthouse."""
     end_requested: bool = False
     """Whether the controller, or a host without one, asks all replicas to end after their next outer step."""
     save_now: bool = False
@@ -102,14 +98,18 @@ class ReplicaContext:
             case Leave():
                 self.commands.put(None)
 
+    def note_save_agreed(self) -> None:
+        """Note that a checkpoint follows. An order to end that has come since still needs its own."""
+        self.save_now = self.save_now and self.end_requested
+
     def folder_of(self, replica: int, folder: Path) -> Path:
         """Return the counterpart of one of this replica's folders in a peer's output."""
         own = Path(self.dump_folder)
         return own.with_name(f"replica_{replica}") / folder.relative_to(own)
 
-    def signed(self, occasion: str) -> str:
-        """Return a name for an occasion that is the same in all replicas, and another after each start of the run."""
-        return hmac.digest(self.secret.encode(), occasion.encode(), "sha256").hex()[:16]
+    def signed(self, key: str) -> str:
+        """Return an id for ``key``, shared by all replicas and unique to this start of the run."""
+        return hmac.digest(self.secret.encode(), key.encode(), "sha256").hex()[:16]
 
     def ids(self) -> dict[str, int]:
         """Return the fields that identify the sender of a Report."""

@@ -37,6 +37,8 @@ COLUMNS = 4
 # Positions to keep: those of the last two outer steps, and the one at which this attempt of the replica started.
 MARKS = 3
 
+NO_REQUEST = GlobalRequest()
+
 
 def patience(interval: int) -> int:
     """Return how many consecutive outer steps a replica may miss, given ``interval`` inner steps per outer step."""
@@ -103,45 +105,42 @@ class CommittedBatches:
         self.lineage = ""
         """Hash of the participants and positions of all outer steps, to distinguish states with different histories."""
         self.owners = ShardOwners.initial(replicas)
-        self.request: Callable[[], GlobalRequest] = GlobalRequest
-        """Returns this replica's request for the next outer step."""
-        self.agreed = GlobalRequest()
-        """The merged request of the last outer step."""
         self.replica, self._patience = replica, patience
         self.size = (COLUMNS + finite) * replicas
         """Number of float32 elements in the all-reduce buffer."""
-
-    @property
-    def at_end(self) -> bool:
-        """Whether the replicas agreed to end in the last outer step."""
-        return self.agreed.ends
 
     def reads(self, shard: int) -> bool:
         """Return whether this replica owns a shard."""
         return self.owners.by_shard[shard] == self.replica
 
-    def write(self, tail: torch.Tensor, shard: int, drawn: int, ended: bool = False) -> None:
+    def write(
+        self, tail: torch.Tensor, shard: int, drawn: int, ended: bool = False, request: GlobalRequest = NO_REQUEST
+    ) -> None:
         """Write our request and the batches drawn from ``shard`` into ``tail``: float32 zeros of shape (size,)."""
         rows = tail.view(len(self.counts), -1)
-        rows[self.replica, 2], rows[self.replica, 3] = self.request().encode()
+        rows[self.replica, 2], rows[self.replica, 3] = request.encode()
         if self.reads(shard):  # otherwise our count would be added to the owner's
             rows[shard, 0], rows[shard, 1] = divmod(drawn, BASE)
             if ended:
                 rows[shard, COLUMNS] = 1
 
-    def read(self, tail: torch.Tensor) -> None:
-        """Update counts, request and owners from the summed tails of a committed outer step."""
+    def read(self, tail: torch.Tensor) -> GlobalRequest:
+        """Update counts and owners from the summed tails of a committed outer step, and return its merged request."""
         rows = tail.view(len(self.counts), -1).tolist()
         counts = [round(high) * BASE + round(low) for high, low, *_ in rows]
         requests = [(code, lr_factor) for _, _, code, lr_factor, *_ in rows]
         # Shards that were not read in this window have zeros.
         self.counts = [max(pair) for pair in zip(self.counts, counts, strict=True)]
-        self.agreed = GlobalRequest.merge(requests)
+        agreed = GlobalRequest.merge(requests)
         if self.finite:
             self.ended = [ended or bool(row[COLUMNS]) for ended, row in zip(self.ended, rows, strict=True)]
-            self.agreed = replace(self.agreed, ends=self.agreed.ends or all(self.ended))
         self.lineage = hashlib.sha256(f"{self.lineage} {counts} {requests}".encode()).hexdigest()[:16]
         self.owners.note([bool(code) for code, _ in requests], self._patience, self.ended)
+        return replace(agreed, ends=True, interrupts=False) if all(self.ended) else agreed
+
+    def reopen_shards(self) -> None:
+        """Forget that shards have ended, because the data has changed."""
+        self.ended = [False] * len(self.ended)
 
     def state_dict(self) -> dict[str, Any]:
         readers = {"readers": list(self.owners.by_shard), "missed": list(self.owners.missed)}
@@ -175,27 +174,30 @@ class Batches:
     Args:
         dataloader: TorchTitan's dataloader, positioned after ``count`` batches of the shard.
         marks: batch count -> dataloader state, from earlier attempts.
+        iterate: creates an iterator over the dataloader. It is called again after each seek.
     """
 
-    def __init__(self, dataloader: Any, count: int = 0, marks: dict[int, Any] | None = None, shard: int = 0) -> None:
-        self._dataloader, self.shard = dataloader, shard
+    def __init__(
+        self,
+        dataloader: Any,
+        count: int = 0,
+        marks: dict[int, Any] | None = None,
+        shard: int = 0,
+        iterate: Callable[[Any], Iterator[Any]] = iter,
+    ) -> None:
+        self._dataloader, self.shard, self._iterate = dataloader, shard, iterate
         self.drawn = self.began = count
         self.ended = False
         self._marks = dict(marks or {})
         self._iterator: Iterator[Any] | None = None
-        self._make_iterator: Callable[[], Iterator[Any]] = lambda: iter(dataloader)
         self.mark(self.position())
-
-    def set_iterator_factory(self, make: Callable[[], Iterator[Any]]) -> None:
-        """Set the function that creates the iterator over the dataloader. It is called again after each seek."""
-        self._make_iterator = make
 
     def __iter__(self) -> Batches:
         return self
 
     def __next__(self) -> Any:
         if self._iterator is None:
-            self._iterator = self._make_iterator()
+            self._iterator = self._iterate(self._dataloader)
         batch = next(self._iterator)
         self.drawn += 1
         return batch
@@ -203,7 +205,7 @@ class Batches:
     def position(self) -> Position:
         return Position(shard=self.shard, drawn=self.drawn, state=self._dataloader.state_dict(), ended=self.ended)
 
-    def set_last_step(self, position: Position) -> None:
+    def rewind_and_end(self, position: Position) -> None:
         """Return to the start of a step that ran out of data. An exhausted dataloader's state would start an epoch."""
         self._dataloader.load_state_dict(position.state)
         self.drawn, self.ended, self._iterator = position.drawn, True, None
@@ -255,7 +257,7 @@ class Shards:
 
     Args:
         own: the batches of this replica's shard.
-        seen: the owners and committed positions of all shards.
+        consumed: the owners and committed positions of all shards.
         load: opens another shard.
         positions: dataloader positions from other replicas, updated while training runs.
     """
@@ -263,12 +265,12 @@ class Shards:
     def __init__(
         self,
         own: Batches,
-        seen: CommittedBatches,
+        consumed: CommittedBatches,
         load: Callable[[int], Batches],
         positions: KnownPositions | None = None,
     ) -> None:
         self.own = self.present = own
-        self._seen, self._load, self._positions = seen, load, positions or KnownPositions()
+        self._consumed, self._load, self._positions = consumed, load, positions or KnownPositions()
         self._others: dict[int, Batches] = {}
         self._needs_seek: set[int] = set()
         """Shards whose dataloader must seek before it is read."""
@@ -287,7 +289,7 @@ class Shards:
         Without its position a shard is replayed, which gives other samples after a change of the mixture.
         """
         closed = {}
-        for shard, count in enumerate(self._seen.counts):
+        for shard, count in enumerate(self._consumed.counts):
             known = self._positions.of(shard)
             if marks := {mark: known[mark] for mark in (count, self._ahead.get(shard, count)) if mark in known}:
                 closed[shard] = marks
@@ -300,21 +302,23 @@ class Shards:
         """
         opened = (self.own, *self._others.values())
         drawn = self._ahead | {each.shard: each.drawn for each in opened if each.shard not in self._needs_seek}
-        return [max(count, drawn.get(shard, 0)) for shard, count in enumerate(self._seen.counts)]
+        return [max(count, drawn.get(shard, 0)) for shard, count in enumerate(self._consumed.counts)]
 
     def rejoin(self) -> None:
         """After healing, continue this replica's shard at the position in the peer's state."""
         self.present, own, self._ahead = self.own, self.own.shard, {}
         self._seek(self.own)
         # Batches that we read before we own the shard again do not count.
-        self._needs_seek = {*self._others, *(() if self._seen.reads(own) else (own,))}
+        self._needs_seek = {*self._others, *(() if self._consumed.reads(own) else (own,))}
 
     def begin_window(self) -> None:
         """Choose the shard of the next window."""
-        counts, own = self._seen.counts, self.own.shard
-        owned = [shard for shard in self._seen.owners.of(own) if not self._seen.ended[shard]] or [own]
+        counts, own = self._consumed.counts, self.own.shard
+        owned = [shard for shard in self._consumed.owners.of(own) if not self._consumed.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
-        self._positions.learn({other: each.marks for other, each in self._others.items() if self._seen.ended[other]})
+        self._positions.learn(
+            {other: each.marks for other, each in self._others.items() if self._consumed.ended[other]}
+        )
         self._others = {other: batches for other, batches in self._others.items() if other in owned}
         self._ahead = {other: count for other, count in self._ahead.items() if other in owned}
         if shard != own and shard not in self._others:
@@ -338,7 +342,7 @@ class Shards:
         self.begin_window()
         if not trained:
             self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
-        self.present.began = self._seen.counts[self.present.shard]
+        self.present.began = self._consumed.counts[self.present.shard]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exact position within the current window."""
@@ -352,7 +356,7 @@ class Shards:
         shard, own = state["shard"], self.own.shard
         self._others = {} if shard == own else {shard: self._load(shard)}
         self.present = self._others.get(shard, self.own)
-        self._needs_seek = set() if shard == own and self._seen.reads(own) else {own}
+        self._needs_seek = set() if shard == own and self._consumed.reads(own) else {own}
         self._ahead = {other: count for other, count in enumerate(state["trained"]) if other != shard}
         self.present.learn(state["marks"][shard])
         self.present.seek(state["drawn"])
@@ -360,7 +364,7 @@ class Shards:
 
     def _seek(self, batches: Batches) -> None:
         """Continue after the batches that are in the weights."""
-        shard, committed = batches.shard, self._seen.counts[batches.shard]
+        shard, committed = batches.shard, self._consumed.counts[batches.shard]
         batches.learn(self._positions.of(shard))
         batches.seek(max(committed, self._ahead.pop(shard, 0)), lambda: self._positions.of(shard))
         batches.began = committed

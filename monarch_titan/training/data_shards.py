@@ -1,25 +1,28 @@
-"""Dataloader wrappers that split the data across replicas and end it on all ranks at the same step."""
+"""A rank's dataloaders for the shards of the data, and wrappers that end the data on all ranks at the same step."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
+from monarch_titan.control.events import RowsLeftOut
 from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.text_loader import LocalTextDataLoader
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.data_position import Batches
+from monarch_titan.training.randomness import random_state, set_random_state
 from monarch_titan.training.tensors import on_all_ranks
 
-if TYPE_CHECKING:
-    from monarch_titan.training.sync.quorum import ReplicaManager
+SHOWN_ROWS = 3
+"""Number of skipped rows per report for which the reason is included."""
 
 
 @dataclass(frozen=True, slots=True)
-class _WrappedConfig:
+class WrappedConfig:
     """A wrapper of a dataloader configuration, whose options remain readable."""
 
     config: Any
@@ -28,25 +31,42 @@ class _WrappedConfig:
         return getattr(object.__getattribute__(self, "config"), name)
 
 
-@dataclass(frozen=True, slots=True)
-class QuorumShardedConfig(_WrappedConfig):
-    """A dataloader configuration that splits the data across the members of the last quorum."""
+class Loaders:
+    """Opens a rank's dataloaders for shards of the data, and reports the rows that they skip.
 
-    manager: ReplicaManager
+    Args:
+        iterate: returns TorchTitan's iterator over the batches of a dataloader.
+    """
 
-    def build(self, *, dp_world_size: int, dp_rank: int, **runtime: Any) -> Any:
-        replica, replicas = self.manager.rank_and_size
-        rank = dp_world_size * replica + dp_rank
-        return self.config.build(dp_world_size=dp_world_size * replicas, dp_rank=rank, **runtime)
+    def __init__(self, build: BuildShard, iterate: Callable[[Any], Iterator[Any]], context: ReplicaContext) -> None:
+        self._build, self.iterate, self._context = build, iterate, context
+        self._texts: list[Any] = []
+        """The datasets of the ``local_text`` loaders."""
 
+    def open(self, shard: int) -> Any:
+        """Return a new dataloader for a shard."""
+        loader, context = self._build(shard), self._context
+        if isinstance(loader, LocalTextDataLoader):
+            loader.texts.crash_marker_folder = Path(context.dump_folder, "reading", f"rank_{context.rank}")
+            self._texts.append(loader.texts)
+        return loader
 
-def open_shard(build: BuildShard, context: ReplicaContext, shard: int) -> Any:
-    """Build this rank's dataloader for a shard. Text datasets are registered, so that skipped rows are reported."""
-    loader = build(shard)
-    if isinstance(loader, LocalTextDataLoader):
-        loader.texts.crash_marker_folder = Path(context.dump_folder, "reading", f"rank_{context.rank}")
-        context.texts.append(loader.texts)
-    return loader
+    def batches(self, shard: int) -> Batches:
+        """Open a further shard without changing the random state."""
+        random = random_state()
+        batches = Batches(self.open(shard), shard=shard, iterate=self.iterate)
+        set_random_state(random)
+        return batches
+
+    def report_skipped_rows(self, *, at_end: bool = False) -> None:
+        """Report unusable rows of the data to the controller."""
+        for texts in self._texts:
+            if not (at_end or texts.left_out.should_report()):
+                continue
+            rows, more = texts.left_out.take()
+            if rows:
+                why = [texts.why(row) for row in rows[:SHOWN_ROWS]]
+                self._context.report(RowsLeftOut(replica=self._context.replica, rows=rows, more=more, why=why))
 
 
 def first_batch(loader: Any, run: Path) -> Any:
@@ -81,7 +101,7 @@ class LockstepBatches:
 
 
 @dataclass(frozen=True, slots=True)
-class LockstepConfig(_WrappedConfig):
+class LockstepConfig(WrappedConfig):
     """A dataloader configuration that wraps its dataloader in ``LockstepBatches``."""
 
     device: torch.device

@@ -10,62 +10,105 @@ from __future__ import annotations
 import copy
 import functools
 import itertools
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
+import torch
+
+from monarch_titan import titan
 from monarch_titan.errors import ConfigError
-from monarch_titan.training.state.healing import advance_schedule
-from monarch_titan.training.sync.gradients import GradientSync, NoGradients
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.data_shards import Loaders
+from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.replica_data import SharedData, TrainStep
+from monarch_titan.training.sync.gradients import NoGradients
 from monarch_titan.training.tensors import on_all_ranks
-
-if TYPE_CHECKING:
-    from monarch_titan.training.membership import Membership
 
 TOO_LITTLE_DATA = "dataloader.infinite must be true if the data does not fill one step of a replica, got false."
 
 
-class FiniteData:
-    """Takes each inner step with data, or else without. All ranks of the replica call ``step`` together."""
+class FiniteData(SharedData):
+    """Takes each inner step with data, or else without. All ranks of the replica call ``train`` together.
 
-    def __init__(self, membership: Membership) -> None:
-        self._membership, self._trainer = membership, membership.trainer
+    Args:
+        sources: the configured sources of the data.
+        averages_gradients: whether a replica without data still has to apply its peers' gradients.
+    """
 
-    def step(self, train: Callable[[Iterator[Any]], None]) -> None:
-        """Take one inner step with TorchTitan's ``train_step``, and set ``context.idle`` if it had no data."""
-        context, batches = self._membership.context, self._membership.batches.present
-        context.idle = batches.ended or self._membership.seen.ended[batches.shard]
+    def __init__(
+        self,
+        dataloader: Any,
+        loaders: Loaders,
+        context: ReplicaContext,
+        consumed: CommittedBatches,
+        drawn: int,
+        *,
+        clock: Clock,
+        device: torch.device,
+        sources: list[Any],
+        averages_gradients: bool,
+    ) -> None:
+        super().__init__(dataloader, loaders, context, consumed, drawn)
+        self._clock, self._device, self._sources, self._averages_gradients = clock, device, sources, averages_gradients
+
+    def parts(self) -> list[Part]:
+        sources = Part("sources", Use.CHECKPOINT, self._fingerprint, self._compare_sources, is_data_position=True)
+        return [*super().parts(), sources]
+
+    def _fingerprint(self) -> str:
+        """Return a text that changes when sources or files are added."""
+        texts = getattr(self._dataloader, "texts", None)
+        grown = [each.fingerprint for each in (texts.corpora if texts else ()) if each is not None and each.has_grown]
+        return repr(self._sources) + "".join(grown)
+
+    def _compare_sources(self, saved: str) -> None:
+        if saved != self._fingerprint():  # shards that had ended may have new data
+            self.consumed.reopen_shards()
+
+    def resume(self, checkpoint: Path, outer_step: int) -> None:
+        if self.ended:
+            self._clock.end_here(interrupted=False)
+        super().resume(checkpoint, outer_step)
+
+    def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
+        """Take one inner step, and set ``context.idle`` if it had no data."""
+        context, shard = self._context, self.batches.present
+        context.idle = shard.ended or self.consumed.ended[shard.shard]
         try:
             if not context.idle:
-                start = batches.position()
+                start = shard.position()
                 try:
-                    train(context.progress.loading(self._in_lockstep(batches)))
+                    train_step(context.progress.loading(self._in_lockstep(shard)))
                     return
-                except self._trainer.DataExhausted:
-                    batches.set_last_step(start)
+                except titan.Trainer.DataExhausted:
+                    shard.rewind_and_end(start)
                     context.idle = True
-            self._empty_step(train)
+            self._empty_step(train_step)
         except NoGradients:
-            advance_schedule(self._trainer)
+            self._clock.pass_step()
 
-    def _empty_step(self, train: Callable[[Iterator[Any]], None]) -> None:
-        if not isinstance(sync := self._membership.sync, GradientSync):
-            self._membership.context.progress.ignore_step()
-            advance_schedule(self._trainer)
-            return
-        # Applying the peers' gradients takes a whole step of TorchTitan's, so any batch is trained with weight 0.
-        weight, sync.weight = sync.weight, 0.0
-        try:
-            train(map(copy.deepcopy, itertools.repeat(self._filler)))
-        finally:
-            sync.weight = weight
+    def _empty_step(self, train_step: TrainStep) -> None:
+        if self._averages_gradients:  # that takes a whole step of TorchTitan's, so any batch is trained with weight 0
+            train_step(map(copy.deepcopy, itertools.repeat(self._filler)))
+        else:
+            self._context.progress.ignore_step()
+            self._clock.pass_step()
+
+    def begin_window(self) -> None:
+        if self.ended and not any(self.consumed.counts):
+            raise ConfigError(TOO_LITTLE_DATA, option="dataloader.infinite")
+        super().begin_window()
 
     @functools.cached_property
     def _filler(self) -> Any:
-        with self._membership.context.progress.waiting():
-            batches = self._membership.open_shard(0)
+        with self._context.progress.waiting():
+            batches = self.loaders.batches(0)
         try:
             return next(self._in_lockstep(batches))
-        except self._trainer.DataExhausted:
+        except titan.Trainer.DataExhausted:
             raise ConfigError(TOO_LITTLE_DATA, option="dataloader.infinite") from None
 
     def _in_lockstep(self, batches: Iterator[Any]) -> Iterator[Any]:
@@ -73,8 +116,8 @@ class FiniteData:
         while True:
             try:
                 batch = next(batches)
-            except self._trainer.DataExhausted:
+            except titan.Trainer.DataExhausted:
                 batch = None
-            if not on_all_ranks(batch is not None, self._trainer.device):
-                raise self._trainer.DataExhausted
+            if not on_all_ranks(batch is not None, self._device):
+                raise titan.Trainer.DataExhausted
             yield batch

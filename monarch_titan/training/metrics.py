@@ -11,6 +11,7 @@ from typing import Any
 from monarch_titan.control.events import Metrics, Step, Validation, WriteFailed
 from monarch_titan.float8.counters import counter
 from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.validation import ValidationTokens
 
 PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""
@@ -37,12 +38,22 @@ def wandb_names(context: ReplicaContext, environment: Mapping[str, str]) -> dict
 class StepReporter:
     """A wrapper for TorchTitan's logger that also reports the metrics to the controller.
 
-    ``window`` returns the tokens and the seconds that a step's metrics cover.
+    Args:
+        window: returns the tokens and the seconds that a step's metrics cover.
+        loss_tokens: returns the number of tokens in the loss of the step in progress, or None if it is not known.
+        validated: counts those of a validation, if they differ between replicas.
     """
 
-    def __init__(self, logger: Any, context: ReplicaContext, window: Callable[[Any], tuple[int, float]]) -> None:
-        self._logger, self._context, self._window = logger, context, window
-        self._write_failed = False
+    def __init__(
+        self,
+        logger: Any,
+        context: ReplicaContext,
+        window: Callable[[Any], tuple[int, float]],
+        loss_tokens: Callable[[], Any] = int,
+        validated: ValidationTokens | None = None,
+    ) -> None:
+        self._logger, self._context, self._window, self._loss_tokens = logger, context, window, loss_tokens
+        self._validated, self._write_failed = validated, False
         self._float8 = Traffic()
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
@@ -53,7 +64,8 @@ class StepReporter:
         """
         self._forward(metrics, step)
         if (validation_loss := metrics.get("validation_metrics/loss")) is not None:
-            self._context.report(Validation(replica=self._context.replica, step=step, loss=float(validation_loss)))
+            loss, tokens = float(validation_loss), self._validated.total if self._validated else 0
+            self._context.report(Validation(replica=self._context.replica, step=step, loss=loss, loss_tokens=tokens))
             return
         if "time_metrics/end_to_end(s)" not in metrics:
             values = {name: float(value) for name, value in metrics.items()}
@@ -71,6 +83,7 @@ class StepReporter:
                 seconds=round(seconds, 4),
                 memory=round(metrics["memory/max_active(GiB)"], 3),
                 float8=self._float8.since(),
+                loss_tokens=int(self._loss_tokens() or 0),
             )
         )
 

@@ -1,4 +1,4 @@
-"""A rank's phase and time limits, for hang detection.
+"""A rank's time: its phase and limits for hang detection, and the accounts that show why it keeps peers waiting.
 
 The replica actor imports this module when it unpickles a heartbeat. Loading torch there would block it for seconds.
 """
@@ -35,6 +35,19 @@ class Phase(Enum):
     """In a step, loading the next batch."""
     PEERS = auto()
     """Waiting for other replicas. A long wait is not this rank's fault."""
+
+
+class Account(Enum):
+    """Each second of a training thread belongs to one of these."""
+
+    TRAINING = auto()
+    """Loading batches, passes through the model and optimizer steps."""
+    USER_CODE = auto()
+    """Callbacks, loggers, validation, and whatever else runs between steps."""
+    SAVING = auto()
+    """Copies, snapshots for peers, checkpoints, and the return to a position in the data."""
+    PEERS = auto()
+    """Quorums, exchanges and other waits for peers."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -81,14 +94,33 @@ class Progress:
         self._phase = (time.monotonic(), Phase.PAUSE)
         self._waited = 0.0
         self._warm = False
-        self.trained = 0.0
-        """Total seconds in steps, excluding waits for peers."""
+        self._account = (self._phase[0], Account.USER_CODE)
+        self._seconds = dict.fromkeys(Account, 0.0)
+
+    def accounts(self) -> dict[Account, float]:
+        """Return the total seconds of each account up to now."""
+        since, account = self._account
+        return self._seconds | {account: self._seconds[account] + time.monotonic() - since}
 
     @property
-    def trained_now(self) -> float:
-        """Like ``trained``, but with the part of the current step that has passed."""
-        since, phase = self._phase
-        return self.trained + (time.monotonic() - since if phase in (Phase.STEP, Phase.DATA) else 0.0)
+    def trained(self) -> float:
+        """Total seconds of training."""
+        return self.accounts()[Account.TRAINING]
+
+    @contextlib.contextmanager
+    def spending(self, account: Account) -> Generator[None]:
+        """Book the time of a block to an account, except that of the blocks within it."""
+        before = self._switch(account)
+        try:
+            yield
+        finally:
+            self._switch(before)
+
+    def _switch(self, account: Account) -> Account:
+        (since, before), now = self._account, time.monotonic()
+        self._seconds[before] += now - since
+        self._account = (now, account)
+        return before
 
     @property
     def stall_limit(self) -> float:
@@ -101,19 +133,21 @@ class Progress:
         """Mark an inner step, including its waits for peers. A step that raises is not measured."""
         self._waited = 0.0
         begin = self._begin(Phase.STEP)
-        yield
+        with self.spending(Account.TRAINING):
+            yield
         duration, limit = self._begin(Phase.PAUSE) - begin - self._waited, self._step_limit()
         if self._warm and (limit is None or duration <= limit):  # a stalled step must not raise the limit
             self._recent.append(duration)
         self._warm = True
 
     @contextlib.contextmanager
-    def waiting(self, phase: Phase = Phase.PEERS) -> Generator[None]:
-        """Mark a wait, by default for peers, inside or outside a step."""
+    def waiting(self, phase: Phase = Phase.PEERS, account: Account | None = None) -> Generator[None]:
+        """Mark a wait inside or outside a step: by default for peers, and in the phase ``PAUSE`` for a save."""
         before = self._phase[1]
         begin = self._begin(phase)
         try:
-            yield
+            with self.spending(account or (Account.PEERS if phase is Phase.PEERS else Account.SAVING)):
+                yield
         finally:
             self._waited += self._begin(before) - begin
 
@@ -137,9 +171,6 @@ class Progress:
 
     def _begin(self, phase: Phase) -> float:
         now = time.monotonic()
-        since, before = self._phase
-        if before in (Phase.STEP, Phase.DATA):
-            self.trained += now - since
         self._phase = (now, phase)
         return now
 

@@ -1,46 +1,56 @@
-"""MonarchTrainer: TorchTitan's trainer as one rank of a replica. Its methods appear in call order."""
+"""MonarchTrainer: TorchTitan's trainer as one rank of a replica. Its methods appear in call order.
+
+It connects TorchTitan's hooks to the objects that own the step (``training.clock``), the state (``training.parts``) and
+the loop (``training.loop``), and builds those objects.
+"""
 
 from __future__ import annotations
 
 import functools
-import importlib
+import inspect
 import logging
 import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
 import torch
 
-from monarch_titan import titan, upstream
+from monarch_titan import plugin, titan, upstream
 from monarch_titan.control.copies import CopyLost, StateFault
 from monarch_titan.control.events import WriteFailed
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
 from monarch_titan.runtime.timeouts import FAILING_SAVE_SECONDS
-from monarch_titan.titan import installed
+from monarch_titan.titan import compat, installed
 from monarch_titan.titan.contract import BuildShard
+from monarch_titan.titan.trainer import TITAN_STATES
+from monarch_titan.training.assembly import Components, build_loop
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
+from monarch_titan.training.checkpoints.background import REPLICA
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
-from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
+from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_shards import (
+    Loaders,
     LockstepBatches,
-    LockstepConfig,
-    QuorumShardedConfig,
     first_batch,
-    open_shard,
 )
-from monarch_titan.training.membership import Membership
+from monarch_titan.training.loop import Loop
 from monarch_titan.training.metrics import StepReporter, wandb_names
-from monarch_titan.training.progress import Phase
-from monarch_titan.training.roles import Member, Single, Standalone
-from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.training.progress import Phase, Progress
+from monarch_titan.training.randomness import Randomness, random_state, set_random_state
+from monarch_titan.training.state.healing import trainer_parts
+from monarch_titan.training.state.registered import registered_part
+from monarch_titan.training.step_vote import StepVote
+from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import on_all_ranks
+from monarch_titan.training.validation import divide_validation
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +58,9 @@ ONE_REPLICA = (
     "monarch-titan: monarch.num_replicas = {} is ignored under torchrun, which trains one replica without fault "
     "tolerance; for replicas, type python in place of torchrun and its flags"
 )
+
+_assignment: ContextVar[Assignment | None] = ContextVar("assignment", default=None)
+"""Carries ``place`` from ``Config.build`` past a subclass's constructor that has TorchTitan's signature."""
 
 
 class MonarchTrainer(titan.Trainer):
@@ -69,32 +82,36 @@ class MonarchTrainer(titan.Trainer):
             """Return a copy of a TorchTitan configuration, with ``options`` added or replaced."""
             return cls(**{each.name: getattr(base, each.name) for each in fields(base)} | options)
 
-        launcher: ClassVar[Callable[[Any], Any] | None] = None
-        """Creates the result of ``build()`` outside trainer processes. Set by ``monarch_titan.config_registry``."""
+        launcher: ClassVar[Callable[[Any], Any] | None] = plugin.build_run
+        """Creates the result of ``build()`` outside trainer processes."""
 
         def build(self, **kwargs: Any) -> Any:
             """Return a trainer in a trainer process, otherwise a whole run. TorchTitan's main can train either."""
-            if not (kwargs or {"RANK", "LOCAL_RANK"} & os.environ.keys()):
-                importlib.import_module("monarch_titan.config_registry")  # a user's function need not import it
             launcher = MonarchTrainer.Config.launcher
-            if launcher is not None and not kwargs and "RANK" not in os.environ:
+            if launcher is not None and not kwargs and not plugin.is_rank():
                 return launcher(self)
             if not kwargs and os.environ.get("RANK") == "0" and self.monarch.num_replicas > 1:
                 print(ONE_REPLICA.format(self.monarch.num_replicas), file=sys.stderr)
             installed.trainer().prepare(self)
-            return titan.Trainer.Config.build(self, **kwargs)
+            token = _assignment.set(kwargs.get("place"))
+            if "place" not in inspect.signature(compat.owner(type(self))).parameters:
+                kwargs.pop("place", None)
+            try:
+                return titan.Trainer.Config.build(self, **kwargs)
+            finally:
+                _assignment.reset(token)
 
     config: Config
 
     def __init__(self, config: Config, *, place: Assignment | None = None) -> None:
-        self.place = place
+        self.place = place = place or _assignment.get()
         self.context: ReplicaContext | None = None
         self.manager: ReplicaManager | None = None
-        self.membership: Membership | None = None
-        self.end_was_forced = False
-        """Whether an order or a lack of replicas has ended training before its last step."""
-        self._replica_role = Standalone(self)
         self._titan_options = options = installed.titan_options(config)
+        self._step_clock = Clock(self, options)
+        self._randomness = Randomness(seed_per_replica=config.fault_tolerance.seed_per_replica is not False)
+        self._replica_loop: Loop | None = None
+        self._save_vote: StepVote | None = None
         self._joined, self._stepped, wandb = False, False, options.wandb
         if place is not None:
             self.replica_checkpointer_class = ReplicaCheckpoints
@@ -102,65 +119,73 @@ class MonarchTrainer(titan.Trainer):
                 upstream.disable_nccl_monitor()
                 upstream.limit_nccl_connecting(config.fault_tolerance.process_group_timeout_ms / 1000)
         super().__init__(config)  # for a replica, this calls _on_process_group and then _open_data
-        if self.context is not None and config.monarch.tracker.replicas:
-            self._start_replica_trackers(self.context, wandb=wandb)
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         """The checkpointer, unless it is TorchTitan's or a user's."""
-        if self.replica_checkpoints is not None:
-            self.replica_checkpoints.trainer = self
-        if options.validates and config.monarch.shard_validation and self.manager is not None:
-            self.validator.dl_config = QuorumShardedConfig(self.validator.dl_config, self.manager)
-        if options.validates and options.validation_steps == -1:
-            self.validator.dl_config = LockstepConfig(self.validator.dl_config, self.device)
-        self.callbacks = Callbacks(self)
-        metrics = self.metrics_processor
-        if self.context is not None and self.reports_loss():
-            metrics.logger = StepReporter(metrics.logger, self.context, self.logged_window)
-        if config.monarch.callbacks and self.reports_loss():
-            metrics.logger = CallbackLogger(metrics.logger, self.callbacks)
+        sharers = self.manager if config.monarch.shard_validation else None
+        validated = None
+        if options.validates:
+            validated = divide_validation(self.validator, options, sharers, self.count_loss_tokens, self.device)
+        self.callbacks = Callbacks(config.monarch, self._step_clock, self)
+        metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
+        if (context := self.context) is not None:
+            if isinstance(self.checkpointer, ReplicaCheckpoints):
+                self.checkpointer.attach(context, self._step_clock, self.changed_options)
+            if config.monarch.tracker.replicas:
+                self._start_replica_trackers(context, wandb=wandb)
+            if self.reports_loss():
+                metrics.logger = StepReporter(
+                    metrics.logger, context, self.logged_window, lambda: self._loss_tokens, validated
+                )
+        if self.reports_loss():
+            progress = place.progress if place else Progress(config.monarch.recovery)
+            metrics.logger = CallbackLogger(metrics.logger, self.callbacks, progress)
 
     def _on_process_group(self) -> None:
-        """Connect to the lighthouse before the model is built, so that peers wait for a replica that has a state.
+        """Connect to the lighthouse before the model is built, so that peers wait for a replica that loads its state.
 
         A replica that heals connects once it can train. Until then, its peers take their outer steps without it.
         """
         assert self.place is not None
         if self.place.given and not self.place.wait().sources.heals:
-            self._connect()
+            self._connect(self.place)
 
-    def _connect(self) -> ReplicaContext:
+    def _connect(self, place: Assignment) -> ReplicaContext:
         """Wait for the assignment to a replica and start the heartbeat to the lighthouse, once."""
-        assert self.place is not None
         if self.context is None:
-            config, context = self.config, self.place.wait()
+            config, context, clock = self.config, place.wait(), self._step_clock
             config.dump_folder = context.dump_folder
             if config.fault_tolerance.enable:
-                offloaded = self._titan_options.offloads
-                self.manager = ReplicaManager(config.fault_tolerance, config.monarch, context, offloaded=offloaded)
-                context.leave_quorum = functools.partial(self.manager.shutdown, wait=False)
+                self.manager = ReplicaManager(
+                    config.fault_tolerance,
+                    config.monarch,
+                    context,
+                    at_end=lambda: clock.at_end,
+                    offloaded=self._titan_options.offloads,
+                )
+                context.on_failure.callback(self.manager.shutdown, wait=False)
             self.context = context
         return self.context
 
     def _open_data(self, build: BuildShard) -> Any:
         """Return the dataloader of the replica's shard. A spare waits here, with its model built."""
-        self._compile_kernels(build)
-        context = self._connect()
-        context.load_shard = functools.partial(open_shard, build, context)
-        return context.load_shard(context.replica)
+        assert self.place is not None
+        self._compile_kernels(build, self.place)
+        context = self._connect(self.place)
+        self._shard_loaders = Loaders(build, self.batch_generator, context)
+        return self._shard_loaders.open(context.replica)
 
-    def _compile_kernels(self, build: BuildShard) -> None:
+    def _compile_kernels(self, build: BuildShard, place: Assignment) -> None:
         """Take the slow part of the first step before any peer waits for this replica.
 
         A subclass is not built yet at this point, so its first step stays slow.
         """
-        assert self.place is not None
         compiles = upstream.accelerator() is not None or self._titan_options.compiled
         if not (compiles and self.config.fault_tolerance.enable and type(self) is MonarchTrainer):
             return
         if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
             return
         random, began = random_state(), time.monotonic()
-        with self.place.progress.waiting(Phase.PAUSE):
+        with place.progress.waiting(Phase.PAUSE):
             batch = first_batch(build(0), Path(self.config.dump_folder).parent)
             if on_all_ranks(batch is not None, self.device):
                 self.warm_up(batch)
@@ -191,67 +216,150 @@ class MonarchTrainer(titan.Trainer):
             raise
         self._wait_for_checkpoint()
         self.callbacks.call("on_end")
-        self._replica_role.finish()
+        if self._replica_loop is not None:
+            self._replica_loop.finish()
 
     def _continues(self) -> bool:
-        """Call the subclass's ``should_continue_training``, and let the role decide."""
-        self._take_role()
-        method = type(self).should_continue_training
-        wanted, overridden = method(self), method is not MonarchTrainer.should_continue_training
-        continues = self._replica_role.continues(
-            wanted, steps_remain=self.step < self._titan_options.steps, ranks_may_differ=overridden
-        )
-        if continues and self._stepped:
-            self._replica_role.between_steps()
-        return continues
+        """Call the subclass's ``should_continue_training``, and make its answer that of all ranks and replicas."""
+        self._begin_training()
+        method, clock = type(self).should_continue_training, self._step_clock
+        wanted = method(self)
+        if method is not MonarchTrainer.should_continue_training and not self._has_peers:
+            wanted = on_all_ranks(wanted, self.device)  # ranks may differ, for example about the time
+        if self._replica_loop is not None:
+            wanted = self._replica_loop.continues(wanted=wanted, stepped=self._stepped)
+        if not (wanted or clock.at_end):
+            clock.end_here(interrupted=False)
+            self._save_checkpoint()
+        return wanted
 
-    def _take_role(self) -> None:
-        """Choose the role and get a state from its sources, once. TorchTitan has loaded its checkpoint by now."""
+    def _begin_training(self) -> None:
+        """Build the loop and recover the state, once. TorchTitan has loaded its checkpoint by now."""
         if self._joined:
             return
-        self._joined = True
+        self._joined, clock = True, self._step_clock
         self.follow_schedules()
-        if (context := self.context) is not None and self.manager is not None:
-            drawn = 0 if self.replica_checkpoints is None else self.replica_checkpoints.resume_data()
-            self.membership = Membership(self, self.manager, context, drawn)
-            self._replica_role = Member(self, self.membership)
-        elif context is not None:
-            self._replica_role = Single(self, context, SnapshotWriter(context, self.config.monarch))
-        self._replica_role.join()
-        self.callbacks.begin()
+        clock.start()
+        if (context := self.context) is None:
+            self.callbacks.after("on_begin", 0)
+            return
+        self._configured_accumulation, self._full_tokens = self.gradient_accumulation_steps, self.full_step_tokens()
+        if self._titan_options.checkpoints:
+            self._save_vote = StepVote(upstream.replica_store(), context.rank)
+        loop = self._replica_loop = build_loop(self.config, context, self.manager, clock, self._components())
+        if loop.pace.may_cut:  # a slow replica may skip all steps that ``metrics.log_freq`` selects
+            should_log = self.metrics_processor.should_log
+            self.metrics_processor.should_log = lambda step: should_log(step) or loop.pace.is_slow
+        loop.recover()
+        if loop.sync.window and (clock.committed or clock.interrupted):  # as its peers do after that outer step
+            self._save_checkpoint()
+        self.callbacks.after("on_begin", loop.sync.outer_step)
+        self._randomness.begin(context.replica, self.step)
+
+    def _components(self) -> Components:
+        others = self.other_tensor_states()
+        parts = [
+            *trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self),
+            registered_part("averages", others, lambda: list(others)),
+            registered_part("registered", self.registered_states(), self._registered_names),
+            *self._step_clock.parts(),
+            *self.callbacks.parts(),
+            *self._randomness.parts(),
+        ]
+        return Components(
+            parts=parts,
+            model_parts=self.model_parts,
+            optimizers=self.optimizers,
+            dataloader=self.dataloader,
+            loaders=self._shard_loaders,
+            checkpoints=self.replica_checkpoints,
+            recorded_options=self.recorded_options,
+            exporter=self.prepare_export,
+            device=self.device,
+            has_user_code=self.has_user_code,
+        )
+
+    def _registered_names(self) -> list[str]:
+        return [name for name in self.registered_states() if name not in (*TITAN_STATES, REPLICA)]
 
     def should_continue_training(self) -> bool:
-        """Return whether steps remain and no callback has ended the run."""
-        self._take_role()  # for a subclass whose ``train`` does not call ours
-        return super().should_continue_training() and not self.callbacks.ended
+        """Return whether steps remain."""
+        self._begin_training()  # for a subclass whose ``train`` does not call ours
+        return super().should_continue_training()
 
     def batch_generator(self, data_iterable: Iterable[Any]) -> Iterator[Any]:
         """Wrap TorchTitan's generator, whose random draw for the data workers must not change a resumed run."""
-        if self.replica_checkpoints is not None:
-            data_iterable = self.replica_checkpoints.preserving_random_state(data_iterable)
-        if not self._titan_options.data.infinite and (self.manager is None or self.config.monarch.data_shards == 1):
+        if self.place:
+            data_iterable = self._randomness.preserved(data_iterable)
+        if not self._titan_options.data.infinite and (not self._has_peers or self.config.monarch.data_shards == 1):
             data_iterable = LockstepBatches(data_iterable, self.device)
         batches = super().batch_generator(data_iterable)
-        return batches if self.context is None else self.context.progress.loading(batches)
+        return self.place.progress.loading(batches) if self.place else batches
 
     def train_step(self, data_iterator: Any) -> None:
         """Take one inner step, and the outer step if it completes a window."""
-        self._replica_role.step(super().train_step, data_iterator)
-        self.callbacks.step()
+        clock, loop = self._step_clock, self._replica_loop
+        if loop is not None:
+            loop.step(self._inner_step, data_iterator, self.must_save_now)
+        else:
+            with clock.until_data_ends(self.DataExhausted):
+                self._inner_step(data_iterator)
+        self.callbacks.after("on_step", loop.sync.outer_step if loop else 0)
+        if self.config.monarch.callbacks and not self._has_peers:  # no outer step would apply their request
+            clock.apply(clock.submit().on_all_ranks(self.device))
         if not self._stepped:
             self._stepped = True
             # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
             self.use_training_timeouts()
 
+    def _inner_step(self, batches: Iterator[Any]) -> None:
+        monarch = self.config.monarch
+        if monarch.global_batch == "fixed" and self.manager is not None:  # accumulate our share of the global batch
+            total = self._configured_accumulation * monarch.num_replicas
+            self.gradient_accumulation_steps = share(total, *self.manager.rank_and_size)
+        super().train_step(batches)  # type: ignore[arg-type]  # 0.4 also keeps this method as an attribute
+
     def _on_complete_gradients(self) -> None:
-        # A subclass's step may change the parameters before this point.
-        self._replica_role.after_backward(update_is_next=type(self).train_step is MonarchTrainer.train_step)
+        if self._replica_loop is None:
+            return
+        if self._loss_tokens is not None and self.config.fault_tolerance.weigh_by_tokens is not False:
+            tokens = StepTokens(self._loss_tokens, self._full_tokens)
+        elif self.config.monarch.global_batch == "fixed":
+            tokens = StepTokens(self.gradient_accumulation_steps, self._configured_accumulation)
+        else:
+            tokens = StepTokens(1, 1)
+        # A user's step may have changed the state by now, and so may any hook of a registered object.
+        untouched = not (_overrides_step(type(self)) or self._registered_names())
+        self._replica_loop.after_backward(tokens, update_is_next=untouched)
+
+    def _save_checkpoint(self) -> None:
+        """Save at a step after which TorchTitan's loop does not, if a checkpoint is due."""
+        if self.checkpointer is not None:
+            self.checkpointer.save(self.step, last_step=self.step == self._step_clock.last_step)
 
     def _wait_for_checkpoint(self, seconds: float | None = None) -> None:
         if self.replica_checkpoints is not None:
             self.replica_checkpoints.maybe_wait_for_saving(seconds)
 
-    # For roles, callbacks and the actor ------------------------------------------------------------------------------
+    # For callbacks, subclasses and the actor --------------------------------------------------------------------------
+
+    @property
+    def membership(self) -> Loop | None:
+        """The loop of a replica that takes outer steps with TorchFT, once training has begun."""
+        return self._replica_loop if self._has_peers else None
+
+    @property
+    def _has_peers(self) -> bool:
+        return self.manager is not None
+
+    @property
+    def end_was_forced(self) -> bool:
+        """Whether an order or a lack of replicas has ended training before its last step."""
+        return self._step_clock.interrupted
+
+    @end_was_forced.setter
+    def end_was_forced(self, interrupted: bool) -> None:
+        self.set_last_step(self._step_clock.last_step, interrupted=interrupted)
 
     @property
     def has_user_code(self) -> bool:
@@ -261,16 +369,16 @@ class MonarchTrainer(titan.Trainer):
 
     def must_save_now(self) -> bool:
         """Return whether a checkpoint is requested after this step. All ranks call this and get the same answer."""
-        return self._replica_role.must_save_now()
+        vote, context = self._save_vote, self.context
+        return bool(vote and context and vote.decide(context.save_now))
 
     def end_here(self, *, interrupted: bool) -> None:
         """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
-        early = interrupted and self.step < self._titan_options.steps
-        self.set_last_step(self.step, interrupted=self.end_was_forced or early)
+        self._step_clock.end_here(interrupted=interrupted)
 
     def set_last_step(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``end_was_forced``."""
-        self._titan_options.steps, self.end_was_forced = step, interrupted
+        self._step_clock.end_at(step, interrupted=interrupted)
 
     def log(self, **values: float) -> None:
         """Log custom metrics at the current step to the run's events and trackers.
@@ -293,6 +401,19 @@ class MonarchTrainer(titan.Trainer):
         super().close()
         if self.manager is not None:
             self.manager.shutdown(wait=False)
+
+
+def share(micro_batches: int, rank: int, members: int) -> int:
+    """Return one quorum member's share of a step's micro-batches, at least 1."""
+    each, remainder = divmod(micro_batches, members)
+    return max(1, each + (rank < remainder))
+
+
+@functools.cache
+def _overrides_step(trainer: type) -> bool:
+    """Return whether a class of the user's has its own ``train_step``."""
+    modules = (base.__module__ for base in trainer.__mro__ if "train_step" in vars(base))
+    return not all(module.startswith(("monarch_titan.", "torchtitan.")) for module in modules)
 
 
 def as_monarch(config: Any) -> MonarchTrainer.Config:

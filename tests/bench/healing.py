@@ -95,7 +95,7 @@ def work(rank: int, turns: int, folder: str) -> None:
                 assert all(float(tensor[-1]) == 1.0 for tensor in map(taken.get("user", taken).get, own)), name
                 del taken
                 if copies:
-                    transport.receiving().close()
+                    transport.quorum().close()
                 for tensor in own.values():
                     tensor.zero_()
             group.barrier().wait()

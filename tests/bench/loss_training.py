@@ -123,7 +123,7 @@ def train(variant, seed, training_loss=loss_of):
         if period and (step + variant.delay) % period == variant.kill_every // 2 * variant.sync_steps:
             kill(step // period % variant.replicas, replicas, optimizers)
         if replicas and (replicas[0].at_end or replicas[0].sync.steps_to_quorum <= 0):
-            replicas[0].manager.peers.together([replica.sync.join_if_due for replica in replicas])
+            replicas[0].manager.peers.together([replica.outer_steps for replica in replicas])
         if step % (variant.steps // POINTS) == 0:
             with torch.no_grad():
                 loss = torch.stack([loss_of(models[0], part) for part in held_out.split(16)]).mean()

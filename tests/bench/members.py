@@ -38,7 +38,7 @@ class Member:
         self.context, self.step = place.wait(), 0
         self.manager = quorum.ReplicaManager(config.fault_tolerance, config.monarch, self.context)
         self.manager.register_state_dict_fn("step", functools.partial(setattr, self, "step"), lambda: self.step)
-        self.context.leave_quorum = functools.partial(self.manager.shutdown, wait=False)
+        self.context.on_failure.callback(self.manager.shutdown, wait=False)
 
     def train(self) -> None:
         """Until it is killed."""

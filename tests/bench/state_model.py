@@ -79,9 +79,9 @@ def _watch():
     """Note the longest call of each kind, and the longest gap of another thread while it is the innermost one."""
     from monarch_titan import titan
     from monarch_titan.training.checkpoints.background import BackgroundSaves
+    from monarch_titan.training.recovery import Recovery
     from monarch_titan.training.state.copies import Copies
     from monarch_titan.training.state.server import StateServer
-    from monarch_titan.training.state.sources import StateSources
     from monarch_titan.training.state.writer import SnapshotWriter
     from monarch_titan.training.sync.diloco import OuterSync
 
@@ -120,7 +120,7 @@ def _watch():
     timed(OuterSync, "_commit", "an outer step, with the wait for the peer")
     timed(StateServer, "send_checkpoint", "serving a healer in a quorum")
     timed(StateServer, "recv_checkpoint", "receiving in a quorum")
-    timed(StateSources, "load", "a return")
+    timed(Recovery, "load", "a return")
     threading.Thread(target=tick, daemon=True).start()
 
 

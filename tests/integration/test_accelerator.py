@@ -100,7 +100,7 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
         start = written.memory.tensor(block).data_ptr()
         assert any(at <= start and start + block[1] <= at + size for at, size in torch.sim.pinned.items())
     del written
-    writer.slots.lasting = False
+    writer.slots.keeps_copies = False
     writer.slots.release()
     gc.collect()
     assert torch.sim.pinned == {}
@@ -138,7 +138,7 @@ with tempfile.TemporaryDirectory(dir="/tmp") as os.environ["XDG_RUNTIME_DIR"]:
         grew = [snapshot_and_step(Label(step, 0, "", "writer", step % 2)) for step in range(3)]
         assert phases == ["PAUSE"] * 2 * (1 + attempt), phases
         assert grew == [True, True, False], "the automatic interval leaves out the time of pinning"
-    writer.slots.lasting = False
+    writer.slots.keeps_copies = False
     writer.slots.release()
     assert snapshot_and_step() and phases[4:] == ["PAUSE"], "for a checkpoint or a peer, without copies"
 """

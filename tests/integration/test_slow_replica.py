@@ -42,7 +42,7 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     cut = [step for step in run.events(OuterStep) if step.steps_cut and step.committed]
     assert len(cut) >= SLOW_WINDOWS and {step.replica for step in cut} == {1}
     assert all(step.weight == pytest.approx(1 - step.steps_cut / 10) for step in cut)
-    assert cut[0].training_seconds > 4 and all(step.steps_cut >= 8 for step in cut[1:]), "only the first has a grace"
+    assert cut[1].training_seconds > 4 and all(step.steps_cut >= 8 for step in cut[2:]), "only two have a grace"
     logged = [step for step in run.events(Step) if step.replica == 1 and step.time < cut[-1].time]
     assert sum(step.tokens for step in logged) == 32 * cut[-1].seen_batches[1]
     history = History()

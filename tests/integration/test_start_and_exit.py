@@ -12,32 +12,39 @@ import psutil
 import pytest
 
 from monarch_titan.control.events import ReplicaStarted
-from tests.support.runs.harness import TrainingRun
+from tests.support.runs.harness import SMALL, TrainingRun
 
 pytestmark = pytest.mark.integration
 
 SHORT = ("monarch.num_replicas=1", "training.steps=2")
 
 
-def first_server(run: TrainingRun) -> psutil.Process:
-    """Return the fork server, which must have started before the controller has loaded torch."""
-    controller = psutil.Process(run.process.pid)
+WATCHED = """
+import pathlib, runpy, sys
+def note(event, arguments):
+    if event == "subprocess.Popen" and "forkserver_main" in str(arguments[1]):
+        with pathlib.Path("servers").open("a") as file:
+            print("after torch" if "torch" in sys.modules else "before torch", file=file)
+sys.addaudithook(note)
+runpy.run_module("monarch_titan", run_name="__main__")
+"""
+"""The command, with a line in the file ``servers`` for each fork server that it starts."""
 
-    def servers() -> list[psutil.Process]:
-        return [child for child in controller.children() if "forkserver_main" in " ".join(child.cmdline())]
 
-    run.wait_until(lambda: bool(servers()))
-    assert not [each for each in controller.memory_maps() if "libtorch_python" in each.path]
-    return servers()[0]
+def watched(folder, *overrides: str) -> TrainingRun:
+    command = (sys.executable, "-c", WATCHED, "train", str(SMALL), f"dump_folder={folder / 'run'}", *overrides)
+    return TrainingRun(folder, command=command, warm=False)
 
 
 def test_trainers_are_forks_of_the_first_server_and_do_not_sleep_at_the_end(tmp_path):
-    with TrainingRun(tmp_path, *SHORT, warm=False) as run:
-        server = first_server(run)
+    with watched(tmp_path, *SHORT) as run:
         run.wait_for(ReplicaStarted)
+        children = psutil.Process(run.process.pid).children()
+        (server,) = (child for child in children if "forkserver_main" in " ".join(child.cmdline()))
         assert server.is_running() and server.children()
         assert run.finish() == 0, run.terminal()
         assert (run.folder / "forkserver.log").exists() and run.left_over(0) == []
+    assert (tmp_path / "servers").read_text() == "before torch\n"
     # The first line announces TorchTitan's sleep.
     log = (run.folder / "replica_0/rank_0.log").read_text()
     times = re.findall(r"(\d{4}-\S+ [\d:,]+) - .*(?:Sleeping 2 seconds|Training completed)", log)
@@ -46,10 +53,10 @@ def test_trainers_are_forks_of_the_first_server_and_do_not_sleep_at_the_end(tmp_
 
 
 def test_bad_input_leaves_no_server(tmp_path):
-    with TrainingRun(tmp_path, "training.steps=-1", warm=False) as run:
-        first_server(run)
+    with watched(tmp_path, "training.steps=-1") as run:
         assert run.finish() == 2
         assert len(run.terminal().splitlines()) == 1 and run.left_over(0) == []
+    assert (tmp_path / "servers").read_text() == "before torch\n"
 
 
 def test_exit_waits_for_threads_runs_handlers_and_flushes_but_frees_nothing(tmp_path):

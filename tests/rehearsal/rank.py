@@ -29,8 +29,8 @@ from monarch_titan.store.store import Store
 from monarch_titan.titan import compat, installed
 from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment
+from monarch_titan.training.loop import Loop
 from monarch_titan.training.state.copies import Copies
-from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.tensors import local
 from tests.accelerator.group import HollowGroup
 from tests.rehearsal import stand_ins
@@ -50,12 +50,14 @@ class Parts:
     def __init__(self):
         self.counts, self._open = {}, []
 
-    def watch(self, name, owner, method, finish=lambda: None):
+    def watch(self, name, owner, method, finish=lambda: None, when=lambda *_: True):
         """``finish`` waits for the background work of the method, which counts for all but the seconds."""
         call = getattr(owner, method)
 
         @functools.wraps(call)
         def counted(*arguments, **keywords):
+            if not when(*arguments):
+                return call(*arguments, **keywords)
             self._note_peak()
             self._open.append(inner := Counter())
             before = self._totals()
@@ -111,7 +113,7 @@ def member(config, parts):
     (place := Assignment(context.progress)).give(context)
     trainer = config.build(place=place)
     writer = trainer.manager.server.writer
-    parts.watch("outer step", OuterSync, "join")
+    parts.watch("outer step", Loop, "_outer_steps", when=lambda loop: loop.sync.window_is_over)
     parts.watch("copy", Copies, "between_steps", writer.finish)
     parts.watch("checkpoint", BackgroundSaves, "start", lambda: trainer.checkpointer.maybe_wait_for_saving(600))
     return trainer
@@ -119,7 +121,7 @@ def member(config, parts):
 
 def estimated(config):
     estimate = measure(config)
-    exchange, memory = overheads.exchange(config, estimate.worst.parameters), estimate.worst.memory
+    exchange, memory = overheads.exchange(config, estimate.worst.trained), estimate.worst.memory
     sizes = {"changing": memory.changing, "snapshot": memory.snapshot, "slots": memory.slots, "items": memory.items}
     sizes |= {"written": overheads.checkpoint_bytes(config, estimate), "peak": memory.total}
     return sizes | {"collectives": exchange.collectives, "sent": exchange.sent}

@@ -331,7 +331,7 @@ class SimulatedReplica:
             if self.state is not None:
                 return healed
             if now() > deadline:
-                raise TimeoutError("no peer had a state to heal from")
+                raise TimeoutError("no peer was available to heal from")
             await asyncio.sleep(ASK_AGAIN)
 
     async def _heal(self, quorum: Quorum) -> bool:

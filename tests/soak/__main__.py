@@ -23,7 +23,7 @@ import monarch_titan.host.preload  # noqa: F401 (the CPU device, before anything
 # isort: split
 from monarch_titan import upstream
 from monarch_titan.control.events import OuterStep, ReplicaReplaced, Restarted, SourceUsed
-from monarch_titan.control.slow import replacement, window_limits
+from monarch_titan.control.slow import replacement, stragglers
 from monarch_titan.host.forkserver import ForkServer
 from tests.soak import mutations, process
 from tests.soak.play import Player
@@ -92,7 +92,7 @@ def main():
     os.environ[mutations.VARIABLE] = options.without or ""
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), *sys.path])
     mutations.apply()
-    window_limits.MIN_GRACE_SECONDS, replacement.SLOW_WINDOWS = 0.2, 1  # windows are short here, and runs have few
+    stragglers.MIN_GRACE_SECONDS, replacement.SLOW_WINDOWS = 0.2, 1  # windows are short here, and runs have few
     replacement.PROBATION_WINDOWS = 0
     upstream.set_monarch_environment()
     soak = Soak(options)

@@ -41,6 +41,10 @@ class Audit(mt.Callback):
         return Path(self.trainer.context.dump_folder).parent
 
     @property
+    def _data(self):
+        return self.trainer.membership.data
+
+    @property
     def quorum(self):
         return f"{self.trainer.context.lighthouse} {self.trainer.manager.client.group_id}"
 
@@ -60,7 +64,7 @@ class Audit(mt.Callback):
         context, shards = self.trainer.context, range(self.trainer.config.monarch.data_shards)
         path = self._folder / f"batches_{context.rank}.json"
         if not path.exists():
-            loaders = (itertools.islice(context.load_shard(shard), KNOWN_BATCHES) for shard in shards)
+            loaders = (itertools.islice(self._data.loaders.open(shard), KNOWN_BATCHES) for shard in shards)
             names = [[_name(inputs["input"]) for inputs, _ in loader] for loader in loaders]
             write_atomically(own := path.with_suffix(f".{context.replica}"), json.dumps(names))
             own.rename(path)
@@ -72,21 +76,21 @@ class Audit(mt.Callback):
 
     def offer(self):
         """Record the samples that this rank is about to send."""
-        seen = self.trainer.membership.seen
+        seen = self._data.consumed
         self._before = {"parent": seen.lineage, "before": list(seen.counts)}
         self._owned = seen.owners.of(seen.replica)
         # With a sync delay, the last samples of another shard count when the replica returns to that shard.
         delay = self.trainer.config.fault_tolerance.fragment_sync_delay
-        sent = {self.trainer.membership.batches.present.shard} & {*self._owned} if delay else self._owned
+        sent = {self._data.batches.present.shard} & {*self._owned} if delay else self._owned
         self._offered = [sample for sample in self.samples if sample[0] in [-1, *sent]]
         self.note("offer", parent=seen.lineage, samples=self._offered)
 
     def commit(self):
         """Record the state after an outer step, and forget the samples that it has committed."""
-        membership = self.trainer.membership
-        seen, state = membership.seen, membership.sync.digest() + membership.sync.optimizer_digest()
+        sync = self.trainer.membership.sync
+        seen, state = self._data.consumed, sync.digest() + sync.optimizer_digest()
         after = {"lineage": seen.lineage, "counts": seen.counts, "state": state, "step": self.trainer.step}
-        self.note("commit", outer_step=membership.manager.current_step(), own=self._offered, **self._before, **after)
+        self.note("commit", outer_step=sync.outer_step, own=self._offered, **self._before, **after)
         kept = [shard for shard in self._owned if seen.reads(shard)]
         self.samples = [
             [shard, index] for shard, index in self.samples if shard in kept and index >= seen.counts[shard]

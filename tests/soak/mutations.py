@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 
 from monarch_titan.control.restart import Restart
-from monarch_titan.training.membership import Membership
-from monarch_titan.training.state.rejoin import Rejoin
+from monarch_titan.training.clock import Clock
 from monarch_titan.training.state.server import StateServer
+from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.trainer import MonarchTrainer
 
 VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
@@ -15,15 +15,9 @@ VARIABLE = "MONARCH_TITAN_SOAK_WITHOUT"
 
 def _same_step():
     """A replica that skips steps does not publish them, and only an outer step that saves aligns the steps."""
-    skip, align = Rejoin.skip_to, Membership._skip_to_furthest_peer
-
-    def skip_silently(self, step):
-        status = self._board.status()
-        skip(self, step)
-        self._board.update(step=status and status.step)
-
-    Rejoin.skip_to = skip_silently
-    Membership._skip_to_furthest_peer = lambda self: self.seen.agreed.saves and align(self)
+    commit = Clock.commit
+    ReplicaManager.publish_step = lambda self, step: None
+    Clock.commit = lambda self, agreed, steps_behind=0: commit(self, agreed, steps_behind * agreed.saves)
 
 
 def _heal_twice():
@@ -42,7 +36,7 @@ def _heal_twice():
 
 def _bad_copy():
     """A replica restores its copy after a NaN."""
-    MonarchTrainer.diverged = lambda self, error: False
+    MonarchTrainer.is_divergence = lambda self, error: False
 
 
 def _newest_state():

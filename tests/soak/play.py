@@ -110,7 +110,7 @@ class Player:
             with contextlib.suppress(RuntimeError):  # the run has ended
                 self._deadline.reschedule(asyncio.get_running_loop().time() + SILENCE_SECONDS)
         if committed and event.steps_cut:  # as if the controller had measured it
-            self._controller._records[event.replica].attempt.slow_windows += 1
+            self._controller._records[event.replica].note_slow_window(event.weight)
         if committed and self._faults:
             self._commits.add(event.step // self.story.config.fault_tolerance.sync_steps)
             if len(self._commits) > 1:

@@ -28,16 +28,18 @@ from monarch_titan.control.events import SpareReady
 from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.errors import one_line
 from monarch_titan.store.memory import Memory
+from monarch_titan.training import recovery
 from monarch_titan.training.callbacks import Callbacks
 from monarch_titan.training.checkpoints import files
 from monarch_titan.training.checkpoints.background import BackgroundSaves
 from monarch_titan.training.context import Assignment, ReplicaContext
 from monarch_titan.training.data_position import CommittedBatches
-from monarch_titan.training.membership import Membership
+from monarch_titan.training.finite_data import FiniteData
+from monarch_titan.training.loop import Loop
+from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.progress import Progress
-from monarch_titan.training.roles import Member
-from monarch_titan.training.state import peer_status, rejoin, sources
-from monarch_titan.training.state.contents import Contents
+from monarch_titan.training.replica_data import SharedData
+from monarch_titan.training.state import peer_status, rejoin
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.exchange import Exchange
 from monarch_titan.training.sync.quorum import ReplicaManager
@@ -64,8 +66,6 @@ class Rank:
         self._orders, self._moments = (self._connect(channel) for channel in ("orders", "moments"))
         self._config, self._lighthouse, self._spare = self._orders.recv()
         self._config = pickle.loads(self._config)
-        if self._config.monarch.ranks_per_replica == 1:  # FSDP has nothing to shard, and would double the time
-            self._config.model_spec.parallelize_fn = lambda model, **_: model
         self._run_folder = self._config.dump_folder
         self._config.dump_folder += f"/spare_{self._spare}"
         self._place, self._positions = Assignment(Progress(self._config.monarch.recovery)), KnownPositions()
@@ -158,41 +158,40 @@ class Rank:
         def at(moment):
             return lambda *_: self._at(moment)
 
-        before(Contents, "load", at(Moment.RESTORE))
+        before(StateTable, "load", lambda _, use, __: use is Use.OWN_COPY and self._at(Moment.RESTORE))
         before(Callbacks, "heal", at(Moment.LOAD))
         before(SnapshotWriter, "start", lambda _, __, label=None: label or self._at(Moment.SERVE))
-        before(Callbacks, "begin", at(Moment.BACK))
-        before(Callbacks, "step", lambda _: self._step())
-        before(Member, "_begin_step", lambda _: self._be_slow())
+        before(Callbacks, "after", lambda _, hook, __: self._step() if hook == "on_step" else self._at(Moment.BACK))
+        before(Loop, "_train", lambda loop, *_: self._be_slow(loop))
         before(Memory, "allocate", at(Moment.COPY))
         before(ReplicaManager, "start_quorum", at(Moment.QUORUM))
         before(Exchange, "sum", at(Moment.EXCHANGE))
         before(CommittedBatches, "write", lambda *_: self._audit.offer())
-        before(Membership, "report_position", lambda *_: self._commit())
+        before(SharedData, "report_position", lambda *_: self._commit())
         for owner, name in ((files.Shares, "write"), (files.Shares, "get"), (RankManifest, "write")):
             before(owner, name, at(Moment.SAVE))
         before(BackgroundSaves, "_prepare", lambda _, step, folder, *__: self._begin_save(step, folder))
         write = RankManifest.write
         RankManifest.write = lambda manifest, folder: (write(manifest, folder), self._saved(manifest, folder))
 
-    def _be_slow(self):
+    def _be_slow(self, loop):
         """Failures are too dense here for the controller to measure many windows. So a slow rank limits itself, too."""
-        if int(os.environ[SLOW]) and (pace := self._trainer.membership._pace) is not None:
+        if int(os.environ[SLOW]) and loop.pace.may_cut:
             time.sleep(SLOW_SECONDS)
-            pace._warm = True
+            loop.pace._warm = True
             self._context.window_limit = WindowLimit(self._trainer.manager.current_step(), 4 * SLOW_SECONDS)
 
     def _step(self):
         time.sleep(STEP_SECONDS)
-        membership, context = self._trainer.membership, self._context
+        loop, context = self._trainer.membership, self._context
         # Weights that diverge in the last step before an exchange or a checkpoint are beyond any recovery.
-        ordinary = membership.rejoin is not None and not (membership.committed or context.idle or context.save_now)
-        ordinary = ordinary and membership.sync.steps_to_quorum > 1 and membership.finite_data is None
-        ordinary = ordinary and self._trainer.step + 2 * membership.sync.interval < self._trainer.config.training.steps
+        ordinary = loop.sync.window and not (loop.clock.committed or context.idle or context.save_now)
+        ordinary = ordinary and loop.sync.steps_to_quorum > 1 and not isinstance(loop.data, FiniteData)
+        ordinary = ordinary and loop.clock.step + 2 * loop.sync.interval < loop.clock.last_step
         self._at(Moment.STEP, (Kind.DIVERGE, Kind.CORRUPT) if ordinary else ())
 
     def _commit(self):
-        if self._trainer.membership.committed:  # a checkpoint that is loaded reports its position, too
+        if self._trainer._step_clock.committed:  # a checkpoint that is loaded reports its position, too
             self._audit.commit()
             self._at(Moment.COMMIT)
 
@@ -210,7 +209,7 @@ def main():
     mutations.apply()
     # Windows take a second here, not minutes.
     peer_status.MIN_REMAINING_SECONDS = rejoin.MIN_REMAINING_SECONDS = peer_status.LEAD_SECONDS = 2 * STEP_SECONDS
-    sources.NOTICE_SECONDS = (0.0, *sources.NOTICE_SECONDS[:3])
+    recovery.NOTICE_SECONDS = (0.0, *recovery.NOTICE_SECONDS[:3])
     # TorchTitan's rank 0 sleeps for two seconds at the end.
     torchtitan.trainer.time = SimpleNamespace(perf_counter=time.perf_counter, sleep=lambda _: None)
     asyncio.run(Rank().serve())

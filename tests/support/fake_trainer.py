@@ -7,7 +7,8 @@ from torchtitan.components.optimizer.optimizer import ParamGroupConfig
 from torchtitan.trainer import Trainer
 
 from monarch_titan.titan.trainer import BaseTrainer
-from monarch_titan.training.state import healing
+from monarch_titan.training.parts import StateTable, Use
+from monarch_titan.training.state.healing import trainer_parts
 
 
 class Model(torch.nn.Module):
@@ -56,20 +57,11 @@ class FakeTrainer(BaseTrainer):
         self.optimizers.step()
         self.lr_schedulers.step()
 
-    def registered(self):
-        """(load, save) functions by the key under which healing registers them, in order."""
-        functions = {}
-
-        class Manager:
-            def register_state_dict_fn(self, key, load, save):
-                functions[key] = load, save
-
-        healing.register(Manager(), self)
-        return functions
+    def parts(self):
+        return trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self)
 
     def save(self):
-        return {key: save() for key, (_, save) in self.registered().items()}
+        return StateTable(self.parts()).save(Use.QUORUM)
 
     def load(self, state):
-        for key, (load, _) in self.registered().items():
-            load(state[key])
+        StateTable(self.parts()).load(Use.QUORUM, state)

@@ -25,5 +25,5 @@ LAYERS = [
     ["options"],
     ["control"],
     ["runtime"],
-    ["upstream", "versions", "kernels", "errors", "released", "titan_flags"],
+    ["upstream", "versions", "kernels", "errors", "released", "titan_flags", "plugin"],
 ]

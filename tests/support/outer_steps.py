@@ -12,7 +12,10 @@ from torch.distributed import ReduceOp
 
 from monarch_titan.options.sections import FaultTolerance
 from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.parts import Part, StateTable, Use
 from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.support.numbers import shards
 
 # Bytes that counts of batches, requests and fingerprints take in a buffer, of three replicas.
@@ -55,10 +58,24 @@ class Manager:
     def register_state_dict_fn(self, key, load_state_dict, state_dict):
         self.registered[key] = load_state_dict, state_dict
 
+    serve = ReplicaManager.serve
+
+    def state_dict(self):
+        return {"step": self.step}
+
+    def load_state_dict(self, state):
+        self.step = state["step"]
+
+    def publish_step(self, step):
+        pass
+
+    def failure_reason(self):
+        return "refused"
+
     def waiting(self):
         return contextlib.nullcontext()
 
-    def start_quorum(self):
+    def start_quorum(self, stand_ins=dict):
         self.healed = self.heal_from is not None
         if self.heal_from is not None:
             self.step = self.heal_from.step
@@ -104,10 +121,33 @@ class Manager:
         pass
 
 
-class Replica:
-    """A model, its manager and its OuterSync."""
+class _Clock:
+    """The clock of a Replica whose test sets ``progress`` and ``at_end``."""
 
-    def __init__(self, manager, model, method="diloco", sync_steps=1, float8=None, num_shards=3, ramp=False, **options):
+    def __init__(self, replica):
+        self._replica = replica
+
+    step = property(lambda self: self._replica.progress[0])
+    schedule_steps = property(lambda self: self._replica.progress[1])
+    at_end = property(lambda self: self._replica.at_end)
+
+
+class Replica:
+    """A model, its manager and its OuterSync, which it drives as ``Loop`` does. Without ``clock``, it is its own."""
+
+    def __init__(
+        self,
+        manager,
+        model,
+        method="diloco",
+        sync_steps=1,
+        float8=None,
+        num_shards=3,
+        ramp=False,
+        clock=None,
+        **options,
+    ):
+        frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]
         config = FaultTolerance(semi_sync_method=method, sync_steps=sync_steps, **options)
         config.outer_optimizer = dataclasses.replace(config.outer_optimizer, ramp_momentum=ramp)
         self.manager, self.model = manager, model
@@ -115,30 +155,42 @@ class Replica:
         self.rank = getattr(manager, "rank", 0)
         self.seen = CommittedBatches(num_shards, self.rank)
         self.batches = shards(self.seen, self.rank)
-        manager.register_state_dict_fn("batches", self.seen.load_state_dict, self.seen.state_dict)
         self.seen_then = []
         self.at_end = False
         self.progress = 0, 0
-        self.sync = OuterSync(
-            manager,
-            [model],
-            config,
-            self.batches,
-            self.seen,
-            self.note,
-            lambda: self.at_end,
-            lambda: self.progress,
-            float8,
-        )
+        """The step, and the length of the schedule."""
+        clock = clock or _Clock(self)
+        self.sync = OuterSync(manager, clock, [model], config, self.batches, self.seen, float8, frozen=frozen)
+        self.parts = [Part("batches", Use.SHARED, self.seen.state_dict, self.seen.load_state_dict), *self.sync.parts()]
+        manager.serve(StateTable(self.parts).select(Use.QUORUM))
 
     def note(self, outcome):
         self.outcomes.append(outcome)
         self.seen_then.append(self.seen.counts[self.rank])
 
+    def outer_steps(self):
+        """Take the outer steps that are due."""
+        for outcome in self.sync.outer_steps(lambda: GlobalRequest(steps_cut=self.sync.steps_cut)):
+            if outcome.committed:
+                self.progress = self.progress[0] + outcome.steps_behind * bool(self.progress[0]), self.progress[1]
+                self.sync.begin_window()
+            self.note(outcome)
+
+    def end_step(self, cut=False):
+        self.sync.count_steps(1, trained=True)
+        if cut:
+            self.sync.cut_window()
+        self.outer_steps()
+
     def join(self):
-        """How the outer step ended; the attempts before are in ``outcomes``, too."""
-        self.sync.join()
-        return self.outcomes[-1]
+        """How an outer step ended that is taken now; the attempts before are in ``outcomes``, too."""
+        self.sync._retries = True
+        self.outer_steps()
+        return self.outcomes[-1] if self.outcomes else None
+
+    def restore_copy(self, other):
+        """Load the outer state as from a copy that another replica has taken of itself."""
+        StateTable(self.parts).load(Use.OWN_COPY, StateTable(other.parts).save(Use.OWN_COPY))
 
     def train(self, value):
         """Pretend that inner steps brought all parameters to a value."""
@@ -166,8 +218,8 @@ def replicas(count, sizes=(1,), dtype=torch.float32, **config):
 
 def load(replica, checkpoint):
     """Continue from what ``dcp.save({"sync": ...})`` has written."""
-    replica.sync.expect(dcp.FileSystemReader(checkpoint).read_metadata().state_dict_metadata)
-    state = replica.sync.state_dict()
+    table, keys = StateTable(replica.sync.parts()), dcp.FileSystemReader(checkpoint).read_metadata().state_dict_metadata
+    state = table.template(keys, with_data_position=True)
     with torch.no_grad():
-        dcp.load({"sync": state}, checkpoint_id=checkpoint, no_dist=True)
-    replica.sync.load_state_dict(state)
+        dcp.load(state, checkpoint_id=checkpoint, no_dist=True)
+    table.load(Use.CHECKPOINT, state)

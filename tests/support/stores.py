@@ -37,7 +37,7 @@ def new_store(monkeypatch):
 def slots_in(store, replica=0, rank=0, secret=SECRET, **options):
     """Return the slots of a rank that keeps copies."""
     slots = RankSlots(store.path, replica, rank, hostname=LOOPBACK, secret=secret, **options)
-    slots.lasting = True
+    slots.keeps_copies = True
     return slots
 
 

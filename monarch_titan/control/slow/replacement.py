@@ -11,7 +11,7 @@ from monarch_titan.control.spares import Spares
 from monarch_titan.runtime.tasks import ConditionSignal, cancel
 
 SLOW_WINDOWS = 5
-"""Windows in a row in which a replica must be slow, see ``control.slow.window_limits``."""
+"""Windows in a row in which a replica must be slow, see ``control.slow.stragglers``."""
 
 
 PROBATION_WINDOWS = 100

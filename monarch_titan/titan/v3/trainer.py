@@ -15,6 +15,7 @@ import torchtitan.trainer
 from torchtitan.components.checkpointer import DATALOADER, CheckpointManager
 from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.components.dataloader import DataloaderExhaustedError
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optimizer.utils import init_optim_state
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import set_pg_timeouts
@@ -107,6 +108,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         super().train_step(data_iterator)
 
     def forward_backward_step(self, **kwargs: Any) -> torch.Tensor:
+        self._loss_tokens = kwargs.get("global_valid_tokens")
         loss = super().forward_backward_step(**kwargs)
         self._micro_batches += 1
         if self._micro_batches == self.gradient_accumulation_steps:
@@ -128,6 +130,14 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
         seconds = metrics["time_metrics/end_to_end(s)"] * titan_options(self.config).log_interval
         return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
+
+    def full_step_tokens(self) -> int:
+        training, dims = self.config.training, self.parallel_dims
+        sequences = self.gradient_accumulation_steps * training.local_batch_size * dims.dp_replicate * dims.dp_shard
+        return sequences * training.seq_len
+
+    def count_loss_tokens(self, batch: Any) -> int:
+        return int((batch[1] != IGNORE_INDEX).sum())
 
     def is_divergence(self, error: BaseException) -> bool:
         """Also recognize TorchTitan's error for the loss, which has no class of its own."""

@@ -131,6 +131,7 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         engine = self.engine = engine_cls(config, **runtime)
         engine.has_quantization |= bool(enabled_converters(config))  # no bfloat16 MFU with FP8 layers
         engine.optim_step = functools.partial(self._update_parameters, engine.optim_step)
+        engine.forward_backward = functools.partial(self._note_loss_tokens, engine.forward_backward)
         compat.before_checkpointer(engine, self._after_optimizers)
         if self.replica_checkpointer_class is not None:
             self._become_replica()
@@ -208,6 +209,16 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
         return tokens, self._logged_at - since
 
+    def full_step_tokens(self) -> int:
+        return self._tokens(self.gradient_accumulation_steps)
+
+    def _tokens(self, accumulation_steps: int) -> int:
+        dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
+        return tokens * accumulation_steps * self.num_pp_microbatches * dims.dp_replicate * dims.dp_shard
+
+    def count_loss_tokens(self, batch: Any) -> int:
+        return int(batch.loss_token_counts.reshape(-1)[0])
+
     def other_tensor_states(self) -> dict[str, Any]:
         """Return the moving averages of the weights, if they are configured."""
         return {} if (ema := self.engine.optim.ema) is None else {EMA: ema}
@@ -240,13 +251,16 @@ class Trainer(BaseTrainer, torchtitan.trainer.Trainer):
         finally:  # a step ends without an update if the data has ended or the peers have finished
             self.engine.num_completed_steps, self._uncounted = self.step, 0
 
+    def _note_loss_tokens(self, forward_backward: Any, **arguments: Any) -> Any:
+        counts = arguments.get("global_loss_token_counts")  # one for each objective, the main one first
+        self._loss_tokens = None if counts is None else torch.as_tensor(counts).reshape(-1)[0]
+        return forward_backward(**arguments)
+
     def _update_parameters(self, optim_step: Any) -> torch.Tensor:
         self._on_complete_gradients()
         with contextlib.nullcontext() if self._finite_clipper is None else compat.without_device_assertions():
             norm, self._uncounted = optim_step(), 0
-        dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
-        micro_batches = self.engine.num_accumulation_steps * self.num_pp_microbatches
-        self._unlogged_tokens += tokens * micro_batches * dims.dp_replicate * dims.dp_shard
+        self._unlogged_tokens += self._tokens(self.engine.num_accumulation_steps)
         return norm
 
 

@@ -15,9 +15,10 @@ import time
 import traceback
 from collections.abc import Callable, Collection, Hashable
 from concurrent.futures import Future, wait
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -26,30 +27,45 @@ from torch.distributed.checkpoint.api import CheckpointException
 from monarch_titan import upstream
 from monarch_titan.control.events import CheckpointSaved, SaveStarted, WriteFailed
 from monarch_titan.control.folder.checkpoint_files import RankManifest, write_options, write_positions
-from monarch_titan.options.sections import DAY
+from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.runtime import tasks
 from monarch_titan.store.slots import Written
 from monarch_titan.store.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
-from monarch_titan.training.checkpoints.extra_state import REPLICA, RESIDUAL
 from monarch_titan.training.checkpoints.files import Activity, File, Saver, Shares
 from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
-from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.replica_data import ReplicaData
+from monarch_titan.training.state.copies import Copies
+from monarch_titan.training.sync.base import Sync
+from monarch_titan.training.sync.diloco import SYNC
+from monarch_titan.training.sync.fragments import RESIDUAL
 from monarch_titan.training.tensors import local
-
-if TYPE_CHECKING:
-    from monarch_titan.training.state.contents import Contents
-    from monarch_titan.training.state.copies import Copies
-    from monarch_titan.training.trainer import MonarchTrainer
 
 MIN_FREE_BYTES = 2**16
 """A disk with fewer free bytes counts as full. File systems rarely report exactly zero."""
 
 POLL_SECONDS = 0.5
 
+REPLICA = "replica"
+"""The key of our parts of the state, next to TorchTitan's "train_state", "optimizer" and others."""
+
 State = Callable[[], dict[str, Any]]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Saved:
+    """The objects whose state a checkpoint has, or describes in its manifest."""
+
+    sync: Sync
+    data: ReplicaData
+    copies: Copies
+    model_parts: list[torch.nn.Module]
+    device: torch.device
+    monarch: Monarch
+    options: dict[str, Any]
+    """The run's options, as checkpoints record them."""
 
 
 class BackgroundSaves:
@@ -59,16 +75,9 @@ class BackgroundSaves:
         retire: called on rank 0 after each complete checkpoint, with its step and whether it is the last.
     """
 
-    def __init__(
-        self,
-        trainer: MonarchTrainer,
-        context: ReplicaContext,
-        copies: Copies,
-        contents: Contents,
-        retire: Callable[[int, bool], None],
-    ) -> None:
-        self._trainer, self._context, self._copies, self._contents = trainer, context, copies, contents
-        self._retire = retire
+    def __init__(self, context: ReplicaContext, saved: Saved, retire: Callable[[int, bool], None]) -> None:
+        self._context, self._saved, self._retire = context, saved, retire
+        self._sync, self._copies = saved.sync, saved.copies
         self._running: Future[CheckpointException | None] | None = None
         self._activity = Activity()
         self._paused = 0.0
@@ -136,8 +145,8 @@ class BackgroundSaves:
 
     def _shares(self, folder: Path, activity: Activity) -> Shares:
         """Return this rank's shares among the members of the last quorum."""
-        context, manager = self._context, self._trainer.manager
-        members = ({} if manager is None else manager.savers()) or {context.replica: context.attempt}
+        context, (quorum, members) = self._context, self._sync.savers()
+        members = members or {context.replica: context.attempt}
         savers = [
             Saver(
                 folder=context.folder_of(replica, folder),
@@ -145,7 +154,7 @@ class BackgroundSaves:
             )
             for replica, attempt in members.items()
         ]
-        occasion = "" if manager is None else context.signed(f"quorum {manager.client.group_id}")
+        occasion = quorum and context.signed(quorum)
         return Shares(savers, list(members).index(context.replica), dist.get_rank(), occasion, activity)
 
     @functools.cached_property
@@ -158,12 +167,12 @@ class BackgroundSaves:
     ) -> Callable[[], CheckpointException | None]:
         """Capture the state, and return the function that writes it. That returns its failure, on all ranks."""
         began, activity, group = self._paused_since or 0.0, Activity(), self._group
-        equal = self._contents.equal_tensors() if staged is None else staged[0].equal
+        equal = self._sync.equal_tensors() if staged is None else staged[0].equal
         reader = _live if staged is None else functools.partial(_staged, *staged)
         captured = CapturedState(state(), Tensors(sharing=self._sharing(equal, last=last), equal=equal, reader=reader))
         shares = self._shares(folder, activity)
         seal, event = self._sealer(folder, last=last)
-        self._activity, device = activity, self._trainer.device
+        self._activity, device = activity, self._saved.device
 
         def write() -> CheckpointException | None:
             if device.type != "cpu":
@@ -192,21 +201,19 @@ class BackgroundSaves:
         self, equal: Collection[Hashable], *, last: bool
     ) -> Callable[[tuple[Any, ...], torch.Tensor], Sharing]:
         """Return the function that tells which tensors the replicas have in common."""
-        trainer, membership = self._trainer, self._trainer.membership
-        if membership is None:
+        if not self._sync.has_peers:
             return lambda *_: Sharing.OWN
-        outer, drifts = isinstance(membership.sync, OuterSync), trainer.config.fault_tolerance.fragment_update_alpha > 0
-        buffers = {identity(local(buffer)) for model in trainer.model_parts for buffer in model.buffers()}
-        equal_models = not outer or not (membership.sync.has_local_steps or (drifts and not last))
-        once = Sharing.ANY if trainer.config.monarch.save_inner_optimizer == "once" else Sharing.OWN
+        buffers = {identity(local(buffer)) for model in self._saved.model_parts for buffer in model.buffers()}
+        equal_models, equal_optimizers = self._sync.peers_have_same_model(last=last), self._sync.averages_gradients
+        once = Sharing.ANY if self._saved.monarch.save_inner_optimizer == "once" else Sharing.OWN
 
         def sharing(path: tuple[Any, ...], tensor: torch.Tensor) -> Sharing:
             if len(path) == 1:  # TorchTitan nests all but the model
                 common = identity(tensor) in equal or (equal_models and identity(tensor) not in buffers)
                 return Sharing.EQUAL if common else Sharing.OWN
-            if path[:2] == (REPLICA, "sync"):
+            if path[:2] == (REPLICA, SYNC):
                 return Sharing.OWN if path[2].startswith(RESIDUAL) else Sharing.EQUAL
-            if not outer and path[0] in ("optimizer", "ema"):
+            if equal_optimizers and path[0] in ("optimizer", "ema"):
                 return Sharing.EQUAL
             return once if path[0] == "optimizer" else Sharing.OWN
 
@@ -216,21 +223,18 @@ class BackgroundSaves:
         self, folder: Path, *, last: bool
     ) -> tuple[Callable[[list[File]], None], Callable[..., CheckpointSaved]]:
         """Capture the rest of the state. Returns a function that writes this rank's manifest, and the event's maker."""
-        trainer, membership, rank = self._trainer, self._trainer.membership, dist.get_rank()
-        values: dict[str, Any] = {"outer_step": 0, "state": "", "batches": 0, "members": 1}
-        positions = pickle.dumps({} if membership is None else membership.batches.marks())
-        if membership is not None:
-            values = {"outer_step": membership.manager.current_step(), "state": membership.sync.checksum()}
-            values |= {"batches": membership.batches.own.drawn, "members": membership.manager.num_participants()}
-            values["within_window"] = last and membership.sync.has_local_steps
+        saved, sync, rank = self._saved, self._sync, dist.get_rank()
+        values: dict[str, Any] = {"outer_step": sync.outer_step, "state": sync.checksum(), "batches": saved.data.drawn}
+        values |= {"members": sync.participants(), "within_window": last and sync.has_local_steps}
+        positions = pickle.dumps(saved.data.marks())
 
         def seal(files: list[File]) -> None:
             names = [write_positions(folder, rank, pickle.loads(positions))]
             if rank == 0:
-                names += [".metadata", write_options(folder, trainer.recorded_options)]
+                names += [".metadata", write_options(folder, saved.options)]
             _sync_folder(folder)
             hashed = {file.name: (file.size, file.sha256) for file in files}
-            place = {"rank": rank, "ranks": dist.get_world_size(), "replicas": trainer.config.monarch.data_shards}
+            place = {"rank": rank, "ranks": dist.get_world_size(), "replicas": saved.monarch.data_shards}
             RankManifest.of(folder, names, files=hashed, **place, **values).write(folder)
 
         known = {"replica": self._context.replica, "outer_step": values["outer_step"], "members": values["members"]}
@@ -244,7 +248,7 @@ def _live(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
 
 
 def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
-    """Read a tensor from the snapshot. One that only checkpoints have, such as a user's, is copied now."""
+    """Read a tensor from the snapshot. One that only checkpoints have is copied now."""
     if (index := snapshot.index(tensor)) is None:
         copy = tensor.detach().to("cpu", copy=True)
         return lambda: copy

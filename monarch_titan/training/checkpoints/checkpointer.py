@@ -1,9 +1,9 @@
 """Checkpoints of a replica, from which a killed run continues bit for bit.
 
-They hold TorchTitan's state, and its checkpointer loads them. This module adds the global parameters, the outer
-optimizer, the outer step count and the random number generators. It also decides when to save: at the first committed
-outer step at or after a multiple of ``checkpoint.interval``. All replicas save at that step, so their folders together
-hold the whole run.
+They hold TorchTitan's state, and its checkpointer loads them. This module adds the parts with ``Use.CHECKPOINT``, such
+as the global parameters, the outer optimizer and the random number generators. It also decides when to save: at the
+first committed outer step at or after a multiple of ``checkpoint.interval``. All replicas save at that step, so their
+folders together hold the whole run.
 
 The last step always saves the full state, so that the run can be extended. The model-only checkpoint that TorchTitan
 would save instead (``checkpoint.last_save_model_only``) goes to a separate folder, ``model``.
@@ -20,10 +20,10 @@ from __future__ import annotations
 import functools
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -37,25 +37,21 @@ from monarch_titan.control.folder.checkpoint_files import (
     manifest_path,
     read_manifest,
     read_options,
-    read_positions,
     step_folder,
 )
 from monarch_titan.control.folder.retention import retire
 from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import forget_model_state, full_state, save_model
-from monarch_titan.titan.hf.export import Export
-from monarch_titan.training.checkpoints.background import BackgroundSaves, failure_reason
-from monarch_titan.training.checkpoints.extra_state import REPLICA, ExtraState, random_state, set_random_state
+from monarch_titan.titan.contract import Exporter
+from monarch_titan.titan.optimizers import ChangedOptions
+from monarch_titan.training.checkpoints.background import REPLICA, BackgroundSaves, Saved, failure_reason
 from monarch_titan.training.checkpoints.final_model import save_once
+from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.progress import Phase
+from monarch_titan.training.parts import StateTable, Use
+from monarch_titan.training.progress import Account, Phase
 from monarch_titan.training.tensors import on_all_ranks
-
-if TYPE_CHECKING:
-    from monarch_titan.training.state.contents import Contents
-    from monarch_titan.training.state.copies import Copies
-    from monarch_titan.training.trainer import MonarchTrainer
 
 RETRY_SECONDS = 20.0
 """Pause between two attempts to write the final checkpoint."""
@@ -68,25 +64,22 @@ class ReplicaCheckpoints(titan.Checkpointer):
     class Config(titan.Checkpointer.Config):
         """TorchTitan's options."""
 
-    trainer: MonarchTrainer
-    """Set by the trainer once it is built and has a context."""
-    requested_step: int | None = None
-    """Step of an extra checkpoint, in a run without outer steps."""
-    _random: bytes | None = None
-    """Random state from the checkpoint, kept until the first data iterator is created."""
-    _has_iterated = False
     _saves: BackgroundSaves | None = None
 
-    def join(self, copies: Copies, contents: Contents) -> None:
-        """Load the replica's extra state after TorchTitan has loaded its own, and include it in later checkpoints."""
+    def attach(self, context: ReplicaContext, clock: Clock, changed_options: ChangedOptions) -> None:
+        """Give it what it needs to load TorchTitan's state. TorchTitan builds it, and passes only its own arguments."""
+        self._context, self._clock, self._changed_options = context, clock, changed_options
+
+    def join(self, table: StateTable, saved: Saved, exporter: Exporter) -> None:
+        """Load our parts of the state after TorchTitan has loaded its own, and include them in later checkpoints."""
+        self._saved, self._sync, self._exporter = saved, saved.sync, exporter
         if not self.enable:
             return
-        extra, step = ExtraState(self.trainer), self._context.sources.load_step
-        if step:
-            self._load_from(step_folder(Path(self.folder), step), extra)
-        self.states[REPLICA] = extra
-        self._saves = BackgroundSaves(self.trainer, self._context, copies, contents, self._retire)
-        if step and step == installed.titan_options(self.trainer.config).steps and not self.load_only:
+        if step := self._context.sources.load_step:
+            self._load_parts(step_folder(Path(self.folder), step), table)
+        self.states[REPLICA] = _Parts(table)
+        self._saves = BackgroundSaves(self._context, saved, self._retire)
+        if step and step == self._clock.last_step and not self.load_only:
             self._save_model(step)  # the run that trained this step may not have saved the model
         forget_model_state(self)
 
@@ -96,52 +89,18 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return 0
         return read_manifest(step_folder(Path(self.folder), step), dist.get_rank()).batches
 
-    def _load_from(self, folder: Path, extra: ExtraState) -> None:
-        membership, manifest = self.trainer.membership, read_manifest(folder, 0)
-        reader = installed.checkpoint_reader(folder, self.trainer.model_parts)
-        names = reader.read_metadata().state_dict_metadata
-        extra.expect(manifest, self.loads_data_position, names)
+    def _load_parts(self, folder: Path, table: StateTable) -> None:
+        reader = installed.checkpoint_reader(folder, self._saved.model_parts)
+        stored = reader.read_metadata().state_dict_metadata
+        keys = [key.removeprefix(f"{REPLICA}.") for key in stored if key.startswith(f"{REPLICA}.")]
+        state = table.template(keys, with_data_position=self.loads_data_position)
         with torch.no_grad():
-            dcp.load({REPLICA: extra}, storage_reader=reader)
-        self._random = extra.random
-        if membership is not None and self.loads_data_position:
-            # A replica that fails before its next outer step continues from here.
-            membership.report_position(manifest.outer_step, membership.batches.own.position())
-            marks = read_positions(folder, dist.get_rank())
-            for shard, positions in marks.items():
-                self._context.positions.learn({shard: {**self._context.positions.of(shard), **positions}})
-            membership.batches.resume(marks, extra.trained)
+            dcp.load({REPLICA: state}, storage_reader=reader)
+            table.load(Use.CHECKPOINT, state)
+        if self.loads_data_position:
+            self._saved.data.resume(folder, read_manifest(folder, 0).outer_step)
 
-    @property
-    def _context(self) -> ReplicaContext:
-        assert self.trainer.context is not None
-        return self.trainer.context
-
-    @property
-    def _has_local_steps(self) -> bool:
-        """Whether the parameters are this replica's own, as within a window."""
-        return self.trainer.membership is not None and self.trainer.membership.sync.has_local_steps
-
-    def resume_random(self, state: bytes) -> None:
-        """Set the random state that applies once the next data iterator is created."""
-        self._random = state
-
-    def preserving_random_state(self, data: Iterable[Any]) -> Iterable[Any]:
-        """Wrap ``data`` so that only the run's first iterator over it changes the random state.
-
-        Creating an iterator draws a random number. An uninterrupted run creates none after a resume or a seek.
-        """
-        return _CustomIterable(data, self._iterator)
-
-    def _iterator(self, data: Iterable[Any]) -> Iterator[Any]:
-        before = random_state() if self._has_iterated else None
-        iterator, self._has_iterated = iter(data), True
-        if (state := self._random or before) is not None:
-            set_random_state(state)
-            self._random = None
-        return iterator
-
-    def _find_load_step(self, folder: str = "") -> int:
+    def _find_load_step(self, folder: str = "", max_step: int | None = None) -> int:
         """Ignore the folder's contents: unless the controller chose a step, training starts from scratch."""
         return -1
 
@@ -152,7 +111,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if not chosen:
             return super()._load()
         folder = step_folder(Path(self.folder), chosen)
-        self.trainer.changed_options.stored = read_options(folder).get("optimizer", {})
+        self._changed_options.stored = read_options(folder).get("optimizer", {})
         if self._is_from_this_run(folder):
             self.exclude_from_loading = []
         return super()._load(chosen)
@@ -163,31 +122,28 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return config_file.exists() and manifest_path(folder, 0).stat().st_mtime >= config_file.stat().st_mtime
 
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
-        membership = self.trainer.membership
-        first = curr_step == 1 and self.enable_first_step_checkpoint
-        if membership is None or last_step or first:
-            return super()._should_save(curr_step, last_step or curr_step == self.requested_step)
-        passed = curr_step // self.interval > (curr_step - membership.sync.interval) // self.interval
-        return self.enable and not self.load_only and membership.committed and (passed or membership.seen.agreed.saves)
+        if self._saves is None:
+            return super()._should_save(curr_step, last_step)
+        first, requested = curr_step == 1 and self.enable_first_step_checkpoint, curr_step == self._clock.save_step
+        if last_step or first or not self._sync.has_peers:
+            return super()._should_save(curr_step, last_step or requested)
+        passed = curr_step // self.interval > (curr_step - self._sync.interval) // self.interval
+        return self.enable and not self.load_only and self._clock.committed and (passed or requested)
 
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
         """Start a save in the background. Only the last one is complete when this returns."""
-        if not self._should_save(curr_step, last_step):
-            return False
         if self._saves is None:  # TorchTitan's seed checkpoint, from before the loop
             return super()._save(curr_step, last_step)
-        folder, saves, state = (
-            step_folder(Path(self.folder), curr_step),
-            self._saves,
-            functools.partial(full_state, self),
-        )
-        if not last_step:
-            saves.start(curr_step, folder, state)
-            forget_model_state(self)
-            return True
-        write = functools.partial(saves.write_now, curr_step, folder, state)
-        self._write_last(curr_step, write, folder)
-        self._save_model(curr_step)
+        if not self._should_save(curr_step, last_step):
+            return False
+        folder, state = step_folder(Path(self.folder), curr_step), functools.partial(full_state, self)
+        with self._context.progress.spending(Account.SAVING):
+            if last_step:
+                self._write_last(curr_step, functools.partial(self._saves.write_now, curr_step, folder, state), folder)
+                self._save_model(curr_step)
+            else:
+                self._saves.start(curr_step, folder, state)
+                forget_model_state(self)
         return True
 
     def maybe_wait_for_saving(self, seconds: float | None = None) -> None:
@@ -210,7 +166,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
                 return
             except CheckpointException as failure:
                 reason = failure_reason(failure, folder)
-                if not on_all_ranks(time.monotonic() < deadline, self.trainer.device):
+                if not on_all_ranks(time.monotonic() < deadline, self._saved.device):
                     raise OSError(f"the last checkpoint could not be written: {reason}") from failure
             if dist.get_rank() == 0:
                 self._context.report(WriteFailed(replica=self._context.replica, step=step, error=reason, again=True))
@@ -223,16 +179,16 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
         The checkpoint is already complete, so ``monarch-titan export`` can finish the job after an interruption.
         """
-        if not self.last_save_model_only or self._has_local_steps:
+        if not self.last_save_model_only or self._sync.has_local_steps:
             return
-        context, membership = self._context, self.trainer.membership
+        context = self._context
         folder = step_folder(Path(context.dump_folder) / MODELS, step)
         write = functools.partial(self._write_model, step, folder)
         with context.progress.waiting():  # no time limit: the model may be large
-            if membership is None or self.trainer.config.monarch.data_shards == 1:
+            if not self._sync.has_peers or self._saved.monarch.data_shards == 1:
                 write()
             else:
-                save_once(folder, context, context.signed(f"model {membership.sync.checksum()}"), write)
+                save_once(folder, context, context.signed(f"model {self._sync.checksum()}"), write)
 
     def _write_model(self, step: int, folder: Path) -> None:
         if self.last_save_in_hf and self._export(step, folder):
@@ -246,8 +202,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
     def _export(self, step: int, folder: Path) -> bool:
         """Export the model for ``transformers``. Returns False, after a report, if it would be another model."""
-        trainer, checkpoint = self.trainer, step_folder(Path(self.folder), step)
-        export = Export.of(trainer.config, checkpoint, folder, tokenizer=trainer.tokenizer, record={})
+        export = self._exporter(step_folder(Path(self.folder), step), folder)
         if not (obstacle := export.obstacle()):
             self._write_last(step, export.on_all_ranks, export.partial)
             return True
@@ -257,9 +212,13 @@ class ReplicaCheckpoints(titan.Checkpointer):
 
 
 @dataclass(frozen=True, slots=True)
-class _CustomIterable:
-    data: Iterable[Any]
-    make: Callable[[Iterable[Any]], Iterator[Any]]
+class _Parts:
+    """Our parts of the state, as one of the checkpointer's ``states``."""
 
-    def __iter__(self) -> Iterator[Any]:
-        return self.make(self.data)
+    table: StateTable
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.table.save(Use.CHECKPOINT)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.table.load(Use.CHECKPOINT, state)

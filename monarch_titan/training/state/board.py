@@ -48,11 +48,15 @@ class Order:
 
 
 class Board:
-    """Connects the training thread with the threads of the state server. ``release`` frees a snapshot."""
+    """Connects the training thread with the threads of the state server.
 
-    def __init__(self, release: Callable[[Label], None]) -> None:
-        self.at_end: Callable[[], bool] = lambda: False
-        """Returns whether the last step of the run has started."""
+    Args:
+        release: frees a snapshot.
+        at_end: returns whether the run's last step has begun.
+    """
+
+    def __init__(self, release: Callable[[Label], None], at_end: Callable[[], bool]) -> None:
+        self.at_end = at_end
         self._release, self._lock = release, threading.RLock()
         self._status: PeerStatus | None = None
         self._in_window: Order | None = None

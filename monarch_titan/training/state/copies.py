@@ -13,7 +13,6 @@ import statistics
 import time
 from collections import deque
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -22,20 +21,19 @@ from monarch_titan import upstream
 from monarch_titan.control.copies import SLOTS, CopyLocation, CopySchedule, StoreAddress, automatic_interval
 from monarch_titan.control.events import CopiesOff, CopyKept
 from monarch_titan.errors import one_line
+from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks
 from monarch_titan.store.connection import Refused
 from monarch_titan.store.slots import Written
 from monarch_titan.store.snapshot import Snapshot
 from monarch_titan.store.store import Label
+from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.progress import Phase
+from monarch_titan.training.progress import Account, Phase
 from monarch_titan.training.state.contents import Contents
 from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.tensors import from_all_ranks
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 logger = logging.getLogger(__name__)
 
@@ -47,12 +45,28 @@ TRIES = 3
 
 
 class Copies:
-    """Decides when one rank writes a copy. All ranks of the replica call each method together."""
+    """Decides when one rank writes a copy. All ranks of the replica call each method together.
+
+    None is taken during a delayed exchange, from which no replica could continue.
+
+    Args:
+        has_user_code: whether a user's code may change the state between two steps.
+    """
 
     def __init__(
-        self, trainer: MonarchTrainer, context: ReplicaContext, writer: SnapshotWriter, contents: Contents
+        self,
+        context: ReplicaContext,
+        monarch: Monarch,
+        clock: Clock,
+        sync: Sync,
+        writer: SnapshotWriter,
+        contents: Contents,
+        device: torch.device,
+        *,
+        has_user_code: bool,
     ) -> None:
-        self._trainer, self._context, self._monarch = trainer, context, trainer.config.monarch
+        self._context, self._monarch, self._clock, self._sync = context, monarch, clock, sync
+        self._device, self._has_user_code = device, has_user_code
         self._writer, self._slots, self._contents = writer, writer.slots, contents
         self._host = context.rank // self._monarch.procs_per_host
         self._location: CopyLocation | None = None
@@ -73,10 +87,11 @@ class Copies:
 
     def between_steps(self) -> None:
         """Count a step, and start a copy if one is due."""
-        if self._slots.lasting and self._taken_at != self._trainer.step:
+        if self._slots.keeps_copies and self._taken_at != self._clock.step:
             self._steps += 1
-            if self._is_due() and not self._exchanging():
-                self._take(hold=False)
+            if self._is_due() and not self._sync.exchanging:
+                with self._context.progress.spending(Account.SAVING):
+                    self._take(hold=False)
 
     def for_checkpoint(self) -> tuple[Snapshot, Future[Written]] | None:
         """Start a snapshot that is held until ``release``, as a copy if possible. Returns None if there is no room.
@@ -84,16 +99,16 @@ class Copies:
         Validation and ``should_continue_training`` follow. A user's code there may change the state, so it has to wait
         for the snapshot, and a copy that is due after it is still taken.
         """
-        steps, changes = self._steps, self._trainer.has_user_code
+        steps, changes = self._steps, self._has_user_code
         self._steps += 1
-        staged = self._take(hold=True) if self._slots.lasting and not self._exchanging() else None
+        staged = self._take(hold=True) if self._slots.keeps_copies and not self._sync.exchanging else None
         if staged is None or changes:
             self._steps, self._taken_at = steps, None
         elif steps + 1 < (self._monarch.recovery.copy_interval or 0):
             self._steps = steps + 1  # the copies of a fixed interval stay at their steps
         if staged is None:
             snapshot = self._contents.capture()
-            reserved = self._location is not None and self._slots.lasting
+            reserved = self._location is not None and self._slots.keeps_copies
             if not reserved and self._lack_of_room(sum(tensor.nbytes for tensor in snapshot.tensors)):
                 return None
             # New memory is touched and pinned at about 1 GB/s, for which training would wait each time.
@@ -107,19 +122,13 @@ class Copies:
         """End the use of the result of ``for_checkpoint``. Any thread of one rank may call this."""
         self._slots.release(written.label)
 
-    def _exchanging(self) -> bool:
-        """Return whether a delayed exchange is under way, from which no replica could continue."""
-        sync = self._trainer.membership and self._trainer.membership.sync
-        return isinstance(sync, OuterSync) and sync.exchanging
-
     def _is_due(self) -> bool:
-        membership, monarch = self._trainer.membership, self._monarch
-        window = membership.sync.interval if membership and isinstance(membership.sync, OuterSync) else 0
+        monarch = self._monarch
         schedule = CopySchedule.of(
-            monarch.recovery.copy_interval, self._automatic, window=window, has_peers=monarch.data_shards > 1
+            monarch.recovery.copy_interval, self._automatic, window=self._sync.window, has_peers=monarch.data_shards > 1
         )
         is_first = self._location is None
-        return is_first or schedule.is_due(self._steps, window_ended=membership is not None and membership.committed)
+        return is_first or schedule.is_due(self._steps, window_ended=self._clock.committed)
 
     def _take(self, *, hold: bool) -> tuple[Snapshot, Future[Written]] | None:
         self._writer.wait()
@@ -136,7 +145,7 @@ class Copies:
         cost = checking + time.monotonic() - began
         if self._location is None and not self._prepare(snapshot):
             return None
-        self._steps, self._began, self._cost, self._taken_at = 0, began, cost, self._trainer.step
+        self._steps, self._began, self._cost, self._taken_at = 0, began, cost, self._clock.step
         return snapshot, self._start(snapshot, slot, hold=hold)
 
     def _agree(self, finite: bool) -> int | None:
@@ -150,7 +159,7 @@ class Copies:
             in_use = set()
         votes = [busy, error is not None, not finite, self._estimate(), *(slot in in_use for slot in range(SLOTS))]
         if dist.get_world_size() > 1:
-            tensor = torch.tensor(votes, dtype=torch.float32, device=self._trainer.device)
+            tensor = torch.tensor(votes, dtype=torch.float32, device=self._device)
             dist.all_reduce(tensor, dist.ReduceOp.MAX)
             votes = tensor.tolist()
         any_busy, any_failed, any_not_finite, estimate, *read = votes
@@ -163,7 +172,7 @@ class Copies:
             self._failures = 0
             self._estimates.extend([int(estimate)] if estimate else [])
         self._automatic = statistics.median_low(self._estimates) if len(self._estimates) == SAMPLES else 1
-        if any_not_finite or all(read) or not self._slots.lasting:
+        if any_not_finite or all(read) or not self._slots.keeps_copies:
             return None
         return self._slots.spare_slot([slot for slot, is_read in enumerate(read) if is_read])
 
@@ -172,13 +181,12 @@ class Copies:
         written = self._written
         if written is None or not written.done() or written.exception() or written.result().grew:
             return 0
-        if written.result().label.step == self._trainer.step:  # that of a checkpoint: no step has been timed
+        if written.result().label.step == self._clock.step:  # that of a checkpoint: no step has been timed
             return 0
         self._cost += self._writer.take_delay()
-        cost, manager = self._cost, self._trainer.manager
-        step = (time.monotonic() - self._began) / self._steps
-        if manager is not None and self._trainer.config.fault_tolerance.interval == 1:
-            cost *= manager.rank_and_size[1]  # each step also waits for the peers' copies
+        cost, step = self._cost, (time.monotonic() - self._began) / self._steps
+        if self._sync.interval == 1:
+            cost *= self._sync.rank_and_size[1]  # each step also waits for the peers' copies
         return automatic_interval(cost, step)
 
     def _prepare(self, snapshot: Snapshot) -> bool:
@@ -207,10 +215,10 @@ class Copies:
 
     def _start(self, snapshot: Snapshot, slot: int, *, hold: bool) -> Future[Written]:
         assert self._location is not None
-        membership = self._trainer.membership
-        history = (0, "") if membership is None else (membership.manager.current_step(), membership.seen.lineage)
-        label = Label(self._trainer.step, *history, self._location.writer, slot, next(self._numbers))
-        self._complete_slot, self._slots.kept = (slot + 1) % SLOTS, slot
+        history = self._sync.outer_step, self._sync.lineage
+        label = Label(self._clock.step, *history, self._location.writer, slot, next(self._numbers))
+        self._complete_slot = (slot + 1) % SLOTS
+        self._slots.protect(slot)
         self._writer.take_delay()
         written = self._written = self._writer.start(snapshot, label, hold=hold)
         sends = (functools.partial(self._send, written, each) for each in self._location.holders(self._host)[1:])
@@ -238,12 +246,12 @@ class Copies:
         """Count a failed copy, and turn copies off if they keep failing."""
         reason = max(from_all_ranks("" if error is None else one_line(error)))
         logger.warning("could not copy the state to host memory: %s", reason)
-        self._failures, self._slots.kept = self._failures + 1, self._complete_slot
+        self._failures += 1
+        self._slots.protect(self._complete_slot)
         if self._failures >= TRIES:
             self._turn_off(reason)
 
     def _turn_off(self, reason: str) -> None:
-        self._slots.lasting = self._slots.keeps_memory = False
-        self._slots.release()
+        self._slots.stop_keeping()
         if self._context.rank == 0:
             self._context.report(CopiesOff(replica=self._context.replica, reason=reason))

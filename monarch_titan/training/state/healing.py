@@ -1,108 +1,87 @@
-"""The trainer state that a replica sends to a healing peer: everything except the data position.
+"""The parts of the state that belong to TorchTitan's trainer: model, inner optimizers, schedule and step.
 
-TorchFT moves the state between the same ranks of two replicas, so plain local shards suffice for any parallelism within
-the replica.
+They move between the same ranks of two replicas, so plain local shards suffice for any parallelism within a replica.
 """
 
 from __future__ import annotations
 
-import pickle
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch.distributed.checkpoint.stateful import Stateful
 
 from monarch_titan import titan
+from monarch_titan.training.parts import Part, Use, pickled
 from monarch_titan.training.tensors import live, local, sharded
 
-if TYPE_CHECKING:
-    import torchft
-
 State = dict[str, Any]
-
-PARAMETERS = "parameters"
-"""Name of the part that a replica does not need if it starts from the global parameters."""
-TRANSIENT = "transient_buffers"
-"""Name of the part with the buffers that checkpoints and copies omit, such as RoPE tables, which can be large."""
+Modules = Sequence[torch.nn.Module]
 
 
-def state_functions(trainer: titan.Trainer) -> dict[str, tuple[Callable[[Any], None], Callable[[], Any]]]:
-    """Return name -> (load, save) for the parameters, buffers, inner optimizers, schedule and step.
-
-    A saved state shares the tensors that stay unchanged until the next optimizer step, and has copies of all else.
-    """
-    transient = _transient_buffers(trainer)
-    return {
-        PARAMETERS: _by_name(partial(_model_parameters, trainer), live),
-        "model_buffers": _by_name(partial(_buffers, trainer, lambda name: name not in transient), torch.clone),
-        TRANSIENT: _by_name(partial(_buffers, trainer, lambda name: name in transient), torch.clone),
-        "optimizer": (partial(_load_optimizers, trainer), partial(_save_optimizers, trainer)),
-        "lr_scheduler": (trainer.lr_schedulers.load_state_dict, trainer.lr_schedulers.state_dict),
-        "trainer": (
-            lambda state: trainer.load_state_dict(pickle.loads(state)),
-            lambda: pickle.dumps(trainer.state_dict()),
-        ),
-        **{
-            name: (partial(_load_tensors, holder), partial(_save_tensors, holder))
-            for name, holder in trainer.other_tensor_states().items()
-        },
-    }
+def trainer_parts(model_parts: Modules, optimizers: Any, lr_schedulers: Stateful, train_state: Stateful) -> list[Part]:
+    """Return the parts for the objects that TorchTitan's checkpointer gets under these names."""
+    transient, held = _transient_buffers(model_parts), set(map(id, frozen_parameters(model_parts, optimizers)))
+    frozen = {name for name, parameter in _named_parameters(model_parts) if id(parameter) in held}
+    parameters, buffers = partial(_model_parameters, model_parts), partial(_buffers, model_parts)
+    return [
+        # Within a window, a healing replica starts from the global parameters instead.
+        _tensors("parameters", Use.QUORUM | Use.OWN_COPY, partial(parameters, lambda name: name not in frozen), live),
+        _tensors("frozen_parameters", Use.SHARED, partial(parameters, frozen.__contains__), live),
+        _tensors("model_buffers", Use.SHARED, partial(buffers, lambda name: name not in transient), torch.clone),
+        # Like checkpoints, copies omit such buffers as RoPE tables, which can be large.
+        _tensors("transient_buffers", Use.PEER, partial(buffers, transient.__contains__), torch.clone),
+        Part("optimizer", Use.SHARED, partial(_save_optimizers, optimizers), partial(_load_optimizers, optimizers)),
+        Part("lr_scheduler", Use.SHARED, lr_schedulers.state_dict, lr_schedulers.load_state_dict),
+        pickled("trainer", Use.SHARED, train_state.state_dict, train_state.load_state_dict),
+    ]
 
 
-def register(manager: torchft.Manager, trainer: titan.Trainer) -> None:
-    """Register the trainer's state functions with the manager."""
-    for name, (load, save) in state_functions(trainer).items():
-        manager.register_state_dict_fn(name, load, save)
+def frozen_parameters(model_parts: Modules, optimizers: Any) -> list[torch.Tensor]:
+    """Return the parameters that need no gradient and belong to no optimizer, such as those below LoRA's adapters."""
+    groups = (group for optimizer in optimizers.optimizers for group in optimizer.param_groups)
+    optimized = {id(parameter) for group in groups for parameter in group["params"]}
+    return [each for _, each in _named_parameters(model_parts) if not each.requires_grad and id(each) not in optimized]
 
 
-def _save_tensors(holder: Any) -> State:
-    return {name: live(value) for name, value in holder.state_dict().items() if isinstance(value, torch.Tensor)}
+def _named_parameters(model_parts: Modules) -> list[tuple[str, torch.Tensor]]:
+    parts = enumerate(map(sharded, model_parts))
+    return [(f"{part}.{name}", tensor) for part, model in parts for name, tensor in model.named_parameters()]
 
 
-def _load_tensors(holder: Any, state: State) -> None:
-    own = holder.state_dict()
-    for name, tensor in state.items():
-        local(own[name]).copy_(tensor)
-    holder.load_state_dict(own)  # its state_dict may consist of copies
+def _model_parameters(model_parts: Modules, wanted: Callable[[str], bool]) -> State:
+    return {name: local(tensor) for name, tensor in _named_parameters(model_parts) if wanted(name)}
 
 
-def _model_parameters(trainer: titan.Trainer) -> State:
-    parts = enumerate(map(sharded, trainer.model_parts))
-    return {f"{part}.{name}": local(tensor) for part, model in parts for name, tensor in model.named_parameters()}
-
-
-def _buffers(trainer: titan.Trainer, wanted: Callable[[str], bool]) -> State:
-    parts = enumerate(trainer.model_parts)
+def _buffers(model_parts: Modules, wanted: Callable[[str], bool]) -> State:
+    parts = enumerate(model_parts)
     named = ((f"{part}.{name}", buffer) for part, model in parts for name, buffer in model.named_buffers())
     return {name: local(buffer) for name, buffer in named if wanted(name)}
 
 
-def _transient_buffers(trainer: titan.Trainer) -> set[str]:
+def _transient_buffers(model_parts: Modules) -> set[str]:
     names = set()
-    for part, model in enumerate(trainer.model_parts):
+    for part, model in enumerate(model_parts):
         persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
         names |= {f"{part}.{name}" for name, buffer in model.named_buffers() if id(buffer) not in persistent}
     return names
 
 
-def _by_name(
-    tensors: Callable[[], State], saved: Callable[[torch.Tensor], torch.Tensor]
-) -> tuple[Callable[[State], None], Callable[[], State]]:
-    """Return the functions that load and save the tensors of a dictionary."""
+def _tensors(part: str, uses: Use, tensors: Callable[[], State], saved: Callable[[torch.Tensor], torch.Tensor]) -> Part:
+    """Return the part for the tensors of a dictionary."""
 
     def load(state: State) -> None:
         own = tensors()
         for name, tensor in state.items():
             own[name].copy_(tensor)
 
-    return load, lambda: {name: saved(tensor) for name, tensor in tensors().items()}
+    return Part(part, uses, lambda: {name: saved(tensor) for name, tensor in tensors().items()}, load)
 
 
-def _save_optimizers(trainer: titan.Trainer) -> list[State]:
+def _save_optimizers(optimizers: Any) -> list[State]:
     states = []
-    for optimizer in trainer.optimizers.optimizers:
+    for optimizer in optimizers.optimizers:
         groups = [
             {key: value for key, value in group.items() if key not in ("params", "param_names")}
             for group in optimizer.param_groups
@@ -116,8 +95,8 @@ def _save_optimizers(trainer: titan.Trainer) -> list[State]:
     return states
 
 
-def _load_optimizers(trainer: titan.Trainer, states: list[State]) -> None:
-    for optimizer, state in zip(trainer.optimizers.optimizers, states, strict=True):
+def _load_optimizers(optimizers: Any, states: list[State]) -> None:
+    for optimizer, state in zip(optimizers.optimizers, states, strict=True):
         # Allocate fresh tensors to load into. init_optim_state does nothing if a gradient or any state exists. The
         # gradients are put back afterwards, because CUDA graphs need them at the same addresses.
         gradients = [parameter.grad for parameter in _parameters(optimizer)]
@@ -146,20 +125,12 @@ def _parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"] if parameter.requires_grad]
 
 
-def optimizer_tensors(trainer: titan.Trainer) -> list[torch.Tensor]:
+def optimizer_tensors(optimizers: Any) -> list[torch.Tensor]:
     """Return all state tensors of the inner optimizers in a fixed order."""
     return [
         value
-        for optimizer in trainer.optimizers.optimizers
+        for optimizer in optimizers.optimizers
         for parameter in _parameters(optimizer)
         for _, value in sorted(optimizer.state.get(parameter, {}).items())
         if isinstance(value, torch.Tensor)
     ]
-
-
-def advance_schedule(trainer: titan.Trainer, steps: int = 1) -> None:
-    """Move the learning-rate schedule past steps that this replica has not trained."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
-        for _ in range(steps):
-            trainer.lr_schedulers.step()

@@ -15,7 +15,7 @@ import select
 from collections.abc import Callable, Generator, Hashable, Mapping
 from concurrent.futures import wait
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torchft.checkpointing.transport import CheckpointTransport
@@ -33,8 +33,11 @@ from monarch_titan.training.state.board import Board, Order
 from monarch_titan.training.state.peer_status import Activity, PeerStatus
 from monarch_titan.training.state.writer import SnapshotWriter
 
-TORCHFT = "torchft"
-"""Name of the part with the manager's own state."""
+MANAGER = "manager"
+"""Name of the part with the state of TorchFT's manager."""
+
+StandIns: TypeAlias = Callable[[], Mapping[Hashable, torch.Tensor]]
+"""Returns ``equal`` for a quorum's snapshot: tensors to send in place of those that healing peers discard."""
 
 POLL_SECONDS = 0.05
 
@@ -45,20 +48,22 @@ class StateServer(CheckpointTransport[Any]):
     Args:
         hostname: the name under which peers reach this host. With the loopback address, other hosts cannot connect.
         timeout: the longest silence of a peer. A whole transfer may take longer.
+        at_end: returns whether the run's last step has begun.
     """
 
-    def __init__(self, writer: SnapshotWriter, hostname: str, timeout: timedelta) -> None:
+    def __init__(
+        self, writer: SnapshotWriter, hostname: str, timeout: timedelta, at_end: Callable[[], bool] = bool
+    ) -> None:
         self.writer, self._slots, self._hostname, self._timeout = (
             writer,
             writer.slots,
             hostname,
             timeout.total_seconds(),
         )
-        self.board = Board(self._slots.release)
+        self.board = Board(self._slots.release, at_end)
         self.quorum_id = 0
         """The quorum whose members now heal from each other."""
-        self.stand_ins: Callable[[], Mapping[Hashable, torch.Tensor]] = dict
-        """Returns ``equal`` for a quorum's snapshot: tensors to send in place of those that healers discard."""
+        self._stand_ins: StandIns = dict
         self.transport = ""
         """The way by which the last quorum's state has arrived."""
         self._served, self._received = contextlib.ExitStack(), contextlib.ExitStack()
@@ -158,7 +163,7 @@ class StateServer(CheckpointTransport[Any]):
         if upstream.accelerator() is not None:
             torch.accelerator.synchronize()  # this is not the training thread
         order = self._served.enter_context(self.board.serving(self.quorum_id, len(dst_ranks)))
-        written = self.writer.start(Snapshot(state_dict["user"] | {TORCHFT: state_dict[TORCHFT]}, self.stand_ins()))
+        written = self.writer.start(Snapshot(state_dict["user"] | {MANAGER: state_dict["torchft"]}, self._stand_ins()))
         order.fulfil(written)
         written.result()
 
@@ -167,15 +172,21 @@ class StateServer(CheckpointTransport[Any]):
         self._served.close()
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        """Return a peer's state, which is valid within ``receiving``. Raises OSError if the peer fails or times out."""
+        """Return a peer's state, which is valid within ``quorum``. Raises OSError if the peer fails or times out."""
         self.writer.finish()  # the state is about to change
         received = self._received.enter_context(self.order(metadata, "quorum", self.quorum_id, timeout.total_seconds()))
         self.transport = received.transport
-        return {"user": received.parts, TORCHFT: received.parts[TORCHFT]}
+        return {"user": received.parts, "torchft": received.parts[MANAGER]}
 
-    def receiving(self) -> contextlib.ExitStack:
-        """Enclose a quorum, in which TorchFT may receive and load a state."""
+    def quorum(self, stand_ins: StandIns = dict) -> contextlib.ExitStack:
+        """Enclose a quorum, in which TorchFT may send this rank's state, or receive and load a peer's."""
+        self._stand_ins = stand_ins
         return self._received
+
+    def note_formed(self, quorum_id: int) -> None:
+        """Note that a quorum has formed, which no further peer can join."""
+        self.quorum_id = quorum_id
+        self.board.update(activity=Activity.EXCHANGING)
 
     def shutdown(self, wait: bool = True) -> None:
         """Stop the server."""

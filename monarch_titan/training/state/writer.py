@@ -46,9 +46,8 @@ def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
         rdma = Rdma(transport, context.actor, limited)
     store = socket_path(os.environ.get("XDG_RUNTIME_DIR", ""))
     access = {"hostname": context.hostname, "secret": context.secret, "transport": transport}
-    slots = RankSlots(store, context.replica, context.rank, **access, rdma=rdma)
-    slots.lasting = monarch.recovery.copy_interval != 0
-    return slots
+    keeps_copies = monarch.recovery.copy_interval != 0
+    return RankSlots(store, context.replica, context.rank, **access, rdma=rdma, keeps_copies=keeps_copies)
 
 
 class SnapshotWriter:

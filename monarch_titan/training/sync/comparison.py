@@ -30,11 +30,11 @@ def _hash(value: object) -> int:
 
 
 class Comparison:
-    """Writes and checks the fingerprints of one rank's exchanges. ``seen`` provides the replica and its lineage."""
+    """Writes and checks the fingerprints of one rank's exchanges. ``consumed`` provides the replica and its lineage."""
 
-    def __init__(self, manager: ReplicaManager, seen: CommittedBatches) -> None:
-        self._manager, self._seen = manager, seen
-        self.size = COLUMNS * len(seen.counts)
+    def __init__(self, manager: ReplicaManager, consumed: CommittedBatches) -> None:
+        self._manager, self._consumed = manager, consumed
+        self.size = COLUMNS * len(consumed.counts)
         """Number of float32 elements in the all-reduce buffer."""
 
     def write(self, part: torch.Tensor, *, step: int, settings: object, checksum: int, changed: bool = False) -> None:
@@ -43,11 +43,11 @@ class Comparison:
             self._manager.attempt + 1,
             *divmod(step, BASE),
             *divmod(checksum % BASE**2, BASE),
-            _hash(self._seen.lineage),
+            _hash(self._consumed.lineage),
             _hash(settings),
             changed + 2 * self._manager.healed,
         ]
-        part.view(-1, COLUMNS)[self._seen.replica] = torch.tensor(row, dtype=torch.float32)
+        part.view(-1, COLUMNS)[self._consumed.replica] = torch.tensor(row, dtype=torch.float32)
 
     def check(self, part: torch.Tensor) -> None:
         """Keep the attempt from committing if the fingerprints in the summed ``part`` differ."""

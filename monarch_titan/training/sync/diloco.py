@@ -3,13 +3,13 @@
 DiLoCo (https://arxiv.org/abs/2311.08105). With g the global parameters of the last outer step and p_i those of replica
 i after its inner steps, each replica contributes the pseudo-gradient d_i = g - p_i, and
 
-    d = sum_i(w_i d_i) / sum_i(w_i)        one all-reduce of a flat buffer, see OuterSync._begin
+    d = sum_i(w_i d_i) / sum_i(w_i)        one all-reduce of a flat buffer, see OuterSync._send
     g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``training.sync.outer_optimizer``
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
-w_i is the share of its window's tokens that the replica has trained: 1 unless it has rejoined within the window
-(``training.state.rejoin``) or is slow (``training.sync.pace``). It is 0 after healing in a quorum, which copies a
-peer's parameters: they would count twice.
+w_i is the share of a full window's tokens that are in the replica's loss: 1 unless labels are masked, or it has
+rejoined within the window (``training.state.rejoin``), or it is slow (``training.sync.pace``). It is 0 after healing in
+a quorum, which copies a peer's parameters: they would count twice. Frozen parameters take no part.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The
@@ -26,6 +26,8 @@ fails instead of sending them. The buffer also carries the fingerprints of ``tra
 After the last inner step, every fragment that was trained since its last outer step takes another, with no delay and
 alpha 0. All replicas thus end with the same model for any number of steps.
 
+A window that ends early, as at a stop, is followed by a shorter one, so outer steps stay at multiples of the interval.
+
 An attempt that loses a peer leaves g and p_i unchanged. The survivors retry with the same pseudo-gradients, so none of
 them loses a window.
 """
@@ -33,42 +35,31 @@ them loses a window.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
+from torch.distributed import ReduceOp
 
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.sections import FaultTolerance, Float8Comm
 from monarch_titan.runtime import tasks
 from monarch_titan.store.snapshot import identity
 from monarch_titan.titan import installed
-from monarch_titan.training.sync.comparison import Comparison
-from monarch_titan.training.sync.exchange import Exchange, PendingSum
-from monarch_titan.training.sync.fragments import FloatBuffers, Fragment, split
-from monarch_titan.training.sync.global_request import MAX_STEPS_CUT
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.data_position import CommittedBatches, Position, Shards
+from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.sync.base import PeerSync, Request, StepTokens, SyncResult
+from monarch_titan.training.sync.exchange import PendingSum
+from monarch_titan.training.sync.fragments import RESIDUAL, FloatBuffers, Fragment, split
+from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer, ramped_momentum
+from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import digest, on_side_stream
 
-if TYPE_CHECKING:
-    from monarch_titan.options.sections import FaultTolerance, Float8Comm
-    from monarch_titan.training.data_position import CommittedBatches, Position, Shards
-    from monarch_titan.training.sync.quorum import ReplicaManager
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class SyncResult:
-    """The result of one attempt at an outer step."""
-
-    committed: bool
-    contributed: bool
-    weight: float = 1.0
-    """Weight of the contribution, if there was one."""
-    participants: int
-    bytes: int
-    seconds: float
-    """Time for which the attempt blocked this rank."""
-    position: Position
-    """The data position up to which this replica contributed."""
+SYNC = "sync"
+"""Name of the part with the outer state in a checkpoint."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -77,7 +68,9 @@ class _Pending:
 
     fragment: Fragment
     buffer: torch.Tensor
-    weight: float
+    share: float
+    """Share of the window's steps that this replica has trained."""
+    steps_cut: int
     position: Position
     seconds: float
     """Time for which the attempt has blocked this rank so far."""
@@ -85,88 +78,86 @@ class _Pending:
     """Waits for the exchange."""
 
 
-class OuterSync:
+class OuterSync(PeerSync):
     """Takes an outer step with the peers every ``sync_steps / num_fragments`` inner steps.
 
     Args:
-        manager: TorchFT's manager, with synchronous quorum.
         model_parts: the modules whose parameters are synchronised. Tied parameters count once.
-        batches: this rank's data.
-        seen: the committed positions of all shards.
-        report: called with the result of each attempt.
-        at_end: returns whether the last inner step has been taken.
-        schedule_position: returns the run's inner steps so far, and the length of its learning-rate schedule.
-        float8: options for sending pseudo-gradients with one byte per element.
+        frozen: their parameters that are not.
+        saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
     """
 
     def __init__(
         self,
         manager: ReplicaManager,
+        clock: Clock,
         model_parts: list[torch.nn.Module],
         config: FaultTolerance,
         batches: Shards,
-        seen: CommittedBatches,
-        report: Callable[[SyncResult], None],
-        at_end: Callable[[], bool],
-        schedule_position: Callable[[], tuple[int, int]],
+        consumed: CommittedBatches,
         float8: Float8Comm | None = None,
+        *,
+        frozen: Sequence[torch.Tensor] = (),
+        saves_residuals: bool = True,
     ) -> None:
-        self._manager, self._batches, self._seen, self._report = manager, batches, seen, report
-        self._config, self._at_end, self._schedule_position = config, at_end, schedule_position
+        super().__init__(manager, clock, batches, consumed, float8)
+        self._config, self._saves_residuals = config, saves_residuals
+        self._alpha, self._delay = config.fragment_update_alpha, config.fragment_sync_delay
+        self.interval = self.window = config.interval
         # named_parameters() gives a tied parameter once; pipeline stages on one rank never share any.
         parameters: list[tuple[str, torch.Tensor]] = [
             (installed.trainer().canonical_fqn(name), parameter)
             for model in model_parts
             for name, parameter in model.named_parameters()
         ]
-        outer = outer_optimizer(config)
-        self._alpha, self._delay = config.fragment_update_alpha, config.fragment_sync_delay
-        device = parameters[0][1].device
-        self.fragments = [Fragment(part, outer, device) for part in split(parameters, config.num_fragments)]
-        self._exchange = Exchange(manager, float8)
+        self._device, outer, left_out = parameters[0][1].device, outer_optimizer(config), set(map(id, frozen))
+        self._frozen = [each for each in parameters if id(each[1]) in left_out]
+        self.fragments = [
+            Fragment([each for each in part if id(each[1]) not in left_out], outer, self._device)
+            for part in split(parameters, config.num_fragments)
+        ]
         for fragment in self.fragments:
-            fragment.residual = self._exchange.new_residual(fragment.numel, device)
-        self._buffers, self._comparison = FloatBuffers(model_parts), Comparison(manager, seen)
-        self.interval = config.interval
-        """Inner steps between consecutive outer steps of any fragment."""
-        self.on_step: Callable[[], None] = lambda: None
-        """Called after an inner step is counted and before its outer step. It may count skipped steps."""
-        self.make_room: Callable[[], None] = lambda: None
-        """Called before a quorum, in which a snapshot and the exchange's buffer need memory."""
+            fragment.residual = self._exchange.new_residual(fragment.numel, self._device)
+        self._buffers = FloatBuffers(model_parts)
         self._steps = 0
+        """Position in the window."""
         self._synced_fragments = 0
         """Outer steps since the last inner step."""
         self._cut = False
         """Whether the last inner step ended the window early."""
+        self._retries = False
+        """Whether the last attempt did not commit."""
         self._pending: _Pending | None = None
-        self._saved: set[str] | None = None
-        """Names in the checkpoint that is being loaded."""
-        for index, fragment in enumerate(self.fragments):
-            manager.register_state_dict_fn(f"outer_{index}", fragment.load_state_dict, fragment.state_dict)
-        manager.register_state_dict_fn("buffers", self._buffers.load_state_dict, self._buffers.state_dict)
-        manager.register_state_dict_fn("window", self._load_window, lambda: (self._steps, self._synced_fragments))
 
-    def _load_window(self, window: tuple[int, int]) -> None:
-        self._steps, self._synced_fragments = window
+    # Inner steps -----------------------------------------------------------------------------------------------------
 
-    def window_state(self) -> dict[str, Any]:
-        """Return the position in the window, the weights of the fragments and the last averages of the buffers."""
-        fragments = [(part.contributes, part.steps, part.skipped) for part in self.fragments]
-        window = self._steps, self._synced_fragments
-        return {"window": window, "fragments": fragments, "buffers": self._buffers.state_dict()}
+    def after_backward(self, tokens: StepTokens, request: Request) -> Iterator[SyncResult]:
+        if self._config.weigh_by_tokens is not False:
+            for fragment in self.fragments:
+                fragment.count_tokens(*tokens)
+        yield from ()
 
-    def load_window_state(self, state: dict[str, Any]) -> None:
-        """Restore the result of this replica's ``window_state``, after the fragments' states."""
-        self._load_window(state["window"])
-        self._buffers.load_state_dict(state["buffers"])
-        for part, saved in zip(self.fragments, state["fragments"], strict=True):
-            part.contributes, part.steps, part.skipped = saved
+    def count_steps(self, steps: int, *, trained: bool) -> None:
+        self._steps += steps
+        self._synced_fragments = 0
+        for fragment in self.fragments:
+            fragment.steps += steps
+            fragment.skipped += 0 if trained else steps
 
-    def parameters_to_discard(self) -> dict[Hashable, torch.Tensor]:
-        """Return ``identity`` -> global value for the parameters that a replica replaces right after it has healed."""
-        if self._alpha or self._delay or len(self.fragments) > 1:
-            return {}
-        return {identity(shard): globals_ for shard, globals_ in self.fragments[0].float32_parameters()}
+    def skip_to(self, step: int) -> None:
+        """Advance to a later step of this window without training."""
+        if (steps := step - self._clock.step) > 0:
+            self.count_steps(steps, trained=False)
+            self._clock.skip(steps)
+            self._manager.publish_step(step)  # or a returning peer would take our wait for a quorum for a cut window
+
+    def skip_to_quorum(self) -> int:
+        before = self._clock.step
+        self.skip_to(self.quorum_step)
+        return self._clock.step - before
+
+    def cut_window(self) -> None:
+        self._cut = self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
 
     def restart_from_globals(self) -> None:
         """Set the parameters to the global ones, and count each fragment's steps since its outer step as skipped."""
@@ -176,131 +167,109 @@ class OuterSync:
             fragment.steps = fragment.skipped = steps
 
     @property
-    def exchanging(self) -> bool:
-        """Whether an exchange runs alongside the inner steps."""
-        return self._pending is not None
-
-    @property
-    def has_local_steps(self) -> bool:
-        """Whether any fragment has taken inner steps since its last outer step."""
-        return any(fragment.steps for fragment in self.fragments)
-
-    @property
     def steps_to_quorum(self) -> int:
         """Inner steps until this window's quorum."""
         return self.interval - self._delay - self._steps
 
-    def count_steps(self, steps: int, *, trained: bool) -> None:
-        """Advance in the window. Steps that were not trained lower this replica's weight."""
-        self._steps += steps
-        self._synced_fragments = 0
-        for fragment in self.fragments:
-            fragment.steps += steps
-            fragment.skipped += 0 if trained else steps
+    @property
+    def quorum_step(self) -> int:
+        """The inner step after which this window's quorum comes."""
+        return min(self._clock.step + self.steps_to_quorum, self._clock.last_step)
 
-    def begin_step(self) -> None:
-        """Do nothing: replicas are independent within a window."""
+    @property
+    def window_is_over(self) -> bool:
+        if self._pending is not None:
+            return False
+        if self._in_quorum or self._retries or self._cut:
+            return True
+        if self._clock.at_end:  # each fragment that was trained since its last outer step takes another
+            return self._synced_fragments < len(self.fragments)
+        return self.steps_to_quorum <= 0 and not self._synced_fragments
 
-    def end_step(self, cut: bool = False, *, trained: bool = True) -> None:
-        """Count an inner step, then start the exchange or take the outer step if either is due.
+    @property
+    def exchanging(self) -> bool:
+        return self._pending is not None
 
-        Args:
-            cut: end the window now, see ``cut_window``.
-            trained: whether the step had data.
-        """
-        self._cut = False
-        self.count_steps(1, trained=trained)
-        self.on_step()
-        if cut:
-            self.cut_window()
-        self.join_if_due()
+    @property
+    def has_local_steps(self) -> bool:
+        return any(fragment.steps for fragment in self.fragments)
 
-    def cut_window(self) -> None:
-        """Make the last inner step the end of the window, unless its exchange has already started."""
-        self._cut = self._pending is None and self.interval - self._steps <= MAX_STEPS_CUT
-
-    def join_if_due(self) -> None:
-        """Start the exchange or take the outer step if either is due."""
-        ends = self._cut or (self._at_end() and self._synced_fragments < len(self.fragments))
-        if ends or self._steps >= self.interval - (self._delay if self._pending is None else 0):
-            self.join()
-
-    def join(self) -> None:
-        """Join the next quorum and, once its outer step is due, retry that step until it commits.
-
-        Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits
-        and TooFewReplicas.
-        """
-        with self._manager.waiting():
-            if self._pending is None:
-                self._begin()
-            if self._is_due():
-                self._finish()
-            self.sync_remaining_fragments()
-
-    def sync_remaining_fragments(self) -> None:
-        """After the last inner step, synchronise each fragment that was trained since its last outer step."""
-        while self._at_end() and self._synced_fragments < len(self.fragments):
-            if self._pending is None:
-                self._begin()
-            self._finish()
-
-    def _is_due(self) -> bool:
-        """Return whether a started outer step must be completed now."""
-        return self._delay == 0 or self._steps >= self.interval or self._at_end() or self._cut
+    @property
+    def _must_commit(self) -> bool:
+        """Whether a started outer step must be completed before the next inner step."""
+        return self._delay == 0 or self._steps >= self.interval or self._clock.at_end or self._cut
 
     @property
     def steps_cut(self) -> int:
-        """Inner steps of the window that remain when the outer step that starts now is completed."""
-        return min(max(0, self.interval - self._steps), MAX_STEPS_CUT) if self._is_due() else 0
+        return min(max(0, self.interval - self._steps), MAX_STEPS_CUT) if self._must_commit else 0
 
-    def _begin(self) -> None:
-        """Join the next quorum and start the exchange.
+    # The outer step --------------------------------------------------------------------------------------------------
 
-        The buffer holds the pseudo-gradient, its weight, the float buffers, the batch counts and the fingerprints.
+    def outer_steps(self, request: Request) -> Iterator[SyncResult]:
+        """Start the exchange if the window is over, and yield each attempt to commit it once that is due.
+
+        Raises FloatingPointError if our parameters are not finite. The manager may raise TooManyFailedCommits,
+        PeersFinished and TooFewReplicas.
         """
-        for part in self.fragments:
-            part.require_finite()
-        self.make_room()
-        self._manager.start_quorum()
-        begin = time.monotonic()
-        if self._manager.healed:
-            self._batches.rejoin()
+        while self.window_is_over or (self._pending is not None and self._must_commit):
+            with self._manager.waiting():
+                if self._pending is None:
+                    self._check_parameters()
+                    self.join_quorum()
+                    self._pending = self._send(request())
+                if self._must_commit:  # otherwise training continues during the exchange
+                    yield self._commit(self._pending)
+
+    def _check_parameters(self) -> None:
+        for fragment in self.fragments:
+            fragment.require_finite()
+        for name, parameter in self._frozen:
+            if parameter.requires_grad:
+                raise ConfigError(
+                    f"{name} must stay frozen, because outer steps leave it out. To train it later, give it to an "
+                    "optimizer while the trainer is built, and freeze it afterwards."
+                )
+
+    def _send(self, request: GlobalRequest) -> _Pending:
+        """Start the exchange of a buffer with the sections of ``_sizes``."""
+        begin, self._in_quorum = time.monotonic(), False
         # Choose the fragment after the quorum, because healing changes the outer step.
         fragment = self.fragments[self._manager.current_step() % len(self.fragments)]
-        weight, position = fragment.weight, self._batches.present.position()
-        sizes = self._sizes(fragment)
+        position, sizes = self._batches.present.position(), self._sizes(fragment)
         buffer = fragment.pseudo_gradient(extra=sum(sizes[2:]))
-        _, _, floats, counts, fingerprints = buffer.split(sizes)
-        if weight:
+        _, _, shares, floats, counts, fingerprints = buffer.split(sizes)
+        if weight := fragment.weight:
+            shares.fill_(fragment.share)
             self._buffers.write(floats)
             floats *= weight
-        self._seen.write(counts, position.shard, position.drawn, position.ended)
+        self._consumed.write(counts, position.shard, position.drawn, position.ended, request)
         self._write_fingerprint(fingerprints, fragment)
 
         def exchange() -> PendingSum:
             return self._exchange.sum(buffer, fragment.numel, fragment.residual)
 
-        self._pending = _Pending(
+        return _Pending(
             fragment=fragment,
             buffer=buffer,
-            weight=weight,
+            share=fragment.share,
+            steps_cut=request.steps_cut,
             position=position,
             seconds=time.monotonic() - begin,
-            attempt=exchange if self._is_due() else tasks.start(on_side_stream(exchange), "outer step").result,
+            attempt=exchange if self._must_commit else tasks.start(on_side_stream(exchange), "outer step").result,
         )
 
     def _sizes(self, fragment: Fragment) -> list[int]:
-        return [fragment.numel, 1, self._buffers.size, self._seen.size, self._comparison.size]
+        """Return the sizes of pseudo-gradient, weight, share of the steps, float buffers, counts and fingerprints."""
+        has_share = fragment.residual is not None and self._config.weigh_by_tokens is not False
+        return [fragment.numel, 1, int(has_share), self._buffers.size, self._consumed.size, self._comparison.size]
 
     def _planned_end(self) -> tuple[int, float | None]:
         """Return the last step of this window and the momentum of its outer step, if that has a ramp.
 
         A stop cuts the window at a different step in each replica, but its planned end is the same in all.
         """
-        step, total_steps = self._schedule_position()
-        last = step - self._steps + self.interval
-        return last, ramped_momentum(self._config, last, total_steps)
+        last = self._clock.step - self._steps + self.interval
+        return last, ramped_momentum(self._config, last, self._clock.schedule_steps)
 
     def _write_fingerprint(self, part: torch.Tensor, fragment: Fragment) -> None:
         """Cover all fragments: before its turn, a wrong one could reach a checkpoint or a healing peer."""
@@ -309,80 +278,134 @@ class OuterSync:
         changed = checksums != [each.committed_checksum for each in self.fragments]
         self._comparison.write(part, step=step, settings=settings, checksum=sum(checksums), changed=changed)
 
-    def _finish(self) -> None:
-        """Complete the pending outer step, retrying with a new quorum if it fails."""
-        assert self._pending is not None
-        while not self._commit(self._pending):
-            self._begin()
-            if not self._is_due():
-                return  # we have healed from a peer that is still within its sync delay
-
-    def _commit(self, pending: _Pending) -> bool:
+    def _commit(self, pending: _Pending) -> SyncResult:
+        """Wait for the exchange and vote. If it commits, update the global parameters and start from them."""
         begin, fragment = time.monotonic(), pending.fragment
         attempt, self._pending = pending.attempt(), None
-        _, weight, floats, counts, fingerprints = pending.buffer.split(self._sizes(fragment))
+        _, weight, shares, floats, counts, fingerprints = pending.buffer.split(self._sizes(fragment))
         self._comparison.check(fingerprints)
-        committed = self._manager.should_commit()
+        committed, agreed = self._manager.should_commit(), GlobalRequest()
+        self._retries = not committed
         if committed:
             _, momentum = self._planned_end()
-            self._steps = 0
+            self._steps, self._cut = 0, False
             self._synced_fragments += 1
             attempt.commit()
-            self._seen.read(counts)
+            agreed = self._consumed.read(counts)
             self._buffers.read(floats, weight)
-            if not self._seen.finite or weight > 0:  # momentum must not move the parameters in windows without data
-                fragment.step(pending.buffer, momentum)
+            if not self._consumed.finite or weight > 0:  # momentum must not move the parameters in windows without data
+                fragment.step(pending.buffer, momentum, shares if shares.numel() else None)
             fragment.committed_checksum = fragment.checksum()
-            fragment.restore(0.0 if self._at_end() else self._alpha)
+            fragment.restore(0.0 if agreed.ends or self._clock.at_end else self._alpha)
             pending.buffer.untyped_storage().resize_(0)  # the finished collective refers to it until the next one
-        self._report(
-            SyncResult(
-                committed=committed,
-                contributed=pending.weight > 0,
-                weight=pending.weight,
-                participants=self._manager.num_participants(),
-                bytes=attempt.bytes,
-                seconds=pending.seconds + time.monotonic() - begin,
-                position=pending.position,
-            )
+        return SyncResult(
+            committed=committed,
+            contributed=pending.share > 0,
+            weight=pending.share,
+            participants=self._manager.num_participants(),
+            bytes=attempt.bytes,
+            seconds=pending.seconds + time.monotonic() - begin,
+            position=pending.position,
+            error=None if committed else self._manager.failure_reason(),
+            agreed=agreed,
+            steps_behind=pending.steps_cut - agreed.steps_cut,
         )
-        return committed
+
+    def begin_window(self) -> None:
+        if self._config.align_windows is not False:
+            self._steps = self._clock.step % self.interval
+
+    def end_without_commit(self) -> None:
+        """End within the window, at the step of the furthest member. A continued run takes the outer step."""
+        manager, furthest = self._manager, torch.tensor([self._clock.step], device=self._device)
+        with manager.waiting():
+            manager.allreduce(furthest, reduce_op=ReduceOp.MAX).wait()
+            if manager.on_all_ranks(manager.exchanged()):
+                self.skip_to(int(furthest))
+        if manager.healed:
+            self._batches.rejoin()
+
+    # The state -------------------------------------------------------------------------------------------------------
+
+    def parts(self) -> list[Part]:
+        parts = super().parts()
+        for index, fragment in enumerate(self.fragments):
+            parts.append(Part(f"outer_{index}", Use.SHARED, fragment.state_dict, fragment.load_state_dict))
+            parts.append(Part(f"own_outer_{index}", Use.OWN_COPY, fragment.own_state, fragment.load_own_state))
+            parts.append(Part(f"residual_{index}", Use.OWN_COPY, fragment.residual_state, fragment.load_residual))
+        return [
+            *parts,
+            Part("buffers", Use.SHARED, self._buffers.state_dict, self._buffers.load_state_dict),
+            Part("window", Use.SHARED, lambda: (self._steps, self._synced_fragments), self._load_window),
+            Part(SYNC, Use.CHECKPOINT, self.state_dict, self.load_state_dict, template=self.template),
+        ]
+
+    def _load_window(self, window: tuple[int, int]) -> None:
+        self._steps, self._synced_fragments = window
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to checkpoint: position in the window, global parameters and outer optimizer."""
+        """Return the outer state for a checkpoint. Its tensors have the names and the sharding of the parameters."""
+        state = self._whole_state()
+        if not any(state["masked_steps"]):
+            del state["masked_steps"]
+        return {name: each for name, each in state.items() if self._saves_residuals or not name.startswith(RESIDUAL)}
+
+    def _whole_state(self) -> dict[str, Any]:
         state: dict[str, Any] = {
             "steps": self._steps,
             "contributes": [fragment.contributes for fragment in self.fragments],
+            "fragment_steps": [fragment.steps for fragment in self.fragments],
+            "skipped_steps": [fragment.skipped for fragment in self.fragments],
+            "masked_steps": [fragment.masked for fragment in self.fragments],
         }
-        state["fragment_steps"] = [fragment.steps for fragment in self.fragments]
-        state["skipped_steps"] = [fragment.skipped for fragment in self.fragments]
         for fragment in self.fragments:
             state |= fragment.tensors()
-        return {name: value for name, value in state.items() if self._saved is None or name in self._saved}
+        return state
 
-    def expect(self, names: Iterable[str]) -> None:
-        """Limit ``state_dict`` to the entries of a checkpoint with these keys, in order to load it.
+    def template(self, keys: Collection[str]) -> dict[str, Any]:
+        """Return the state to read a checkpoint with these keys into.
 
         Missing entries, for example after a change of the outer optimizer, start as in a new run.
         """
-        self._saved = {name.partition("sync.")[2] for name in names}
         for fragment in self.fragments:
-            fragment.expect_state(self._saved)
+            fragment.expect_state(keys)
+        return self._whole_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint. Its tensors have already been loaded in place."""
-        self._saved, self._steps = None, state.get("steps", 0)
+        self._steps, count = state.get("steps", 0), len(self.fragments)
         contributes = state.get("contributes", [True])
-        if len(contributes) != len(self.fragments):  # num_fragments has changed
-            contributes = [all(contributes)] * len(self.fragments)
-        for fragment, flag in zip(self.fragments, contributes, strict=True):
-            fragment.contributes = flag
-        counts = list(zip(state.get("fragment_steps", []), state.get("skipped_steps", []), strict=True))
-        if len(counts) != len(self.fragments):
-            counts = [(self._steps, 0)] * len(self.fragments)
-        for fragment, (steps, skipped) in zip(self.fragments, counts, strict=True):
-            fragment.steps, fragment.skipped = steps, skipped
+        if len(contributes) != count:  # num_fragments has changed
+            contributes = [all(contributes)] * count
+        steps = state.get("fragment_steps", [])
+        counts = list(
+            zip(steps, state.get("skipped_steps", []), state.get("masked_steps", [0.0] * len(steps)), strict=True)
+        )
+        if len(counts) != count:
+            counts = [(min([self._steps, *steps]), 0, 0.0)] * count
+        for fragment, flag, own in zip(self.fragments, contributes, counts, strict=True):
+            fragment.load_own_state((flag, *own))
             fragment.committed_checksum = fragment.checksum()
+
+    def _stand_ins(self) -> dict[Hashable, torch.Tensor]:
+        if self._alpha or self._delay or len(self.fragments) > 1:
+            return {}
+        return {identity(shard): globals_ for shard, globals_ in self.fragments[0].float32_parameters()}
+
+    def peers_have_same_model(self, *, last: bool) -> bool:
+        return not self.has_local_steps and (last or not self._alpha)
+
+    def equal_tensors(self) -> dict[Hashable, torch.Tensor]:
+        pairs = (pair for fragment in self.fragments for pair in fragment.equal_parameters() or ())
+        return {identity(parameter): globals_ for parameter, globals_ in pairs}
+
+    def copy_growth(self, *, at_outer_steps: bool) -> int:
+        """The outer optimizer may not have its state yet. A copy right after an outer step omits the parameters."""
+        moments = 2 if self._config.outer_optimizer.optimizer else int(self._config.uses_momentum)
+        unborn = sum(4 * moments * each.numel for each in self.fragments if not each.optimizer_tensors())
+        only, *others = self.fragments
+        plain = not (others or self._alpha) and len(only.float32_parameters()) == len(only.globals)
+        return 2 * unborn - (4 * only.numel if plain and at_outer_steps else 0)
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""
@@ -390,9 +413,8 @@ class OuterSync:
         return parameters + self._buffers.digest()
 
     def checksum(self) -> str:
-        """Return a weaker hash than ``digest`` that is at hand, of the state after the last outer step."""
+        """Return the checksum that the last outer step has computed."""
         return f"{sum(fragment.committed_checksum for fragment in self.fragments):x}{self._buffers.digest()}"
 
     def optimizer_digest(self) -> str:
-        """Return a hash of the outer optimizer's state."""
         return digest(tensor for fragment in self.fragments for tensor in fragment.optimizer_tensors())

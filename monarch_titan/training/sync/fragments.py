@@ -22,8 +22,12 @@ from monarch_titan.training.tensors import (
 MOMENTUM = "momentum_buffer"
 """Key of the momentum in SGD's state."""
 
+RESIDUAL = "residual"
+"""The keys of FP8's error feedback in a checkpoint's outer state start with this."""
+
 MIN_WEIGHT_WITH_FEEDBACK = 0.25
-"""Smallest divisor of a sum that includes residuals. They are not weighted, so a smaller one would amplify them."""
+"""Smallest divisor of a sum that includes residuals, in whole windows. They are not weighted, so a smaller one would
+amplify them."""
 
 
 class Fragment:
@@ -53,6 +57,9 @@ class Fragment:
         """Inner steps since this fragment's last outer step."""
         self.skipped = 0
         """Those of ``steps`` that this replica has not trained."""
+        self._masked = 0.0
+        self._tokens: list[tuple[torch.Tensor, int]] = []
+        """Arguments of ``count_tokens`` that are not in ``_masked`` yet."""
         self.residual: torch.Tensor | None = None
         """Accumulated quantization error of our pseudo-gradients, float32 (numel,). None without error feedback."""
         self.committed_checksum = self.checksum()
@@ -60,12 +67,38 @@ class Fragment:
         self.version = 0
         """Changes whenever the global parameters, the outer optimizer's state or the residual may have changed."""
 
+    def count_tokens(self, counted: torch.Tensor | int, full: int) -> None:
+        """Note that a trained step had ``counted`` tokens in its loss, where a full step has ``full``."""
+        self._tokens.append((torch.as_tensor(counted), full))
+
+    @property
+    def masked(self) -> float:
+        """The tokens that the trained steps have lacked, in full steps. Reading it waits for the device."""
+        if self._tokens:
+            counts, fulls = zip(*self._tokens, strict=True)
+            for count, full in zip(torch.stack(counts).tolist(), fulls, strict=True):
+                self._masked += 1 - count / full
+            self._tokens.clear()
+        return self._masked
+
+    @property
+    def share(self) -> float:
+        """The share of this window's steps that the replica has trained, from 0 to 1."""
+        return self._share_without(self.skipped)
+
     @property
     def weight(self) -> float:
-        """The share of this window that the replica has trained, from 0 to 1."""
+        """The share of a full window's tokens that were in the replica's loss."""
+        return self._share_without(self.skipped + self.masked)
+
+    def _share_without(self, steps: float) -> float:
         if not self.contributes:
             return 0.0
-        return (self.steps - self.skipped) / self.steps if self.skipped else 1.0
+        return max(0, self.steps - steps) / self.steps if steps else 1.0
+
+    def _begin_window(self, *, contributes: bool, steps: int) -> None:
+        self.load_own_state((contributes, steps, 0, 0.0))
+        self.version += 1
 
     def pseudo_gradient(self, extra: int = 0) -> torch.Tensor:
         """Return a float32 buffer (numel + 1 + extra,): the weighted pseudo-gradient, its weight, then zeros."""
@@ -73,22 +106,27 @@ class Fragment:
         if weight := self.weight:
             for view, globals_, parameter in zip(self._views(buffer), self.globals, self._parameters, strict=True):
                 torch.sub(globals_, local(parameter), out=view)
-            if weight < 1:
+            if weight != 1:
                 buffer *= weight
             buffer[self.numel] = weight
         return buffer
 
-    def step(self, buffer: torch.Tensor, momentum: float | None = None) -> None:
+    def step(self, buffer: torch.Tensor, momentum: float | None = None, shares: torch.Tensor | None = None) -> None:
         """Update the global parameters from the summed ``buffer``. If all weights were 0, the gradient is zero.
 
-        ``momentum`` replaces SGD's momentum.
+        Args:
+            momentum: replaces SGD's momentum.
+            shares: the sum of the members' ``share``, if it may differ from that of their weights.
         """
         if (outer := self.optimizer) is None:
             return
         if momentum is not None:
             outer.param_groups[0]["momentum"] = momentum
         weight = buffer[self.numel].where(buffer[self.numel] > 0, 1.0)
-        buffer[: self.numel] /= weight if self.residual is None else weight.clamp(min=MIN_WEIGHT_WITH_FEEDBACK)
+        if self.residual is not None:
+            whole_window = 1.0 if shares is None else weight / shares[0].where(shares[0] > 0, 1.0)
+            weight = weight.clamp(min=MIN_WEIGHT_WITH_FEEDBACK * whole_window)
+        buffer[: self.numel] /= weight
         for view, globals_ in zip(self._views(buffer), self.globals, strict=True):
             globals_.grad = view
         outer.step()
@@ -111,8 +149,7 @@ class Fragment:
         for parameter, globals_ in zip(self._parameters, self.globals, strict=True):
             shard = local(parameter)
             shard.copy_(globals_.lerp(shard.float(), alpha) if alpha else globals_)
-        self.contributes, self.steps, self.skipped = True, 0, 0
-        self.version += 1
+        self._begin_window(contributes=True, steps=0)
 
     def equal_parameters(self) -> list[tuple[torch.Tensor, torch.Tensor]] | None:
         """Return each parameter's shard with its global value if all are equal bit for bit, as after an outer step."""
@@ -151,9 +188,24 @@ class Fragment:
                 }
         if self.residual is not None:
             self.residual.zero_()  # it belonged to the replaced state
-        self.contributes, self.steps, self.skipped = False, state["steps"], 0
         self.committed_checksum = state["checksum"]
-        self.version += 1
+        self._begin_window(contributes=False, steps=state["steps"])
+
+    def own_state(self) -> tuple[bool, int, int, float]:
+        """Return the numbers from which this replica's weight follows."""
+        return self.contributes, self.steps, self.skipped, self.masked
+
+    def load_own_state(self, state: tuple[bool, int, int, float]) -> None:
+        self.contributes, self.steps, self.skipped, self._masked = state
+        self._tokens.clear()
+
+    def residual_state(self) -> dict[str, Any]:
+        """Return the residual, without copying it."""
+        return {"values": self.residual, VERSION: self.version}
+
+    def load_residual(self, state: dict[str, Any]) -> None:
+        if self.residual is not None:
+            self.residual.copy_(state["values"])
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the global parameters, optimizer state and residual by name, sharded like the parameters.
@@ -161,7 +213,7 @@ class Fragment:
         Checkpoints are loaded into these tensors in place.
         """
         residual = [None] * len(self.globals) if self.residual is None else self._views(self.residual)
-        shards: dict[str, Sequence[Any]] = {"globals": self.globals, "residual": residual}
+        shards: dict[str, Sequence[Any]] = {"globals": self.globals, RESIDUAL: residual}
         moments = self._optimizer_states()
         for kind in sorted({kind for state in moments for kind in state}):
             shards[_key_prefix(kind)] = [state.get(kind) for state in moments]

@@ -1,63 +1,87 @@
-"""A replica's training time in each window, and the early end of a window that would exceed the controller's limit.
+"""A rank's times in each window, and the early end of a window whose training would exceed the controller's limit.
 
 As after rejoining, the steps that are left out lower the replica's weight, and their data is trained later.
-See ``control.slow.window_limits`` for the limits.
+See ``control.slow.stragglers`` for the limits.
 """
 
 from __future__ import annotations
 
 import gc
-from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
 
 from monarch_titan import upstream
+from monarch_titan.control.events import WindowTimed
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.progress import Account
 from monarch_titan.training.step_vote import StepVote
-
-if TYPE_CHECKING:
-    from monarch_titan.training.context import ReplicaContext
-    from monarch_titan.training.state.rejoin import Rejoin
-    from monarch_titan.training.sync.diloco import OuterSync
-    from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.sync.base import Sync
+from monarch_titan.training.tensors import from_all_ranks
 
 
 class Pace:
-    """Measures from one request for a quorum to the next. All ranks call its methods together."""
+    """Measures from the end of one window to the end of the next. All ranks call its methods together.
 
-    def __init__(self, manager: ReplicaManager, sync: OuterSync, rejoin: Rejoin) -> None:
-        self._manager, self._sync, self._rejoin = manager, sync, rejoin
-        self._context: ReplicaContext = manager.context
-        self._vote = StepVote(upstream.replica_store(), self._context.rank, "window_vote")
-        self._began, self._trained, self._cut = 0.0, 0, 0
+    Args:
+        may_cut: whether a window may end early.
+    """
+
+    def __init__(self, context: ReplicaContext, sync: Sync, *, may_cut: bool) -> None:
+        self._context, self._sync, self.may_cut = context, sync, may_cut
+        self._vote = StepVote(upstream.replica_store(), dist.get_rank(), "window_vote") if may_cut else None
+        self._began, self._trained, self._cut = context.progress.accounts(), 0, 0
         self._warm = False
         """Whether a step came before this window. The first one compiles kernels, and says nothing about the pace."""
-        self.is_slow = False
-        """Whether it has ended its last window early."""
+        self._cut_windows = 0
+        """Windows in a row that have ended early."""
         self.steps_cut = 0
-        """Steps that were left out since the last committed outer step. Its reporter resets this."""
+        """Steps that were left out since the last committed outer step."""
 
     @property
-    def _seconds(self) -> float:
-        return self._context.progress.trained_now - self._began
+    def is_slow(self) -> bool:
+        """Whether the last two windows have ended early. A single one may be due to a stall."""
+        return self._cut_windows >= 2
+
+    def _seconds(self) -> dict[Account, float]:
+        return {account: total - self._began[account] for account, total in self._context.progress.accounts().items()}
 
     def after_step(self) -> None:
-        """Skip the rest of the window if one more step would exceed the limit."""
+        """Count a step, and skip the rest of the window if the training of one more would exceed the limit."""
         self._trained += not self._context.idle
-        if self._sync.exchanging or self._sync.steps_to_quorum <= 0:
+        if self._vote is None or self._sync.exchanging or self._sync.window_is_over:
             return
-        limit, late = self._context.window_limit, False
-        if limit is not None and limit.outer_step == self._manager.current_step() and self._warm and self._trained:
-            late = self._seconds * (1 + 1 / self._trained) > limit.seconds
-        if self._vote.decide(late):
-            self._cut = self._rejoin.skip_to_quorum()
+        order, needed, limit = self._context.window_limit, 0.0, float("inf")
+        if self._warm and self._trained:
+            needed = self._seconds()[Account.TRAINING] * (1 + 1 / self._trained)
+        if order is not None and order.outer_step == self._sync.outer_step:
+            limit = order.seconds
+        if not self._vote.decide(needed > limit):
+            return
+        # While one rank runs user code or saves, the others wait for it in a collective, and count that as training.
+        needs, limits = zip(*from_all_ranks((needed, limit)), strict=True)
+        if min(needs) > min(limits):
+            self._cut = self._sync.skip_to_quorum()
             self.steps_cut += self._cut
             gc.collect(1)  # TorchTitan collects only at certain steps, which may be among those skipped
 
-    def measure_window(self) -> dict[str, Any]:
-        """Return the fields of QuorumRequested, and begin to measure the next window."""
-        fields: dict[str, Any] = {}
-        if self._warm and self._trained and self._trained + self._cut == self._sync.interval:
-            whole = self._seconds * self._sync.interval / self._trained
-            fields = {"outer_step": self._manager.current_step(), "window_seconds": whole, "cut": self._cut > 0}
-        if self._trained:  # not the retry of an outer step
-            self._warm, self.is_slow = True, self._cut > 0
-        self._began, self._trained, self._cut = self._context.progress.trained_now, 0, 0
-        return fields
+    def end_window(self) -> None:
+        """Report the times of the window if it shows the replica's pace, and begin to measure the next."""
+        seconds, interval = self._seconds(), self._sync.interval
+        if self._warm and self._trained and self._trained + self._cut == interval:
+            report = WindowTimed(
+                **self._context.ids(),
+                outer_step=self._sync.outer_step,
+                training_seconds=seconds[Account.TRAINING] * interval / self._trained,
+                user_seconds=seconds[Account.USER_CODE],
+                saving_seconds=seconds[Account.SAVING],
+                may_cut=self.may_cut,
+                cut=self._cut > 0,
+            )
+            self._context.report(report)
+        if self._trained:
+            self._warm, self._cut_windows = True, self._cut_windows + 1 if self._cut else 0
+        self._began, self._trained, self._cut = self._context.progress.accounts(), 0, 0
+
+    def note_commit(self) -> None:
+        """Forget the steps that were left out, which the outer step has reported."""
+        self.steps_cut = 0

@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import Any
 
 import torchft
 
@@ -20,8 +19,8 @@ from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.runtime.addresses import bracketed
 from monarch_titan.runtime.timeouts import FAILURE_REPORT_SECONDS
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.state.peer_status import Activity
-from monarch_titan.training.state.server import TORCHFT, StateServer
+from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.state.server import StandIns, StateServer
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.process_groups import member_name, member_numbers, process_group
 
@@ -57,17 +56,25 @@ class ReplicaManager(torchft.Manager):
 
     The quorum is synchronous. With an asynchronous one, a survivor could serve its state while FSDP has the parameters
     gathered.
+
+    Args:
+        at_end: returns whether the run's last step has begun.
     """
 
     def __init__(
-        self, fault_tolerance: FaultTolerance, monarch: Monarch, context: ReplicaContext, *, offloaded: bool = False
+        self,
+        fault_tolerance: FaultTolerance,
+        monarch: Monarch,
+        context: ReplicaContext,
+        *,
+        at_end: Callable[[], bool] = bool,
+        offloaded: bool = False,
     ) -> None:
         timeout = timedelta(milliseconds=fault_tolerance.process_group_timeout_ms)
         # In the vote, ranks whose exchange succeeded wait for ranks whose exchange has to time out.
         self._vote_timeout = 3 * timeout
         self._group = process_group(fault_tolerance, context.members, offloaded=offloaded)
-        self.server = StateServer(SnapshotWriter(context, monarch), context.hostname, timeout)
-        self._state_functions: dict[str, tuple[Callable[[Any], None], Callable[[], Any]]] = {}
+        self.server = StateServer(SnapshotWriter(context, monarch), context.hostname, timeout, at_end)
         super().__init__(
             pg=self._group,
             load_state_dict=None,
@@ -97,10 +104,6 @@ class ReplicaManager(torchft.Manager):
         """Whether this replica needs a peer's state before it can train."""
         self.healed = False
         """Whether the last quorum replaced our state by a peer's."""
-        self.on_first_state: Callable[[], None] = lambda: None
-        """Called when a replica that must heal has done so in a quorum."""
-        self.measure_window: Callable[[], dict[str, Any]] = dict
-        """Called before each request for a quorum. Returns further fields of its report."""
         self.rank_and_size = (context.replica, monarch.num_replicas)
         """Our rank in the last quorum and its size. Before the first quorum, the configured values."""
         self._replicas_needed = monarch.replicas_needed(1)
@@ -120,24 +123,18 @@ class ReplicaManager(torchft.Manager):
         """Mark a wait for peers, which does not count as a hang."""
         return self.context.progress.waiting()
 
-    def register_state_dict_fn(
-        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
-    ) -> None:
-        """Add a part to the state that a healing peer loads, in a quorum or within a window."""
-        super().register_state_dict_fn(key, load_state_dict, state_dict)
-        self._state_functions[key] = load_state_dict, state_dict
+    def serve(self, parts: Iterable[Part]) -> None:
+        """Name the parts of the state that TorchFT transfers when it heals a replica in a quorum."""
+        for part in parts:
+            self.register_state_dict_fn(part.name, part.loader(Use.QUORUM), part.save)
 
-    def live_state(self, without: str) -> dict[str, Any]:
-        """Return all parts of the state but one. Its tensors are not copied."""
-        state = {key: save() for key, (_, save) in self._state_functions.items() if key != without}
-        return state | {TORCHFT: self.state_dict()}
+    def publish_step(self, step: int) -> None:
+        """Show returning peers a step that this replica has skipped to."""
+        self.server.board.update(step=step)
 
-    def load_live_state(self, state: dict[str, Any]) -> None:
-        """Load the parts of a peer's state outside a quorum."""
-        self.load_state_dict(state[TORCHFT])
-        for key, (load, _) in self._state_functions.items():
-            if key in state:
-                load(state[key])
+    def note_rejoined(self) -> None:
+        """Note that this replica has the state of its peers' window, and need not heal in a quorum."""
+        self.must_heal = False
 
     def adopt_members(self, members: list[int]) -> None:
         """Take the place that an earlier attempt of this replica had in the peers' last quorum."""
@@ -160,16 +157,21 @@ class ReplicaManager(torchft.Manager):
 
     def _on_formed(self, members: list[str]) -> None:
         self.context.members.enter(members)
-        self._member_names, self.server.quorum_id = members, self.client.group_id
+        self._member_names = members
         self.members = [member_numbers(member)[0] for member in members]
-        self.server.board.update(activity=Activity.EXCHANGING)
+        self.server.note_formed(self.client.group_id)
 
     def _on_healed(self, held: bool) -> None:
         """Record that we have healed. TorchFT calls this first when it applies a peer's state."""
         self.healed, self._peer_was_held = True, held
 
     def start_quorum(
-        self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
+        self,
+        allow_heal: bool = True,
+        shrink_only: bool = False,
+        timeout: timedelta | None = None,
+        *,
+        stand_ins: StandIns = dict,
     ) -> None:
         """Join the next quorum, and load a peer's state if this replica is behind.
 
@@ -181,32 +183,29 @@ class ReplicaManager(torchft.Manager):
         """
         deadline = time.monotonic() + self._max_quorum_wait_seconds
         while True:
-            self._quorum_once(allow_heal, shrink_only, timeout)
+            self._quorum_once(allow_heal, shrink_only, timeout, stand_ins)
             if self.healed or not (self.must_heal or self.client.heal):
                 break
             if time.monotonic() > deadline:
                 raise TimeoutError(
-                    f"no peer had a state to heal from within monarch.max_quorum_wait_seconds "
+                    f"no peer was available to heal from within monarch.max_quorum_wait_seconds "
                     f"({self._max_quorum_wait_seconds})."
                 )
             time.sleep(ASK_AGAIN_SECONDS)
-        if self.must_heal:
-            self.on_first_state()
         self.must_heal = False
         if self.healed and self._peer_was_held:
             raise PeersFinished("the peers had trained all steps")
         if not self.held and self.num_participants() < self._replicas_needed:
             raise TooFewReplicas
 
-    def _quorum_once(self, allow_heal: bool, shrink_only: bool, timeout: timedelta | None) -> None:
+    def _quorum_once(self, allow_heal: bool, shrink_only: bool, timeout: timedelta | None, stand_ins: StandIns) -> None:
         ids = self.context.ids()
         begin = time.monotonic()
         self.healed = False
         self.server.board.end_window()
         if not self.held:
-            fields: dict[str, Any] = {**ids, **self.measure_window()}
-            self.context.report(QuorumRequested(**fields))
-        with self.server.receiving():
+            self.context.report(QuorumRequested(**ids))
+        with self.server.quorum(stand_ins):
             super().start_quorum(allow_heal, shrink_only, timeout)
         if self.client.heal:
             self._check_healed()
@@ -273,11 +272,11 @@ class ReplicaManager(torchft.Manager):
         self.context.members.lost_within(FAILURE_REPORT_SECONDS)
         self.report_error(RuntimeError(f"the replicas differ in their {difference(members)}"))
 
-    def help_peer_heal(self) -> bool:
+    def help_peer_heal(self, stand_ins: StandIns = dict) -> bool:
         """After the last step, join one quorum so that a peer can heal. Return True if this replica healed instead."""
         self.held = True
         try:
-            self.start_quorum()
+            self.start_quorum(stand_ins=stand_ins)
         except PeersFinished:
             return True
         return False

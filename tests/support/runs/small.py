@@ -5,6 +5,7 @@ The debug configurations that the package brings switch off what a test should m
 
 from __future__ import annotations
 
+import functools
 import time
 from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
@@ -22,6 +23,7 @@ from monarch_titan.training.trainer import MonarchTrainer, as_monarch
 from tests.integration.tiny import shrink
 from tests.support.in_trainers.faulty import FaultyDataLoader
 from tests.support.in_trainers.networked import NetworkedTrainer, trained_by
+from tests.support.in_trainers.registered import Constructed, Distilling, freezing
 
 WIDTHS = {
     *("dim", "vocab_size", "num_embeddings", "embedding_dim", "in_features", "out_features", "normalized_shape"),
@@ -92,6 +94,18 @@ class ContentTrainer(MonarchTrainer):
 def llama3_content() -> ContentTrainer.Config:
     """``llama3``, of which one replica has enough before the others."""
     return trained_by(ContentTrainer.Config, _trained(_shrunk(llama3_models.llama3_debugmodel()), "llama3_content"))
+
+
+def llama3_constructed() -> Constructed.Config:
+    """``llama3``, by a subclass with TorchTitan's constructor."""
+    return trained_by(Constructed.Config, _trained(_shrunk(llama3_models.llama3_debugmodel()), "llama3_constructed"))
+
+
+def llama3_distilling() -> MonarchTrainer.Config:
+    """``llama3`` with a frozen embedding, by a subclass of TorchTitan's trainer that has state of its own."""
+    base = _shrunk(llama3_models.llama3_debugmodel())
+    base.model_spec.parallelize_fn = functools.partial(freezing, base.model_spec.parallelize_fn)
+    return _trained(trained_by(Distilling.Config, base), "llama3_distilling")
 
 
 def plain_llama3() -> Trainer.Config:
@@ -171,9 +185,15 @@ def _halve(part: Any, seen: set[int]) -> None:
         _halve(value, seen)
 
 
+def with_fsdp(parallelize: Any, *arguments: Any, **keywords: Any) -> Any:
+    """A user's function makes one CPU rank keep FSDP, so that its state consists of DTensors as on every GPU."""
+    return parallelize(*arguments, **keywords)
+
+
 def _trained(base: Trainer.Config, name: str) -> MonarchTrainer.Config:
     config = as_monarch(base)
     config.torchtitan.module, config.torchtitan.config = __name__, name
+    config.model_spec.parallelize_fn = functools.partial(with_fsdp, config.model_spec.parallelize_fn)
     config.dataloader = FaultyDataLoader.Config()
     config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), BYTE_TOKENIZER
     config.validator.enable = False  # its data would have to be downloaded

@@ -35,12 +35,16 @@ from monarch_titan.store.memory import Mapping
 from monarch_titan.store.snapshot import Snapshot
 from monarch_titan.training.checkpoints import background, files
 from monarch_titan.training.checkpoints import checkpointer as training_checkpoints
-from monarch_titan.training.checkpoints.background import failure_reason
+from monarch_titan.training.checkpoints.background import Saved, failure_reason
 from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
-from monarch_titan.training.checkpoints.extra_state import random_state, set_random_state
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.parts import StateTable
 from monarch_titan.training.progress import Phase
+from monarch_titan.training.randomness import random_state, set_random_state
+from monarch_titan.training.replica_data import ReplicaData
 from monarch_titan.training.state.copies import Copies
 from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.training.sync.base import Sync
 from tests.support.checkpoints import save
 from tests.support.stores import context_of, until
 
@@ -302,21 +306,16 @@ class Saving:
         config = ReplicaCheckpoints.Config(enable=True, interval=10, last_save_model_only=False, keep_latest_k=2)
         parts = {"model_parts": [self.model], "optimizers": {}, "lr_schedulers": {}, "dataloader": {}}
         self.checkpoints = config.build(**parts, states={"user": self.notes}, sd_adapter=None, base_folder=str(folder))
-        context = context_of(1, report=self.reported.append, dump_folder=str(folder))
-        trainer = self.checkpoints.trainer = SimpleNamespace(
-            membership=None,
-            manager=None,
-            recorded_options={},
-            step=0,
-            context=context,
-            has_user_code=False,
-            device=torch.device("cpu"),
-            config=SimpleNamespace(monarch=Monarch()),
-        )
-        contents = SimpleNamespace(is_finite=lambda: True, equal_tensors=dict, full_bytes=lambda *_, **__: 1)
+        context = self.context = context_of(1, report=self.reported.append, dump_folder=str(folder))
+        monarch, sync, device = Monarch(), Sync(), torch.device("cpu")
+        clock = Clock(SimpleNamespace(step=0), SimpleNamespace(steps=100))
+        contents = SimpleNamespace(is_finite=lambda: True, full_bytes=lambda *_, **__: 1)
         contents.capture = lambda: Snapshot({"weight": self.model.weight.detach()})
-        self.writer = SnapshotWriter(context, trainer.config.monarch)
-        self.checkpoints.join(Copies(trainer, context, self.writer, contents), contents)
+        self.writer = SnapshotWriter(context, monarch)
+        copies = Copies(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)
+        parts = {"sync": sync, "data": ReplicaData({}, None), "copies": copies, "model_parts": [self.model]}
+        self.checkpoints.attach(context, clock, None)
+        self.checkpoints.join(StateTable([]), Saved(**parts, device=device, monarch=monarch, options={}), None)
 
     def events(self, kind):
         return [each for each in self.reported if isinstance(each, kind)]
@@ -384,7 +383,7 @@ def test_tensor_subclasses_of_one_shape_keep_their_own_values(saving, tmp_path, 
 
 
 def test_snapshot_of_a_checkpoint_without_copies_is_freed_without_the_garbage_collector(saving):
-    saving.writer.slots.lasting = False
+    saving.writer.slots.keeps_copies = False
     gc.collect()
     gc.disable()  # as TorchTitan does
     try:
@@ -425,7 +424,7 @@ def test_disk_that_takes_no_bytes_counts_as_a_hang(saving, monkeypatch):
     saving.checkpoints.save(10)
     waiting, progress = (
         tasks.start(saving.checkpoints.maybe_wait_for_saving),
-        saving.checkpoints.trainer.context.progress,
+        saving.context.progress,
     )
     until(lambda: progress.heartbeat().seconds > 3 * background.POLL_SECONDS)
     assert progress.heartbeat().phase is Phase.PAUSE

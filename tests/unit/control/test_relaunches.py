@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from monarch_titan.control.events import ReplicaFailed, ReplicaLost, ReplicaSlow, Step
+from monarch_titan.control.events import ReplicaFailed, ReplicaLost, Step
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from tests.support.controller import REALLOCATE, RESPAWN, START, fail, nothing, policy, settle, train
 
@@ -117,18 +117,6 @@ def test_policy_of_ones_own_knows_the_cause_and_does_not_end_the_run():
         "unheard of (Own.next raised KeyError: 'unheard of')",
         "out of memory",
     ]
-
-
-def test_replica_that_keeps_its_peers_waiting_is_told_of():
-    async def scenario(run):
-        for outer_step in (1, 2, 3):
-            for replica in range(3):
-                seconds = 5.0 if replica == 1 else 1.0
-                run[replica].tell_outer_step(outer_step, committed=True, contributed=True, seconds=seconds)
-
-    (slow,) = train(scenario, policy=policy(straggler_factor=4.0)).events(ReplicaSlow)
-    assert (slow.replica, slow.outer_step, slow.seconds, slow.others) == (1, 2, 5.0, 1.0)
-    assert train(scenario, policy=policy(straggler_factor=6.0)).events(ReplicaSlow) == []
 
 
 def test_failure_names_replica_rank_step_cause_and_log():

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import QuorumRequested, ReplicaFailed, ReplicaReplaced, SpareLeft, SpareReady
-from monarch_titan.control.slow import window_limits
+from monarch_titan.control.events import ReplicaFailed, ReplicaReplaced, SpareLeft, SpareReady, WindowTimed
+from monarch_titan.control.slow import stragglers
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
 from tests.support.controller import fail, policy, settle, train
 
@@ -17,11 +17,11 @@ USUAL = 0.04
 
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch):
-    monkeypatch.setattr(window_limits, "MIN_GRACE_SECONDS", 0.005)
+    monkeypatch.setattr(stragglers, "MIN_GRACE_SECONDS", 0.005)
 
 
 def arrive(run, replica, outer_step, seconds=USUAL, cut=False):
-    run[replica].report(QuorumRequested, 0, outer_step=outer_step, window_seconds=seconds, cut=cut)
+    run[replica].report(WindowTimed, 0, outer_step=outer_step, training_seconds=seconds, cut=cut)
 
 
 def limits(run, replica):
@@ -53,13 +53,15 @@ def test_late_replica_is_limited_after_a_grace_and_then_in_advance_until_it_reco
         assert limits(run, 2) == [(1, 0.05)]
         arrive(run, 2, 1, 2 * USUAL, cut=True)
         await settle()
-        assert limits(run, 2) == [(1, 0.05), (2, USUAL)]
-        arrive(run, 2, 2, 1.1 * USUAL, cut=True)  # it is early now, and no measure for the others
-        arrive(run, 0, 2)
+        assert limits(run, 2) == [(1, 0.05)], "one slow window may be due to a stall"
+        await windows(run, [2])
+        assert limits(run, 2) == [(1, 0.05), (3, USUAL)]
+        arrive(run, 2, 3, 1.1 * USUAL, cut=True)  # it is early now, and no measure for the others
+        arrive(run, 0, 3)
         await asyncio.sleep(USUAL)
-        arrive(run, 1, 2)
+        arrive(run, 1, 3)
         await asyncio.sleep(USUAL)
-        assert [limits(run, replica) for replica in range(3)] == [[], [], [(1, 0.05), (2, USUAL)]]
+        assert [limits(run, replica) for replica in range(3)] == [[], [], [(1, 0.05), (3, USUAL)]]
 
     assert train(scenario).reason is None
 
@@ -68,7 +70,7 @@ def test_late_replica_is_limited_after_a_grace_and_then_in_advance_until_it_reco
     ("factor", "seconds", "least"), [(0, 9.0, 0.005), (None, 1.2 * USUAL, 0.005), (None, 4.0, 5.0)]
 )
 def test_no_limit_without_the_option_or_within_the_grace(monkeypatch, factor, seconds, least):
-    monkeypatch.setattr(window_limits, "MIN_GRACE_SECONDS", least)
+    monkeypatch.setattr(stragglers, "MIN_GRACE_SECONDS", least)
 
     async def scenario(run):
         for replica, own in enumerate((USUAL, USUAL, seconds)):

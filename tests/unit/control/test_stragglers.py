@@ -1,84 +1,97 @@
-"""Replicas that keep their peers waiting are noticed, and nobody else is."""
+"""Replicas that keep their peers waiting are named with the cause, and nobody else is."""
 
-from __future__ import annotations
+import asyncio
 
-from typing import Any
+import pytest
 
-from monarch_titan.control.events import OuterStep
-from monarch_titan.control.slow.stragglers import Stragglers
+from monarch_titan.control.events import ReplicaSlow, WindowTimed
+from tests.support.controller import policy, settle, train
 
-
-def outer_step(number: int, replica: int, seconds: float, **changes: Any) -> OuterStep:
-    values = {"committed": True, "contributed": True} | changes
-    return OuterStep(
-        replica=replica, outer_step=number, step=10 * number, participants=3, seconds=0.1, bytes=0,
-        training_seconds=seconds, **values,
-    )  # fmt: skip
+RANKS = 2
+EVEN, SLOW = [1.0, 1.0, 1.0], [1.0, 9.0, 1.2]
 
 
-def told(*windows: list[float], **changes: Any) -> list[tuple[int, int]]:
-    """(replica, outer step) of each notice about replicas that trained for so many seconds a window."""
-    stragglers, found = Stragglers(3.0), []
-    for number, seconds in enumerate([*windows, [1.0]], 1):
-        for replica, each in enumerate(seconds):
-            found += stragglers.take(outer_step(number, replica, each, **changes))
-    return [(event.replica, event.outer_step) for event in found]
+def arrive(run, replica, outer_step, seconds, ranks=range(RANKS), **fields):
+    for rank in ranks:
+        run[replica].report(WindowTimed, rank, outer_step=outer_step, training_seconds=seconds, **fields)
 
 
-def test_replica_that_is_slow_twice_in_a_row_is_told_of_once():
-    slow = [1.0, 9.0, 1.2]
-    assert told(slow, slow, slow, slow) == [(1, 2)]
+def notices(scenario, **options):
+    return train(scenario, ranks=RANKS, policy=policy(**options)).events(ReplicaSlow)
 
 
-def test_notice_compares_with_the_median_of_the_peers():
-    stragglers = Stragglers(3.0)
-    for number in (1, 2, 3):
-        found = [stragglers.take(outer_step(number, replica, each)) for replica, each in enumerate([1.0, 9.0, 1.2])]
-    ((event,), *_) = found
-    assert (event.seconds, event.others) == (9.0, 1.1)
+def told(*windows, **options):
+    """The notices about replicas that trained for so many seconds in each window, and arrived in that order."""
+
+    async def scenario(run):
+        for number, seconds in enumerate(windows):
+            for replica in sorted(range(3), key=seconds.__getitem__):
+                arrive(run, replica, number, seconds[replica])
+        await settle()
+
+    return [(each.replica, each.outer_step, each.seconds, each.others) for each in notices(scenario, **options)]
+
+
+@pytest.mark.parametrize("factor", [None, 0], ids=["with limits", "without"])
+def test_replica_that_is_slow_twice_in_a_row_is_named_once(factor):
+    assert told(SLOW, SLOW, SLOW, SLOW, max_window_factor=factor) == [(1, 2, 9.0, 1.2)]
 
 
 def test_one_slow_window_is_nothing():
-    slow, even = [1.0, 9.0, 1.0], [1.0, 1.0, 1.0]
-    assert told(slow, even, slow, even, even) == []
+    assert told(SLOW, EVEN, SLOW, EVEN, EVEN) == []
 
 
-def test_replica_that_was_even_is_told_of_again():
-    slow, even = [1.0, 9.0, 1.0], [1.0, 1.0, 1.0]
-    assert told(slow, slow, even, slow, slow) == [(1, 2), (1, 5)]
+def test_replica_that_was_even_is_named_again():
+    assert [each[:2] for each in told(SLOW, SLOW, EVEN, SLOW, SLOW)] == [(1, 2), (1, 5)]
 
 
-def test_a_little_slower_is_not_slow():
-    assert told(*[[1.0, 2.9, 1.0]] * 4) == []
+@pytest.mark.parametrize(("factor", "count"), [(3.0, 0), (2.8, 1)])
+def test_factor_decides(factor, count):
+    assert len(told(*[[1.0, 2.9, 1.0]] * 4, straggler_factor=factor)) == count
 
 
-def test_replicas_alone_have_nobody_to_wait_for_them():
-    assert told([9.0], [9.0], [9.0]) == []
+def test_replica_that_always_comes_after_its_peers_have_left_is_named():
+    async def scenario(run):
+        for number in range(9):
+            arrive(run, 0, number, 1.0)
+            arrive(run, 2, number, 1.0)
+            if number % 3 == 2:
+                arrive(run, 1, number - 2, 70.0)
+
+    assert [each.replica for each in notices(scenario)] == [1]
 
 
-def test_outer_steps_that_did_not_commit_are_not_compared():
-    slow = [1.0, 9.0, 1.0]
-    assert told(slow, slow, slow, committed=False) == []
+def test_windows_that_are_repeated_after_a_restart_are_judged_anew():
+    async def scenario(run):
+        for seconds in (1.0, 9.0):  # all are slower the second time
+            for number in range(3):
+                for replica in range(3):
+                    arrive(run, replica, number, seconds)
+
+    assert notices(scenario) == []
 
 
-def test_replica_that_always_comes_too_late_is_told_of():
-    stragglers, found = Stragglers(3.0), []
-    for number in (1, 2, 3):
-        for replica, seconds in enumerate([1.0, 70.0, 1.0]):
-            found += stragglers.take(outer_step(number, replica, seconds, contributed=replica != 1))
-    assert [event.replica for event in found] == [1]
+@pytest.mark.parametrize(("account", "cause"), [("user_seconds", "user code"), ("saving_seconds", "saving")])
+def test_pause_of_one_rank_is_named_and_never_counts_as_slow_training(account, cause):
+    async def scenario(run):
+        for number in range(8):
+            arrive(run, 0, number, 2.0, **{account: 0.5})
+            arrive(run, 2, number, 2.0)
+            arrive(run, 1, number, 32.0, ranks=range(RANKS - 1))  # they wait for the last in a collective
+            arrive(run, 1, number, 2.0, ranks=[RANKS - 1], **{account: 30.0})
+        await asyncio.sleep(0.05)
+        assert run[1].limits == [] and not run.spares
+
+    (notice,) = train(scenario, ranks=RANKS, hosted_lighthouse=True).events(ReplicaSlow)
+    assert (notice.replica, notice.cause, notice.seconds, notice.others) == (1, cause, 30.0, 0.5)
 
 
-def test_partly_trained_window_is_no_baseline():
-    stragglers = Stragglers(3.0)
-    for number in (1, 2, 3):
-        for replica, share in enumerate([1.0, 0.1]):
-            assert stragglers.take(outer_step(number, replica, share, weight=share)) == []
+def test_replica_whose_windows_cannot_be_cut_is_named_but_neither_limited_nor_replaced():
+    async def scenario(run):
+        for number in range(8):
+            for replica, seconds in ((0, 1.0), (2, 1.0), (1, 9.0)):
+                arrive(run, replica, number, seconds, may_cut=False)
+        await settle()
+        assert run[1].limits == [] and not run.spares
 
-
-def test_replica_that_has_just_started_is_no_measure_of_others():
-    stragglers, found = Stragglers(3.0), []
-    for number in (1, 2, 3):
-        for replica, seconds in enumerate([1.0, 0.0]):
-            found += stragglers.take(outer_step(number, replica, seconds, contributed=replica != 1))
-    assert found == []
+    assert len(train(scenario, ranks=RANKS, hosted_lighthouse=True).events(ReplicaSlow)) == 1

@@ -148,3 +148,15 @@ def test_replica_alone_that_goes_back_to_a_checkpoint_takes_its_losses_back():
     again = [*(dataclasses.replace(event, replica=0) for event in failure), step(0, 2, 0.5)]
     found = page(begun(1), *(step(0, number, 1.0) for number in range(1, 5)), *again)
     assert found["curves"]["run_loss"] == found["curves"]["loss"]["0"] == [(1, 1.0), (2, 0.5)]
+
+
+@pytest.mark.parametrize(("tokens", "mean"), [((10, 90), 2.8), ((10, 0), 2.0), ((0, 0), 2.0)])
+def test_losses_of_a_run_are_means_over_tokens_if_all_replicas_tell_theirs(tokens, mean):
+    events = [begun(2)]
+    for replica, (loss, count) in enumerate(zip((1.0, 3.0), tokens, strict=True)):
+        events.append(dataclasses.replace(step(replica, 1, loss), loss_tokens=count))
+        events.append(Validation(replica=replica, step=1, loss=loss, loss_tokens=count))
+    history = History()
+    for event in events:
+        history(event)
+    assert history.summary.mean_loss == history.summary.mean_validation == (1, pytest.approx(mean))

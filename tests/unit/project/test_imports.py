@@ -224,8 +224,13 @@ def private_imports(module: Module) -> Iterator[str]:
 
 
 def foreign_attributes(module: Module) -> Iterator[str]:
-    """Private attributes that are not made in this file or, for a trainer, in its base, nor by the standard library."""
-    bases = [each for each in modules() if each.name == "titan.trainer" and module.name.endswith(".trainer")]
+    """Private attributes that are made neither in this file, nor by our own base class, nor by the standard library."""
+    derived = {
+        ast.unparse(base) for node in ast.walk(module.tree) if isinstance(node, ast.ClassDef) for base in node.bases
+    }
+    homes = {name.rpartition(".")[0] for name in module.imports() if name.rpartition(".")[2] in derived}
+    homes |= {"monarch_titan.titan.trainer"} if module.name.endswith(".trainer") else set()
+    bases = [each for each in modules() if f"monarch_titan.{each.name}" in homes]
     own = {name for each in (module, *bases) for node in ast.walk(each.tree) for name in made_by(node)}
     for node in ast.walk(module.tree):
         if isinstance(node, ast.Attribute) and private(node.attr) and node.attr not in own:

@@ -235,7 +235,7 @@ def test_older_slot_is_overwritten_unless_only_that_is_read(new_store, in_use, s
 
 def test_without_copies_the_memory_goes_with_the_last_snapshot(new_store):
     slots = slots_in(store := new_store())
-    slots.lasting = False
+    slots.keeps_copies = False
     for step in (1, 2):
         write(slots, step, MIB, hold=True)
     slots.release(label(1))
@@ -387,7 +387,7 @@ def test_memory_of_a_failed_rdma_read_is_never_used_again(ends, monkeypatch):
     assert stored(reader, replica=1) == {2: [2], 3: [3]}
     assert not reader.rdma.works("source") and reader.rdma.works("another")
     writer.write(label(3), Snapshot({"weights": [torch.ones(MIB // 4) for _ in range(8)]}))
-    reader.lasting = False
+    reader.keeps_copies = False
     with reader.read(far(writer, 3), offer=("another", MagicMock)):
         descriptor = os.dup(reader._memory._descriptor)
     assert os.fstat(descriptor).st_blocks * 512 < MIB, "without copies, only the failed piece stays"

@@ -69,22 +69,21 @@ def test_a_dataloader_that_resumed_is_counted_from_there():
 
 
 def test_nothing_happens_where_we_already_are():
-    batches = Batches(Numbers())
+    made = []
+    batches = Batches(Numbers(), iterate=lambda loader: made.append(loader) or iter(loader))
     draw(batches, 2)
-    batches.set_iterator_factory(lambda: pytest.fail("the iterator must not be made anew"))
     batches.seek(2)
-    assert draw(batches, 1) == [2]
+    assert draw(batches, 1) == [2] and len(made) == 1
 
 
 def test_an_iterator_is_made_anew_after_a_jump():
     loader, made = Numbers(), []
 
-    def make():
+    def make(loader):
         made.append(loader.next)
         return iter(loader)
 
-    batches = Batches(loader, marks={5: 5})
-    batches.set_iterator_factory(make)
+    batches = Batches(loader, marks={5: 5}, iterate=make)
     draw(batches, 2)
     batches.seek(5)
     draw(batches, 1)
@@ -177,7 +176,7 @@ def windows(data, seen, count):
     return found
 
 
-def test_what_others_have_left_is_read_from_where_the_parameters_have_seen_it_and_the_least_read_first():
+def test_orphaned_shards_resume_at_committed_position_least_read_first():
     seen = committed(*AWAY)
     assert seen.counts == [40, 40, 10]
     data = shards(seen)
@@ -313,16 +312,14 @@ def commit_ends(seen, ends):
     tail = torch.zeros(seen.size)
     for replica, ended in ends.items():
         CommittedBatches(2, replica, finite=True).write(tail, replica, 5, ended)
-    seen.read(tail)
+    return seen.read(tail)
 
 
 def test_run_ends_with_its_last_shard_even_after_healing():
     peer, healed = (CommittedBatches(2, replica, finite=True) for replica in (0, 1))
-    commit_ends(peer, {0: True, 1: False})
-    assert not peer.at_end
+    assert not commit_ends(peer, {0: True, 1: False}).ends
     healed.load_state_dict(peer.state_dict())
-    commit_ends(healed, {1: True})
-    assert healed.at_end
+    assert commit_ends(healed, {1: True}).ends
 
 
 def test_ended_shard_is_not_chosen_although_it_is_the_least_read():
@@ -338,7 +335,7 @@ def test_end_of_a_shard_drops_the_partial_step_and_is_undone_by_seeking_back():
     draw(batches, 4)
     start = batches.position()
     draw(batches, 1)
-    batches.set_last_step(start)
+    batches.rewind_and_end(start)
     assert (batches.position().drawn, batches.position().state, batches.position().ended) == (4, 4, True)
     batches.seek(2)
     assert not batches.position().ended

@@ -33,17 +33,17 @@ def test_request_is_exact_in_float32():
 @pytest.mark.parametrize(("delay", "furthest", "steps_cut"), [(0, 6, 4), (0, 10, 0), (3, 6, 4), (3, 10, 0)])
 def test_replicas_that_cut_a_window_learn_the_step_of_the_furthest(delay, furthest, steps_cut):
     def train(replica, steps):
-        replica.seen.request = lambda: GlobalRequest(steps_cut=replica.sync.steps_cut)
         for step in range(1, steps + 1):
             assert not replica.outcomes
             replica.progress = step, 0
-            replica.sync.end_step(cut=step >= min(steps, 11 - delay))  # no effect during a delayed exchange
+            replica.end_step(cut=step >= min(steps, 11 - delay))  # no effect during a delayed exchange
 
     pair = replicas(2, sync_steps=10, fragment_sync_delay=delay)
     pair[0].manager.peers.together([partial(train, pair[0], 2), partial(train, pair[1], furthest)])
     for replica in pair:
         assert [outcome.committed for outcome in replica.outcomes] == [True]
-        assert replica.seen.agreed.steps_cut == steps_cut
+        assert replica.outcomes[0].agreed.steps_cut == steps_cut
+        assert replica.progress[0] == 10 - steps_cut and replica.sync.steps_to_quorum == (steps_cut or 10) - delay
 
 
 @pytest.mark.parametrize(

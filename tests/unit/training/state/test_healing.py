@@ -10,7 +10,7 @@ from monarch_titan.training.state import healing
 from monarch_titan.training.tensors import digest
 from tests.support.fake_trainer import FakeTrainer
 
-KEYS = ["parameters", "model_buffers", "transient_buffers", "optimizer", "lr_scheduler", "trainer"]
+KEYS = ["parameters", "frozen_parameters", "model_buffers", "transient_buffers", "optimizer", "lr_scheduler", "trainer"]
 
 
 def over_the_wire(state):
@@ -34,7 +34,7 @@ def assert_same(one, other):
                 for optimizer, group in ((mine, my_group), (theirs, their_group))
             ]
             torch.testing.assert_close(*states, rtol=0, atol=0)
-    assert digest(healing.optimizer_tensors(one)) == digest(healing.optimizer_tensors(other))
+    assert digest(healing.optimizer_tensors(one.optimizers)) == digest(healing.optimizer_tensors(other.optimizers))
     assert (one.step, one.ntokens_seen) == (other.step, other.ntokens_seen)
 
 
@@ -103,7 +103,7 @@ def test_saving_changes_nothing():
 def test_buffers_load_without_the_parameters():
     peer, healed = FakeTrainer(steps=2), FakeTrainer(seed=7)
     weight = healed.model_parts[1].layer.weight.clone()
-    healed.load(peer.save() | {healing.PARAMETERS: {}})
+    healed.load(peer.save() | {"parameters": {}})
     assert torch.equal(healed.model_parts[1].mean, peer.model_parts[1].mean)
     assert torch.equal(healed.model_parts[1].layer.weight, weight)
 
@@ -132,4 +132,4 @@ def test_parameters_keep_their_identity():
     before = [tensor.data_ptr() for model in healed.model_parts for tensor in model.parameters()]
     healed.load(over_the_wire(peer.save()))
     assert [tensor.data_ptr() for model in healed.model_parts for tensor in model.parameters()] == before
-    assert list(healed.registered()) == KEYS
+    assert [part.name for part in healed.parts()] == KEYS

@@ -17,26 +17,28 @@ from monarch_titan.options.sections import Monarch
 from monarch_titan.store.memory import Memory
 from monarch_titan.store.slots import Written
 from monarch_titan.store.snapshot import Snapshot
+from monarch_titan.training import recovery
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
-from monarch_titan.training.state import copies, sources
+from monarch_titan.training.state import copies
 from monarch_titan.training.state.writer import SnapshotWriter
-from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.sync.base import Sync
 from tests.support.stores import context_of, memory_bytes
 
 
 class Rank:
-    """A trainer whose state is one weight, which equals its step. It is also its own ``Contents``."""
+    """A trainer whose state is one weight, which equals its step. It is also its own clock, table and contents."""
 
-    def __init__(self, interval=1, membership=None, order=None):
-        self.config = SimpleNamespace(monarch=Monarch(num_replicas=2))
-        self.config.monarch.recovery.copy_interval = interval
-        self.device, self.step, self.weight = torch.device("meta"), 0, torch.zeros(1)
-        self.has_user_code = False
-        self.manager, self.membership, self.reports = None, membership, []
+    def __init__(self, interval=1, rejoin=None, order=None):
+        self.monarch = Monarch(num_replicas=2)
+        self.monarch.recovery.copy_interval = interval
+        self.step, self.committed, self.weight, self.sync, self.reports = 0, False, torch.zeros(1), Sync(), []
         context = context_of(report=self.reports.append, sources=Sources(order) if order else Sources())
-        self.writer = SnapshotWriter(context, self.config.monarch)
-        self.copies = copies.Copies(self, context, self.writer, self)
-        sources.StateSources(self, context, self.writer.slots, self).load()
+        self.writer = SnapshotWriter(context, self.monarch)
+        self.copies = copies.Copies(
+            context, self.monarch, self, self.sync, self.writer, self, torch.device("meta"), has_user_code=False
+        )
+        self.recovery = recovery.Recovery(context, self.monarch, self, self, self.sync, self.writer.slots, rejoin)
+        self.recovery.load()
 
     def is_finite(self):
         return bool(self.weight.isfinite())
@@ -47,7 +49,7 @@ class Rank:
     def full_bytes(self, snapshot, at_outer_steps):
         return 2**21
 
-    def load(self, parts):
+    def load(self, use, parts):
         self.step = int(self.weight.copy_(parts["weight"]))
 
     def train(self, steps):
@@ -63,8 +65,7 @@ class Rank:
         own = OwnCopy(location=self.reports[0].location, min_step=min_step)
         if peer is None:
             return Rank(order=(own,))
-        membership = Mock(rejoin=Mock(settled_peer=lambda: peer))
-        return Rank(membership=membership, order=(own, NextQuorum()))
+        return Rank(rejoin=Mock(settled_peer=lambda: peer), order=(own, NextQuorum()))
 
     def copied(self):
         return [report.step for report in self.reports if isinstance(report, events.CopyKept)]
@@ -93,7 +94,7 @@ def test_parameters_that_are_not_finite_are_not_copied(host):
 def test_ranks_restore_the_newest_step_that_all_have(host, monkeypatch):
     rank = Rank().train(6)
     behind = lambda own: {each for each in own if each.step < 6} if isinstance(own, set) else own  # noqa: E731
-    monkeypatch.setattr(sources, "from_all_ranks", lambda own: [own, behind(own)])
+    monkeypatch.setattr(recovery, "from_all_ranks", lambda own: [own, behind(own)])
     assert rank.restarted().step == 5
 
 
@@ -102,7 +103,7 @@ def test_copy_is_restored_only_at_the_outer_step_of_the_peers(host, outer_step, 
     back = Rank().train(3).restarted(peer=SimpleNamespace(outer_step=outer_step, lineage=lineage))
     assert back.step == step
     if not step:
-        back.membership.manager.on_first_state()
+        back.recovery.report_healing()
     (used,) = (each for each in back.reports if isinstance(each, events.SourceUsed))
     expected = ("own copy", {}) if step else ("outer step", {"own copy": "the peers have taken an outer step since"})
     assert (used.source, used.passed_over) == expected
@@ -155,7 +156,7 @@ def test_users_code_after_a_checkpoint_changes_only_the_copy_that_follows(host, 
     fast, rank = Memory.write, Rank().train(3)
     monkeypatch.setattr(Memory, "write", lambda *args: threading.Event().wait(0.1) or fast(*args))
     for step in (4, 5):  # in either order of the slots
-        rank.step, rank.has_user_code = step, True
+        rank.step, rank.copies._has_user_code = step, True
         rank.weight.fill_(step)
         written = rank.copies.for_checkpoint()[1]
         rank.weight.fill_(70)  # as in on_validation
@@ -251,10 +252,10 @@ def test_tokens_up_to_the_restored_copy_count_as_committed():
 )
 def test_automatic_interval_follows_the_windows(host, given, chosen, replicas, steps):
     rank, taken = Rank(interval=given).train(1), []
-    rank.config.monarch.num_replicas, rank.copies._automatic = replicas, chosen
-    rank.membership = SimpleNamespace(sync=Mock(spec=OuterSync, interval=10))
+    rank.monarch.num_replicas, rank.copies._automatic = replicas, chosen
+    rank.sync.window = 10
     for step in range(1, 31):
-        rank.copies._steps, rank.membership.committed = step - max(taken, default=0), step % 10 == 0
+        rank.copies._steps, rank.committed = step - max(taken, default=0), step % 10 == 0
         taken += [step] * rank.copies._is_due()
     assert taken == steps
 

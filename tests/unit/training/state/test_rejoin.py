@@ -22,7 +22,10 @@ from monarch_titan.store.connection import Refused
 from monarch_titan.store.memory import Memory
 from monarch_titan.store.snapshot import Snapshot
 from monarch_titan.store.store import Label
-from monarch_titan.training.state import board, healing, rejoin, server, sources
+from monarch_titan.training import recovery
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.parts import Part, StateTable, Use
+from monarch_titan.training.state import board, healing, rejoin, server
 from monarch_titan.training.state.peer_status import (
     Activity,
     PeerStatus,
@@ -81,55 +84,51 @@ def test_pace_comes_from_the_slowest_peer_that_skips_no_steps():
 class Manager(outer_steps.Manager):
     """A manager whose quorums have one member."""
 
-    live_state, load_live_state = ReplicaManager.live_state, ReplicaManager.load_live_state
+    publish_step, note_rejoined = ReplicaManager.publish_step, ReplicaManager.note_rejoined
 
-    def __init__(self, context, monarch):
+    def __init__(self, context, monarch, clock):
         super().__init__(outer_steps.Peers(1), 0)
-        self.server = server.StateServer(SnapshotWriter(context, monarch), "127.0.0.1", timedelta(seconds=SECONDS))
-        self._state_functions, self.members = self.registered, []
+        writer, timeout = SnapshotWriter(context, monarch), timedelta(seconds=SECONDS)
+        self.server = server.StateServer(writer, "127.0.0.1", timeout, lambda: clock.at_end)
+        self.context, self.members = context, []
         self.adopt_members = lambda members: None
         self.on_all_ranks = lambda healed: healed
 
-    def start_quorum(self):
+    def start_quorum(self, stand_ins):
         self.server.board.end_window()
-
-    def state_dict(self):
-        return {"step": self.step}
-
-    def load_state_dict(self, state):
-        self.step = state["step"]
 
 
 class Member(outer_steps.Replica):
-    """A trainer with the parts of a Membership that Rejoin uses."""
+    """A trainer with the parts of a Loop that Recovery and Rejoin use."""
 
     def __init__(self, replica, peers, copies=()):
-        self.trainer, self.reports, monarch = FakeTrainer(7 if peers or copies else 0), [], Monarch()
-        self.trainer.config, self.trainer.membership = SimpleNamespace(monarch=monarch, steps=100), self
+        self.trainer, self.reports, self.monarch = FakeTrainer(7 if peers or copies else 0), [], Monarch()
         for scheduler in self.trainer.lr_schedulers.schedulers:
             scheduler.lr_lambdas = [lambda step: 1 / (1 + step)] * len(scheduler.lr_lambdas)
         running = Peers(addresses={peer.context.replica: {0: peer.manager.server.address} for peer in peers})
         order = Sources((*copies, running, NextQuorum()))
         self.context = context_of(replica, report=self.reports.append, sources=order)
-        manager, model = Manager(self.context, monarch), torch.nn.ModuleList(self.trainer.model_parts)
-        super().__init__(manager, model, sync_steps=WINDOW)
-        healing.register(self.manager, self.trainer)
-        manager.register_state_dict_fn("batches", lambda _: None, lambda: {"readers": self.seen.owners.by_shard})
+        clock = self.clock = Clock(self.trainer, SimpleNamespace(steps=100))
+        manager, model = Manager(self.context, self.monarch, clock), torch.nn.ModuleList(self.trainer.model_parts)
+        super().__init__(manager, model, sync_steps=WINDOW, clock=clock, align_windows=False)
+        readers = Part("batches", Use.SHARED, lambda: {"readers": self.seen.owners.by_shard}, lambda _: None)
+        table = self.table = StateTable([*self.trainer.parts(), readers, *self.sync.parts()])
         self.source, self.writer = manager.server.board, manager.server.writer
         self.writer.before_update()
-        self.rejoin = rejoin.Rejoin(self, self.sync)
-        self.sync.on_step = self.rejoin.follow
-        self._sources = sources.StateSources(self.trainer, self.context, self.writer.slots, None)
+        self.rejoin = rejoin.Rejoin(manager, clock, self.sync, table, self.batches, self.seen, 600)
+        self.recovery = recovery.Recovery(
+            self.context, self.monarch, clock, table, self.sync, self.writer.slots, self.rejoin
+        )
 
     def heal(self):
         """Try the sources, and return whether one has given a state within the window."""
-        self._sources.load()
+        self.recovery.load()
         return self.rejoin.following
 
     def copy(self, **fields):
         """Write a copy, and return it as a source for peers."""
         label = Label(self.trainer.step, self.manager.step, self.seen.lineage, "writer", 0)
-        self.writer.start(Snapshot(self.manager.live_state("")), label).result(SECONDS)
+        self.writer.start(Snapshot(self.table.save(Use.OWN_COPY)), label).result(SECONDS)
         location = CopyLocation(writer="writer", stores=(self.writer.slots.address(),))
         return PeerCopy(replica=self.context.replica, location=location, **fields)
 
@@ -145,7 +144,9 @@ class Member(outer_steps.Replica):
             self.rejoin.between_steps()
             self.writer.before_update()
             self.trainer.train_step()
-            self.sync.end_step()
+            self.sync.count_steps(1, trained=True)
+            self.recovery.follow()
+            self.outer_steps()
 
     def await_reservation(self):
         until(lambda: self.source.status().snapshot == self.trainer.step + 1)
@@ -161,7 +162,7 @@ class Member(outer_steps.Replica):
         until(lambda: self.source.status().snapshot is None)
 
     def moments(self):
-        return digest(healing.optimizer_tensors(self.trainer))
+        return digest(healing.optimizer_tensors(self.trainer.optimizers))
 
     def sources(self):
         return [event.source for event in self.reports if isinstance(event, ReplicaRejoined)]
@@ -175,7 +176,6 @@ def member(monkeypatch, new_store):
     """
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
-    monkeypatch.setattr(rejoin, "installed", SimpleNamespace(titan_options=lambda config: config))
     monkeypatch.setattr(board, "statistics", SimpleNamespace(median=lambda _: 1000.0))
     monkeypatch.setattr(server, "PEER_STATUS_SECONDS", SECONDS)
     numbers = itertools.count(1)
@@ -239,7 +239,7 @@ def test_copy_of_an_earlier_window_is_passed_over(member):
     back = member(peer, copies=[peer.copy()])
     peer.step(WINDOW)
     assert peer.serve(back.heal) and back.sync.digest() == peer.sync.digest()
-    assert back.used() == [("peer", {"peer's copy": "no peer has one from this window"})]
+    assert back.used() == [("peer", {"peer's copy": "none is from the current window"})]
 
 
 @pytest.mark.parametrize(("restart_step", "healed"), [(WINDOW + 2, True), (WINDOW + 3, False), (None, False)])
@@ -293,7 +293,7 @@ def test_state_is_not_loaded_unless_all_ranks_have_theirs(member, monkeypatch):
     peer = member()
     back = member(peer)
     before = back.sync.digest()
-    monkeypatch.setattr(sources, "from_all_ranks", lambda own: peer.source.end_window() or [own, "it has failed"])
+    monkeypatch.setattr(recovery, "from_all_ranks", lambda own: peer.source.end_window() or [own, "it has failed"])
     assert not peer.serve(back.heal)
     assert (back.sync.digest(), back.trainer.step, back.sources()) == (before, 0, [])
 
@@ -306,7 +306,7 @@ def test_replica_stops_waiting_for_a_step_that_does_not_come(member, end):
     if end == "window":
         peer.source.end_window()
     else:
-        peer.source.at_end = lambda: True
+        peer.clock.end_here(interrupted=False)
     assert not healed.result(SECONDS)
 
 
@@ -318,7 +318,7 @@ def test_fixed_global_batch_is_not_exceeded_after_a_missed_quorum(member):
     peer = member()
     peer.source.update(members=[1])
     back = member(peer)
-    back.trainer.config.monarch.global_batch = "fixed"
+    back.monarch.global_batch = "fixed"
     assert not tasks.start(back.heal).result(SECONDS)
 
 

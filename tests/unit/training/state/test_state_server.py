@@ -43,7 +43,7 @@ def give(server, state, quorum=0, healers=(1, 2)):
 
 def take(healer, server, quorum=0, limit=SECONDS):
     healer.quorum_id = quorum
-    with healer.receiving():
+    with healer.quorum():
         state = healer.recv_checkpoint(0, server.metadata(), 3, limit)
         assert state["torchft"] == {"step": 3}
         return {name: each.clone() if torch.is_tensor(each) else each for name, each in state["user"].items()}

@@ -104,7 +104,7 @@ def run_inner_and_outer_steps(build, outer_steps, num_fragments, count=2, **opti
 
 
 def ours(manager, net, inner, num_fragments, **options):
-    return Replica(manager, net, sync_steps=2 * num_fragments, num_fragments=num_fragments, **options).sync.end_step
+    return Replica(manager, net, sync_steps=2 * num_fragments, num_fragments=num_fragments, **options).end_step
 
 
 def torchfts(manager, net, inner, num_fragments, **options):
@@ -137,12 +137,12 @@ def test_replicas_end_with_one_model_whatever_the_number_of_steps(steps, num_fra
         for replica in pair:
             replica.train(-0.1 * step * (1 + replica.rank))
             replica.at_end = step == steps
-        pair[0].manager.peers.together([replica.sync.end_step for replica in pair])
+        pair[0].manager.peers.together([replica.end_step for replica in pair])
     assert pair[0].values() == pair[1].values()
     assert [g.tolist() for part in pair[0].sync.fragments for g in part.globals] == [[v] for v in pair[0].values()]
     # One for each fragment after the last regular one, or but one where that came with the last step.
     assert pair[0].manager.step == steps // 2 + num_fragments - (steps % 2 == 0)
-    pair[0].sync.sync_remaining_fragments()  # alone: there is nothing left that would need the other
+    pair[0].outer_steps()  # alone: there is nothing left that would need the other
 
 
 def test_weight_0_neither_contributes_nor_dilutes():
@@ -197,7 +197,7 @@ def test_calls_are_those_of_torchfts_manager():
     replica = Replica(manager, model())
     replica.train(0.0)
     assert replica.join().committed
-    names = [call.args[0] for call in manager.register_state_dict_fn.mock_calls]
+    names = [part.name for part in manager.serve.call_args.args[0]]
     assert names == ["batches", "outer_0", "buffers", "window"]
     assert replica.values() == [[pytest.approx(1 - 0.7 * 1.9)]]
 
@@ -262,7 +262,7 @@ def test_window_ends_only_when_its_outer_step_has_committed():
     (replica,) = replicas(1, sync_steps=3)
     replica.manager.refusals = 1
     for _ in range(6):
-        replica.sync.end_step()
+        replica.end_step()
     assert [outcome.committed for outcome in replica.outcomes] == [False, True, True]
 
 
@@ -305,7 +305,7 @@ def train_to(replicas, steps):
     def one(replica, value):
         next(replica.batches)
         replica.train(value)
-        replica.sync.end_step()
+        replica.end_step()
 
     for values in steps:
         calls = [lambda r=replica, v=value: one(r, v) for replica, value in zip(replicas, values, strict=True)]
@@ -339,19 +339,19 @@ def test_exchange_that_fails_while_it_trains_is_made_up_for_with_what_is_learned
 def test_error_of_the_exchange_is_raised_where_the_outer_step_is_taken():
     (replica,) = replicas(1, sync_steps=2, fragment_sync_delay=1)
     replica.manager.allreduce = lambda *_, **__: 1 / 0
-    replica.sync.end_step()
+    replica.end_step()
     with pytest.raises(ZeroDivisionError):
-        replica.sync.end_step()
+        replica.end_step()
 
 
 def test_healed_replica_trains_while_its_peers_do():
     healthy, healed = replicas(2, sync_steps=4, fragment_sync_delay=2)
     for _ in range(1):
         next(healthy.batches)
-        healthy.sync.end_step()
+        healthy.end_step()
     healthy.train(0.8)
     healed.manager.heal_from = healthy.manager
-    healthy.manager.peers.together([healthy.sync.end_step, healed.sync.join])
+    healthy.manager.peers.together([healthy.end_step, healed.join])
     assert (healthy.outcomes, healed.outcomes) == ([], [])
     train_to([healthy, healed], [(0.5, 0.5), (0.5, 0.5)])
     assert [outcome.contributed for outcome in healthy.outcomes + healed.outcomes] == [True, False]
@@ -393,7 +393,7 @@ def joins(replica, steps):
     joined = []
     for _ in range(steps):
         before = len(replica.outcomes)
-        replica.sync.end_step()
+        replica.end_step()
         joined.append(len(replica.outcomes) > before)
     return joined
 
@@ -405,7 +405,7 @@ def test_end_step_joins_every_sync_steps_over_fragments():
 
 def test_joining_early_starts_a_new_window():
     (replica,) = replicas(1, sync_steps=3)
-    replica.sync.end_step()
+    replica.end_step()
     replica.join()
     assert joins(replica, 3) == [False, False, True]
 
@@ -543,7 +543,7 @@ def test_checkpoint_brings_back_globals_momentum_and_window(tmp_path, outer_step
     replica, peer = replicas(2, **config)
     for step in range(outer_steps):
         outer_step([replica, peer], [0.1 * step, 0.2 * step + 0.3])
-    replica.sync.end_step()  # in the middle of a window
+    replica.end_step()  # in the middle of a window
     replica.sync.fragments[-1].contributes = False
     dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     (resumed,) = replicas(1, **config)
@@ -676,15 +676,15 @@ def test_each_fragment_restarts_from_its_own_last_outer_step(tmp_path):
     (peer,), (back,), (resumed,), (restored,) = (replicas(1, **config) for _ in range(4))
     for _ in range(5):
         peer.train(0.5)
-        peer.sync.end_step()
+        peer.end_step()
     for key, (load_part, _) in back.manager.registered.items():
         load_part(peer.manager.registered[key][1]())
     back.sync.restart_from_globals()
     assert back.values() == [[pytest.approx(1 - 0.7 * 1.9 * 0.5)], [1.0]]
-    back.sync.end_step()
+    back.end_step()
     dcp.save({"sync": back.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
     load(resumed, tmp_path)
-    restored.sync.load_window_state(back.sync.window_state())
+    restored.restore_copy(back)
     for replica in (back, resumed, restored):
         assert [part.weight for part in replica.sync.fragments] == [1 / 2, 1 / 6]
         assert replica.sync.steps_to_quorum == 2
@@ -707,7 +707,7 @@ def test_healer_gets_the_local_parameters_only_if_it_trains_on_from_them(options
     fill(replica.model, 5.0)
     state = {"model": [each.detach() for each in replica.model.parameters()]}
     state["outer"] = [part.state_dict() for part in replica.sync.fragments]
-    tensors = Snapshot(state, replica.sync.parameters_to_discard()).tensors
+    tensors = Snapshot(state, replica.sync._stand_ins()).tensors
     assert sorted(tensor.max().item() for tensor in tensors) == [1.0, 5.0][:sent]
 
 
@@ -740,15 +740,14 @@ def test_replica_that_is_not_finite_fails_before_it_meets_its_peers(value):
     with torch.no_grad():
         replica.model[1].weight[0, 1] = value
     with pytest.raises(FloatingPointError, match=r"1\.weight is not finite after this window"):
-        replica.sync.join()
+        replica.join()
     replica.manager.start_quorum.assert_not_called()
 
 
 def test_copy_has_the_buffers_of_the_last_outer_step():
     (trained,), (restored,) = with_buffers(1.0), with_buffers(5.0)
     outer_step([trained], [1.0])
-    restored.sync.fragments[0].load_state_dict(trained.sync.fragments[0].state_dict())
-    restored.sync.load_window_state(trained.sync.window_state())
+    restored.restore_copy(trained)
     assert restored.sync.digest() == trained.sync.digest()
 
 

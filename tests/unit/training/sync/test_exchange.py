@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from datetime import timedelta
@@ -17,7 +18,9 @@ from monarch_titan.float8 import collectives
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import Float8Comm
 from monarch_titan.training.data_position import CommittedBatches
+from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.exchange import Exchange
+from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.gradients import GradientSync
 from monarch_titan.training.sync.process_groups import AbortableGloo, QuorumPeers, member_name
 from monarch_titan.training.sync.quorum import ReplicaManager
@@ -100,8 +103,8 @@ def test_small_fragments_travel_as_they_are():
     large, small = windows(pair, 0)[0], windows(pair, 1)[0]
     assert [residual is None for residual in residuals(pair[0])] == [False, True]
     assert small.bytes == 4 * 150 + tail
-    # Two segments of two blocks: one to the peer, and their sum.
-    assert large.bytes == 2 * (2 * 132 + 8) + tail
+    # Two segments of two blocks: one to the peer, and their sum. Error feedback also needs the share of the steps.
+    assert large.bytes == 2 * (2 * 132 + 8) + tail + 4
     assert pair[0].manager.peers.exchanges == [1, 1]
 
 
@@ -121,13 +124,14 @@ def test_gradients_of_every_step():
         gradients.append(layer.weight.grad.clone())
         outcomes = []
         seen = CommittedBatches(3, rank)
-        sync = GradientSync(manager, [layer], shards(seen, rank), seen, outcomes.append, FLOAT8)
+        sync = GradientSync(manager, None, [layer], shards(seen, rank), seen, FLOAT8)
         syncs.append((layer, outcomes, sync))
         manager.refusals = 1
-    peers.together([sync.average for *_, sync in syncs])
+    attempts = [(outcomes, sync.after_backward(StepTokens(1, 1), GlobalRequest)) for _, outcomes, sync in syncs]
+    peers.together([functools.partial(outcomes.extend, failed) for outcomes, failed in attempts])
     mean = sum(gradients) / 2
     for layer, outcomes, sync in syncs:
-        sync.end_step()
+        outcomes.extend(sync.outer_steps(GlobalRequest))
         assert torch.equal(layer.weight.grad, syncs[0][0].weight.grad)
         assert 0 < (layer.weight.grad - mean).norm() < 0.042 * mean.norm()
         assert [outcome.committed for outcome in outcomes] == [False, True]
@@ -172,21 +176,12 @@ def test_healing_leaves_none_and_a_healed_replica_gives_nothing():
     same([*three, *healthy])
 
 
-def resumed_from(folder, replica):
-    names = dcp.FileSystemReader(folder).read_metadata().state_dict_metadata
-    replica.sync.expect(names)
-    state = replica.sync.state_dict()
-    with torch.no_grad():
-        dcp.load({"sync": state}, checkpoint_id=folder, no_dist=True)
-    replica.sync.load_state_dict(state)
-
-
 def test_checkpoint_brings_each_replica_its_own_back(tmp_path):
     pair, resumed = replicas(2), replicas(2)
     windows(pair, 0)
     for rank, (replica, fresh) in enumerate(zip(pair, resumed, strict=True)):
         dcp.save({"sync": replica.sync.state_dict()}, checkpoint_id=tmp_path / str(rank), no_dist=True)
-        resumed_from(tmp_path / str(rank), fresh)
+        outer_steps.load(fresh, tmp_path / str(rank))
         for parameter, saved in zip(fresh.model.parameters(), replica.model.parameters(), strict=True):
             parameter.detach().copy_(saved)
         fresh.manager.step = 1
@@ -202,7 +197,7 @@ def test_checkpoint_of_a_run_without_it_can_be_gone_on_from(tmp_path):
     exact, quantized = replicas(2, None), replicas(2)
     windows(exact, 0)
     dcp.save({"sync": exact[0].sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
-    resumed_from(tmp_path, quantized[0])
+    outer_steps.load(quantized[0], tmp_path)
     assert quantized[0].sync.digest() == exact[0].sync.digest()
     assert not residuals(quantized[0])[0].any()
     assert any("residual" in name for name in quantized[0].sync.state_dict()), "the next checkpoint has it"
@@ -222,12 +217,13 @@ class Rank:
         self._group = AbortableGloo(timedelta(seconds=30), self.members)
         self.error, self.step, self.healed = None, 0, False
 
-    def register_state_dict_fn(self, key, load_state_dict, state_dict):
+    def serve(self, parts):
         pass
 
-    waiting = outer_steps.Manager.waiting
+    state_dict = load_state_dict = None
+    waiting, failure_reason = outer_steps.Manager.waiting, outer_steps.Manager.failure_reason
 
-    def start_quorum(self):
+    def start_quorum(self, stand_ins=dict):
         self.quorum += 1
         self.error = None
         self.members.enter([member_name(rank, 0) for rank in range(self.size)])
@@ -326,7 +322,7 @@ def test_peer_that_is_lost_in_the_middle_costs_the_attempt_and_nothing_else(monk
     def half_way():
         """The peer sends what belongs to it until some chunks are summed, then nothing more."""
         peer.start_quorum()
-        peer.allreduce(torch.zeros(1 + outer_steps.TAIL // 4), ReduceOp.SUM).wait()
+        peer.allreduce(torch.zeros(2 + outer_steps.TAIL // 4), ReduceOp.SUM).wait()
 
         def run(wire):
             gather, calls = wire.all_gather, []

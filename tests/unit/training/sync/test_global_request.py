@@ -12,7 +12,7 @@ from monarch_titan.monitor.observers import callback_observer
 from monarch_titan.options.sections import Monarch
 from monarch_titan.titan import installed
 from monarch_titan.training.callbacks import Callback, CallbackFailed
-from monarch_titan.training.roles import Standalone
+from monarch_titan.training.clock import Clock
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -74,12 +74,12 @@ class OwnEnd(MonarchTrainer):
 
 def test_ranks_without_peers_end_together_when_one_has_had_enough(monkeypatch):
     """Each may go by a clock of its own, and would wait for the others for ever."""
-    monkeypatch.setattr("monarch_titan.training.roles.on_all_ranks", lambda continues, device: False)
+    monkeypatch.setattr("monarch_titan.training.trainer.on_all_ranks", lambda continues, device: False)
     trainer = object.__new__(OwnEnd)
-    trainer._replica_role, trainer._joined, trainer.end_was_forced = Standalone(trainer), True, False
+    trainer._replica_loop, trainer.manager, trainer._joined = None, None, True
     trainer.step, trainer.device, trainer.checkpointer = 3, "cpu", Mock()
     trainer.config = SimpleNamespace(training=SimpleNamespace(steps=9))
-    trainer._titan_options = installed.titan_options(trainer.config)
+    trainer._step_clock = Clock(trainer, installed.titan_options(trainer.config))
     assert not trainer._continues()
     assert trainer.config.training.steps == 3
     trainer.checkpointer.save.assert_called_once_with(3, last_step=True)

@@ -8,10 +8,12 @@ import torch
 from torch.distributed import ReduceOp
 
 from monarch_titan.training.data_position import COLUMNS, CommittedBatches
-from monarch_titan.training.roles import share
 from monarch_titan.training.sync import comparison, gradients
+from monarch_titan.training.sync.base import StepTokens
+from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.sync.gradients import GradientSync, StepSuperseded
 from monarch_titan.training.tensors import digest
+from monarch_titan.training.trainer import share
 from tests.support.numbers import shards
 
 
@@ -28,7 +30,10 @@ class Manager:
     def waiting(self):
         return contextlib.nullcontext()
 
-    def start_quorum(self):
+    def failure_reason(self):
+        return "refused"
+
+    def start_quorum(self, stand_ins):
         self.calls.append("quorum")
         self.healed = bool(self.heals) and self.heals.pop(0)
 
@@ -60,7 +65,7 @@ class Manager:
         return 1 + len(self.peers)
 
 
-REPLICAS = 2
+REPLICAS, FULL = 2, StepTokens(8, 8)
 TAIL = (COLUMNS + comparison.COLUMNS) * REPLICAS
 
 
@@ -68,7 +73,9 @@ def sync_of(manager, parts):
     """A GradientSync whose outcomes are in ``outcomes``, with its ``batches`` and what it has ``seen``."""
     outcomes, seen = [], CommittedBatches(REPLICAS, 0)
     batches = shards(seen)
-    sync = GradientSync(manager, parts, batches, seen, outcomes.append)
+    sync = GradientSync(manager, None, parts, batches, seen)
+    sync.average = lambda tokens=FULL: outcomes.extend(sync.after_backward(tokens, GlobalRequest))
+    sync.end_step = lambda: outcomes.extend(sync.outer_steps(GlobalRequest))
     sync.outcomes, sync.batches, sync.seen = outcomes, batches, seen
     return sync
 
@@ -100,12 +107,11 @@ def test_gradients_become_the_mean_over_replicas():
     torch.testing.assert_close(flat, (1 - ramp) / 3)
 
 
-def test_gradients_of_more_micro_batches_weigh_more():
+def test_gradients_of_more_tokens_weigh_more():
     model = two_layers()
     set_gradients(model, 1.0)
     sync = sync_of(Manager([torch.full((NUMEL,), 4.0)]), [model])  # the peer's weight is 1
-    sync.weight = 2.0
-    sync.average()
+    sync.average(StepTokens(torch.tensor(16), 8))
     flat = torch.cat([parameter.grad.reshape(-1) for parameter in model.parameters()])
     torch.testing.assert_close(flat, torch.full((NUMEL,), (2 * 1.0 + 4.0) / 3))
 
@@ -143,7 +149,7 @@ def test_a_parameter_without_gradient_stays_without():
 def test_a_rank_without_gradients_takes_part():
     manager = Manager()
     sync = sync_of(manager, [two_layers()])
-    sync.begin_step()
+    sync.join_quorum()
     sync.average()
     assert manager.calls == ["quorum", "allreduce", "commit"]
     sync.end_step()
@@ -164,7 +170,7 @@ def test_a_step_has_its_quorum_first_and_its_outcome_last():
     model = two_layers()
     manager = Manager([torch.full((NUMEL,), 3.0)])
     sync = sync_of(manager, [model])
-    sync.begin_step()
+    sync.join_quorum()
     set_gradients(model, 1.0)
     sync.average()
     assert manager.calls == ["quorum", "allreduce", "commit"]
@@ -180,7 +186,7 @@ def test_same_gradients_are_averaged_again_when_a_peer_was_lost():
     model = two_layers()
     manager = Manager([torch.full((NUMEL,), 3.0)], refusals=2)
     sync = sync_of(manager, [model])
-    sync.begin_step()
+    sync.join_quorum()
     set_gradients(model, 1.0)
     next(sync.batches)
     sync.average()
@@ -198,17 +204,17 @@ def test_one_whose_peers_have_committed_without_it_trains_their_next_step_in_the
     manager = Manager([torch.zeros(NUMEL)], refusals=1)
     manager.heals = [False, True]
     sync = sync_of(manager, [model])
-    sync.begin_step()
+    sync.join_quorum()
     set_gradients(model, 1.0)
     assert next(sync.batches) == 0
     sync.seen.load_state_dict(healed([int(counted), 1]))  # as healing does
     with pytest.raises(StepSuperseded):
         sync.average()
-    sync.begin_step()
+    sync.join_quorum()
     assert manager.calls == ["quorum", "allreduce", "commit", "quorum"]
     assert next(sync.batches) == int(counted), "neither read twice nor left out"
     sync.average()
-    sync.begin_step()
+    sync.join_quorum()
     assert manager.calls[-3:] == ["allreduce", "commit", "quorum"]
 
 
@@ -217,7 +223,7 @@ def test_one_that_heals_before_a_step_goes_on_in_its_data_where_the_peers_have_s
     manager.heals = [True]
     sync = sync_of(manager, [two_layers()])
     sync.seen.load_state_dict(healed([5, 5]))
-    sync.begin_step()
+    sync.join_quorum()
     assert next(sync.batches) == 5
 
 
@@ -225,7 +231,7 @@ def test_batch_of_a_shard_that_another_reads_counts_for_nothing():
     model = two_layers()
     sync = sync_of(Manager(), [model])
     sync.seen.load_state_dict(healed([5, 5]) | {"readers": [1, 1], "missed": [60, 0]})
-    sync.begin_step()
+    sync.join_quorum()
     set_gradients(model, 1.0)
     sync.average()
     assert all((parameter.grad == 0).all() for parameter in model.parameters()), "nor is it divided by nothing"

@@ -25,7 +25,7 @@ def train(group, steps, total):
             replica.progress, replica.at_end = (step, total), step == total
             for parameter in replica.model.parameters():
                 parameter.detach().sub_((replica.rank + 1) / 10)
-        group[0].manager.peers.together([replica.sync.end_step for replica in group])
+        group[0].manager.peers.together([replica.end_step for replica in group])
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_replicas_that_stop_at_different_steps_use_the_same_momentum():
         replica.sync.count_steps(steps, trained=True)
         replica.progress = 10 + steps, 100
         replica.sync.cut_window()
-    pair[0].manager.peers.together([replica.sync.join_if_due for replica in pair])
+    pair[0].manager.peers.together([replica.outer_steps for replica in pair])
     assert [replica.sync.fragments[0].optimizer.param_groups[0]["momentum"] for replica in pair] == [2 / 7] * 2
     same(pair)
 

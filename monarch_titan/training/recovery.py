@@ -1,6 +1,6 @@
-"""The return of a replica: it tries the controller's list of sources until one of them gives it a state.
+"""The recovery of a replica: it tries the controller's list of sources until one of them has its state.
 
-All ranks of the replica try each source together, and load a state only once all of them have theirs.
+All ranks of the replica try each source together, and load nothing until every rank has received its part.
 """
 
 from __future__ import annotations
@@ -10,17 +10,18 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Generator, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from monarch_titan.control.copies import CopyLocation, CopyLost
 from monarch_titan.control.events import CopyRestored, ReplicaRejoined, SourceUsed, StateAdopted
 from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Source
 from monarch_titan.errors import one_line
+from monarch_titan.options.sections import Monarch
 from monarch_titan.store.slots import Place, RankSlots, Received
 from monarch_titan.store.store import Label
+from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.state.contents import OWN, Contents
-from monarch_titan.training.state.healing import PARAMETERS
+from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.state.peer_status import (
     NOTICE_SECONDS,
     SHARD_TAKEN,
@@ -31,40 +32,83 @@ from monarch_titan.training.state.peer_status import (
     snapshot_step,
 )
 from monarch_titan.training.state.rejoin import Rejoin
-from monarch_titan.training.state.server import TORCHFT
+from monarch_titan.training.state.server import MANAGER
+from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.tensors import from_all_ranks, from_rank_0
-
-if TYPE_CHECKING:
-    from monarch_titan.training.trainer import MonarchTrainer
 
 logger = logging.getLogger(__name__)
 
 EVERY_STEP = "the peers average their gradients at every step"
-NO_ANSWER = "no peer with a state answers"
+NO_ANSWER = "no running peer answers"
 LEFT = "the peers have taken an outer step since"
 
 Reading = Callable[[], contextlib.AbstractContextManager[Received]]
 
 
 class Unusable(Exception):
-    """A source cannot give this replica a state, which is unchanged. All ranks raise it together."""
+    """A source cannot restore this replica, whose state is unchanged. All ranks raise it together."""
 
 
-class StateSources:
-    """Gives a built trainer its state."""
+class Recovery:
+    """Restores the state of a built trainer, and keeps it in its peers' window until the next outer step.
 
-    def __init__(self, trainer: MonarchTrainer, context: ReplicaContext, slots: RankSlots, contents: Contents) -> None:
-        self._trainer, self._context, self._slots, self._contents = trainer, context, slots, contents
-        self._monarch, self._membership = trainer.config.monarch, trainer.membership
+    Args:
+        rejoin: None if the replica has no windows to share with peers.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        monarch: Monarch,
+        clock: Clock,
+        table: StateTable,
+        sync: Sync,
+        slots: RankSlots,
+        rejoin: Rejoin | None,
+    ) -> None:
+        self._context, self._monarch, self._clock, self._table = context, monarch, clock, table
+        self._sync, self._slots, self._window = sync, slots, rejoin
         self._passed_over = dict(context.sources.missing)
-        if self._membership is not None and self._membership.rejoin is not None:
-            self._membership.rejoin.heal = self._heal_again
+        self._awaited: NextQuorum | None = None
+        """The last source, from choosing it until a quorum has healed this replica."""
 
     def load(self) -> None:
-        """Take the state of the first usable source. Raises CopyLost if there is none."""
+        """Load the first usable source, or choose to heal in the next quorum. Raises CopyLost if there is none."""
         if not self._first_of(self._context.sources.order):
             raise CopyLost
         self._slots.release()  # without copies, this frees what an earlier attempt has left
+
+    def report_healing(self) -> None:
+        """After a quorum, report it as the source if it has healed this replica."""
+        if self._awaited is not None and not self._sync.needs_peer_state:
+            self._report_used(self._awaited, self._clock.step, transport=self._sync.healing_transport)
+            self._awaited = None
+
+    # Within a window --------------------------------------------------------------------------------------------------
+
+    @property
+    def following(self) -> bool:
+        """Whether this replica has entered the current window after its start."""
+        return self._window is not None and self._window.following
+
+    def follow(self) -> None:
+        """After an inner step in that window, skip the steps by which we lag, or heal again if the peers have left."""
+        if self.following:
+            self._rejoin().follow(self._heal_again)
+
+    def publish(self) -> None:
+        """Show the current window to returning peers."""
+        self._rejoin().publish()
+
+    def begin_window(self) -> None:
+        """Stop following after a committed outer step, and show the new window."""
+        if self._window is not None:
+            self._window.begin_window()
+
+    def serve_peers(self) -> None:
+        """Before an inner step, start the snapshot that a returning peer has ordered."""
+        if self._window is not None:
+            self._window.between_steps()
 
     def _heal_again(self) -> bool:
         self._passed_over = {"own state": LEFT}
@@ -81,7 +125,7 @@ class StateSources:
                     case Peers():
                         self._running_peer(source)
                     case NextQuorum():
-                        self._next_quorum(source)
+                        self._awaited = source
                     case Saved() if self._context.attempt:  # TorchTitan has loaded it
                         self._report_used(source, source.step)
             except Unusable as reason:
@@ -97,16 +141,16 @@ class StateSources:
         context, heals = self._context, self._context.sources.heals
         places = self._on_all_hosts(context.replica, source.location)
         if not places:
-            raise Unusable("not all of its ranks can find theirs")
-        self._slots.kept = _newest(places).slot  # whatever is loaded must not replace it
+            raise Unusable("missing on some ranks")
+        self._slots.protect(_newest(places).slot)  # whatever is loaded must not replace it
         if not (labels := [label for label in places if label.step >= source.min_step]):
-            raise Unusable("it is older than the checkpoint")
+            raise Unusable("older than the checkpoint")
         if heals and not (labels := _with_state_of(self._rejoin().settled_peer(), labels)):
             raise Unusable(LEFT)
         label = _newest(labels)
         with self._on_all_ranks(functools.partial(self._slots.read, places[label])) as received:
-            self._contents.load(received.parts)
-        self._slots.kept = label.slot
+            self._table.load(Use.OWN_COPY, received.parts)
+        self._slots.protect(label.slot)
         self._report_used(source, label.step, transport=received.transport)
         if context.rank == 0:
             context.report(CopyRestored(replica=context.replica, step=label.step, outer_step=label.outer_step))
@@ -123,18 +167,15 @@ class StateSources:
         else:
             labels = _with_state_of(slowest(peers.values()), places)
         if not labels:
-            raise Unusable("no peer has one from this window")
-        assert self._membership is not None
-        server = self._membership.manager.server
+            raise Unusable("none is from the current window")
+        server, wanted = self._rejoin().server, {part.name for part in self._table.select(Use.WINDOW)}
 
         def read() -> contextlib.AbstractContextManager[Received]:
             address = None
             with contextlib.suppress(OSError):  # only a living rank offers RDMA
                 if source.replica in peers and self._slots.rdma is not None and self._slots.rdma.works():
                     address = self._data_address(source.replica)
-            return server.read(
-                places[_newest(labels)], lambda name: name != PARAMETERS and not name.startswith(OWN), address
-            )
+            return server.read(places[_newest(labels)], wanted.__contains__, address)
 
         self._enter_with(read, source, source.replica)
 
@@ -154,21 +195,14 @@ class StateSources:
             transfer = from_rank_0(lambda begin=begin: time.monotonic() - begin)  # type: ignore[misc]
         raise problem
 
-    def _next_quorum(self, source: NextQuorum) -> None:
-        assert self._membership is not None
-        manager = self._membership.manager
-        manager.on_first_state = lambda: self._report_used(
-            source, self._trainer.step, transport=manager.server.transport
-        )
-
     # Their common steps ----------------------------------------------------------------------------------------------
 
     def _rejoin(self, *, heals: bool = False) -> Rejoin:
-        if self._membership is None or self._membership.rejoin is None:
+        if self._window is None:
             raise Unusable(EVERY_STEP)
         if heals and not self._monarch.recovery.heal_within_window:
             raise Unusable("monarch.recovery.heal_within_window is false")
-        return self._membership.rejoin
+        return self._window
 
     def _joinable(self, peers: dict[int, PeerStatus]) -> dict[int, PeerStatus]:
         """Return the peers whose window this replica can enter, at least one."""
@@ -187,16 +221,14 @@ class StateSources:
 
     def _data_address(self, peer: int) -> str:
         """Return the address of this rank's counterpart on the data network. Raises OSError."""
-        assert self._membership is not None
         address = self._context.sources.peers(self._context.rank)[peer]
-        if (status := self._membership.manager.server.status_of(address)) is None:
-            raise ConnectionError("the peer has no state")
+        if (status := self._rejoin().server.status_of(address)) is None:
+            raise ConnectionError("the peer is still starting")
         return status.address
 
     def _order(self, peer: int, step: int) -> contextlib.AbstractContextManager[Received]:
-        assert self._membership is not None
         wait_seconds = self._monarch.recovery.stall_timeout_seconds
-        return self._membership.manager.server.order(self._data_address(peer), "step", step, wait_seconds)
+        return self._rejoin().server.order(self._data_address(peer), "step", step, wait_seconds)
 
     @contextlib.contextmanager
     def _on_all_ranks(self, read: Reading) -> Generator[Received]:
@@ -207,10 +239,9 @@ class StateSources:
                 try:
                     received = stack.enter_context(read())
                 except OSError as error:
-                    problem = f"its transfer failed: {one_line(error)}"
+                    problem = f"the transfer failed: {one_line(error)}"
                 # A transfer may take longer than a collective of the replica may wait.
-                if self._membership is not None:
-                    self._membership.manager.on_all_ranks(not problem)
+                self._sync.wait_for_all_ranks()
                 if problem := max(from_all_ranks(problem)):
                     raise Unusable(problem)
             yield received
@@ -220,25 +251,24 @@ class StateSources:
         """Enter the peers' window with a peer's snapshot, unless that window has ended meanwhile."""
         rejoin, replica = self._rejoin(), self._context.replica
         with self._on_all_ranks(read) as received:
-            if rejoin.have_left(received.parts[TORCHFT]["step"]):
+            if rejoin.have_left(received.parts[MANAGER]["step"]):
                 raise Unusable("the peers have taken an outer step during the transfer")
             if received.parts["batches"]["readers"][replica] != replica:
                 raise Unusable(SHARD_TAKEN)
             with self._context.progress.waiting():
                 rejoin.load(received.parts)
-        self._report_used(source, self._trainer.step, peer=peer, transport=received.transport)
+        self._report_used(source, self._clock.step, peer=peer, transport=received.transport)
         self._continue(peer, received.transport)
 
     def _continue(self, peer: int | None, transport: str) -> None:
         """Tell the controller of the state that was loaded, and catch up with running peers."""
-        context, membership, outer_step = self._context, self._membership, 0
-        if membership is not None:
-            outer_step = membership.manager.current_step()
-            context.report(StateAdopted(**context.ids(), outer_step=outer_step, lineage=membership.seen.lineage))
+        context, outer_step = self._context, self._sync.outer_step
+        if self._sync.has_peers:
+            context.report(StateAdopted(**context.ids(), outer_step=outer_step, lineage=self._sync.lineage))
         if context.sources.heals:
             self._rejoin().enter()
         if context.rank == 0:
-            where = {"replica": context.replica, "outer_step": outer_step, "step": self._trainer.step}
+            where = {"replica": context.replica, "outer_step": outer_step, "step": self._clock.step}
             context.report(ReplicaRejoined(**where, source=peer, transport=transport))
 
     def _report_used(self, source: Source, step: int, **fields: Any) -> None:

@@ -1,0 +1,28 @@
+"""The hand-over from TorchTitan's entry point to a whole run.
+
+TorchTitan's ``main`` only calls ``config.build().train()``. A trainer's configuration lies below the code that starts a
+run, so the package registers that code here when it is imported.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+_builders: list[Callable[[Any], Any]] = []
+
+
+def register(build: Callable[[Any], Any]) -> None:
+    """Name the function that turns a configuration into a run with a trainer's interface."""
+    _builders.append(build)
+
+
+def build_run(config: Any) -> Any:
+    """Return the whole run of a configuration."""
+    return _builders[-1](config)
+
+
+def is_rank() -> bool:
+    """Return whether this process is one rank: of torchrun, or of TorchTitan's debugging without communication."""
+    return "RANK" in os.environ or {"LOCAL_RANK", "NGPU"} <= os.environ.keys()

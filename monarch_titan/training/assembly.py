@@ -1,0 +1,134 @@
+"""Builds a rank's loop from its trainer's components: the one place that chooses data, synchronisation and recovery."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from monarch_titan.titan import installed
+from monarch_titan.titan.contract import Exporter, TrainerConfig
+from monarch_titan.training.checkpoints.background import Saved
+from monarch_titan.training.checkpoints.checkpointer import ReplicaCheckpoints
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.data_position import CommittedBatches, patience
+from monarch_titan.training.data_shards import Loaders
+from monarch_titan.training.finite_data import FiniteData
+from monarch_titan.training.loop import Loop
+from monarch_titan.training.parts import Part, StateTable, Use
+from monarch_titan.training.recovery import Recovery
+from monarch_titan.training.replica_data import ReplicaData, SharedData
+from monarch_titan.training.state.contents import Contents
+from monarch_titan.training.state.copies import Copies
+from monarch_titan.training.state.healing import frozen_parameters
+from monarch_titan.training.state.rejoin import Rejoin
+from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.training.sync.base import Sync
+from monarch_titan.training.sync.diloco import OuterSync
+from monarch_titan.training.sync.gradients import GradientSync
+from monarch_titan.training.sync.pace import Pace
+from monarch_titan.training.sync.quorum import ReplicaManager
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Components:
+    """The objects of a built trainer that its loop needs."""
+
+    parts: list[Part]
+    """The trainer's rows of the state table."""
+    model_parts: list[torch.nn.Module]
+    optimizers: Any
+    dataloader: Any
+    loaders: Loaders
+    checkpoints: ReplicaCheckpoints | None
+    """None if the checkpointer is a user's or, on TorchTitan 0.4, if checkpoints are off."""
+    recorded_options: dict[str, Any]
+    exporter: Exporter
+    device: torch.device
+    has_user_code: bool
+
+
+def build_loop(
+    config: TrainerConfig, context: ReplicaContext, manager: ReplicaManager | None, clock: Clock, built: Components
+) -> Loop:
+    """Return the loop of a rank, with our parts of its checkpoint loaded. Without ``manager``, it has no peers."""
+    monarch, rejoin = config.monarch, None
+    if manager is None:
+        data, sync, writer = ReplicaData(built.dataloader, built.loaders), Sync(), SnapshotWriter(context, monarch)
+        table = StateTable([*built.parts, *data.parts()])
+    else:
+        data, writer = _shared_data(config, context, clock, built), manager.server.writer
+        sync = _peer_sync(config, manager, clock, data, built)
+        table = StateTable([*built.parts, *data.parts(), *sync.parts()])
+        manager.serve(table.select(Use.QUORUM))
+        if isinstance(sync, OuterSync):
+            wait_seconds = monarch.recovery.stall_timeout_seconds
+            rejoin = Rejoin(manager, clock, sync, table, data.batches, data.consumed, wait_seconds)
+    contents = Contents(table, sync, built.model_parts)
+    copies = Copies(context, monarch, clock, sync, writer, contents, built.device, has_user_code=built.has_user_code)
+    if built.checkpoints is not None:
+        saved = Saved(
+            sync=sync,
+            data=data,
+            copies=copies,
+            model_parts=built.model_parts,
+            device=built.device,
+            monarch=monarch,
+            options=built.recorded_options,
+        )
+        built.checkpoints.join(table, saved, built.exporter)
+    may_cut = bool(sync.window and monarch.recovery.window_factor and monarch.global_batch != "fixed")
+    return Loop(
+        context=context,
+        monarch=monarch,
+        clock=clock,
+        data=data,
+        sync=sync,
+        pace=Pace(context, sync, may_cut=may_cut),
+        recovery=Recovery(context, monarch, clock, table, sync, writer.slots, rejoin),
+        copies=copies,
+        writer=writer,
+        optimizers=built.optimizers,
+        device=built.device,
+        has_user_code=built.has_user_code,
+    )
+
+
+def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, built: Components) -> SharedData:
+    section, shards, dataset = config.fault_tolerance, config.monarch.data_shards, installed.titan_options(config).data
+    finite = shards > 1 and not dataset.infinite
+    consumed = CommittedBatches(shards, context.replica, patience(section.interval), finite=finite)
+    drawn = 0 if built.checkpoints is None else built.checkpoints.resume_data()
+    if not finite:
+        return SharedData(built.dataloader, built.loaders, context, consumed, drawn)
+    return FiniteData(
+        built.dataloader,
+        built.loaders,
+        context,
+        consumed,
+        drawn,
+        clock=clock,
+        device=built.device,
+        sources=dataset.sources,
+        averages_gradients=section.semi_sync_method == "none",
+    )
+
+
+def _peer_sync(
+    config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: SharedData, built: Components
+) -> Sync:
+    if config.fault_tolerance.semi_sync_method == "none":
+        return GradientSync(manager, clock, built.model_parts, data.batches, data.consumed, config.float8_comm)
+    return OuterSync(
+        manager,
+        clock,
+        built.model_parts,
+        config.fault_tolerance,
+        data.batches,
+        data.consumed,
+        config.float8_comm,
+        frozen=frozen_parameters(built.model_parts, built.optimizers),
+        saves_residuals=config.monarch.save_inner_optimizer != "once",
+    )

@@ -1,0 +1,160 @@
+"""A rank's place in time: its step, its last step, and the request to save or to end.
+
+TorchTitan adds 1 to the step before it trains. Only this module changes the step in any other way, and it moves the
+learning-rate schedule with it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import warnings
+from collections.abc import Generator
+from dataclasses import replace
+from typing import Any, Protocol
+
+from monarch_titan import titan
+from monarch_titan.titan.contract import TitanOptions
+from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.sync.global_request import GlobalRequest
+
+
+class StepCounter(Protocol):
+    """The two attributes of TorchTitan's trainer that count its steps."""
+
+    @property
+    def step(self) -> int: ...
+
+    @step.setter
+    def step(self, step: int) -> None: ...
+
+    @property
+    def lr_schedulers(self) -> Any: ...
+
+
+class Clock:
+    """Moves the step and the end of one rank. All ranks of a replica make the same calls, except ``request``."""
+
+    def __init__(self, counter: StepCounter, options: TitanOptions) -> None:
+        self._counter, self._options = counter, options
+        self.schedule_steps = 0
+        """Length of the learning-rate schedule. An early end does not change it."""
+        self.interrupted = False
+        """Whether an order or a lack of replicas has ended training before its last step."""
+        self.committed = False
+        """Whether an outer step has committed since the current step began."""
+        self.save_step: int | None = None
+        """The last step at which a checkpoint was requested."""
+        self.lr_factor = 1.0
+        self._pending = self._submitted = GlobalRequest()
+
+    def start(self) -> None:
+        """Fix the length of the schedule. Call it once the trainer is built."""
+        self.schedule_steps = self._options.schedule_steps or self.last_step
+
+    def parts(self) -> list[Part]:
+        """Return the clock's parts of the state. The step itself is in TorchTitan's state."""
+        return [
+            Part("end", Use.SHARED, lambda: (self.last_step, self.interrupted), self._load_end),
+            Part("request", Use.OWN_COPY, lambda: self._pending, self._load_request),
+        ]
+
+    def _load_end(self, end: tuple[int, bool]) -> None:
+        self.end_at(end[0], interrupted=end[1])
+
+    def _load_request(self, request: GlobalRequest) -> None:
+        self._pending = request
+
+    # The step --------------------------------------------------------------------------------------------------------
+
+    @property
+    def step(self) -> int:
+        """The step in progress or, between steps, the last one."""
+        return self._counter.step
+
+    def begin_step(self) -> None:
+        """Note that a step begins, which TorchTitan has counted."""
+        self.committed = False
+
+    def take_back_step(self) -> None:
+        """Return to the step before the one in progress, which has not changed the parameters."""
+        self._counter.step -= 1
+
+    def pass_step(self) -> None:
+        """Move the schedule past the step in progress, which has no optimizer step."""
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+            self._counter.lr_schedulers.step()
+
+    def skip(self, steps: int) -> None:
+        """Advance by steps that this replica does not train."""
+        for _ in range(steps):
+            self._counter.step += 1
+            self.pass_step()
+
+    # The end ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def last_step(self) -> int:
+        return self._options.steps
+
+    @property
+    def at_end(self) -> bool:
+        """Whether the last step has begun. Any thread may ask."""
+        return self.step >= self.last_step
+
+    def end_at(self, step: int, *, interrupted: bool) -> None:
+        """Set the last step of this start, and ``interrupted``."""
+        self._options.steps, self.interrupted = step, interrupted
+
+    def end_here(self, *, interrupted: bool) -> None:
+        """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""
+        self.end_at(self.step, interrupted=self.interrupted or (interrupted and not self.at_end))
+
+    @contextlib.contextmanager
+    def until_data_ends(self, exhausted: type[Exception]) -> Generator[None]:
+        """Guard a step. If it raises ``exhausted``, take it back and end, unless it is the run's first step."""
+        try:
+            yield
+        except exhausted:
+            if self.step == 1:
+                raise
+            self.take_back_step()
+            self.end_here(interrupted=False)
+
+    def end_without_commit(self) -> None:
+        """End at the current step, because too few replicas are left for its outer step."""
+        self.committed = False
+        self.end_at(self.step, interrupted=True)
+
+    # Requests, which all replicas apply at the same step --------------------------------------------------------------
+
+    def request(self, **fields: Any) -> None:
+        """Set fields of this rank's pending request."""
+        self._pending = replace(self._pending, **fields)
+
+    def submit(self) -> GlobalRequest:
+        """Return the pending request. It stays pending until ``apply``."""
+        self._submitted = self._pending
+        return self._submitted
+
+    def apply(self, agreed: GlobalRequest) -> None:
+        """Apply the merged request of all ranks and replicas, and clear ours unless it has changed since ``submit``."""
+        if self._pending == self._submitted:
+            self._pending = GlobalRequest()
+        if agreed.saves:
+            self.save_step = self.step
+        if agreed.ends:
+            self.end_here(interrupted=agreed.interrupts)
+        if agreed.lr_factor:
+            self.set_lr_factor(agreed.lr_factor)
+
+    def commit(self, agreed: GlobalRequest, steps_behind: int = 0) -> None:
+        """Note a committed outer step: skip to the step of its furthest member, and apply its request."""
+        self.committed = True
+        self.skip(min(steps_behind, self.last_step - self.step))
+        self.apply(agreed)
+
+    def set_lr_factor(self, factor: float) -> None:
+        """Scale the learning-rate schedule by ``factor``, which replaces any earlier one."""
+        self.lr_factor = factor
+        titan.scale_learning_rate(self._counter.lr_schedulers, factor)

@@ -1,0 +1,238 @@
+"""The steps of one rank under a controller. ``Loop.step`` is one step, from its beginning to its outer step.
+
+TorchTitan's ``train`` remains the outer loop. It calls ``Loop.continues``, adds 1 to the step, calls ``Loop.step``,
+and then saves and validates if that is due.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+
+from monarch_titan import titan, upstream
+from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState, TrainerFinished
+from monarch_titan.options.sections import Monarch
+from monarch_titan.store.host_memory import return_free_memory
+from monarch_titan.training.clock import Clock
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.recovery import Recovery
+from monarch_titan.training.replica_data import ReplicaData, TrainStep
+from monarch_titan.training.state.copies import Copies
+from monarch_titan.training.state.healing import optimizer_tensors
+from monarch_titan.training.state.writer import SnapshotWriter
+from monarch_titan.training.sync.base import StepTokens, Sync, SyncResult
+from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.sync.gradients import StepSuperseded
+from monarch_titan.training.sync.pace import Pace
+from monarch_titan.training.sync.quorum import PeersFinished, TooFewReplicas
+from monarch_titan.training.tensors import digest
+
+
+@dataclass(kw_only=True)
+class Loop:
+    """Takes a rank's steps and reports them. All ranks of a replica call each method together."""
+
+    context: ReplicaContext
+    monarch: Monarch
+    clock: Clock
+    data: ReplicaData
+    sync: Sync
+    pace: Pace
+    recovery: Recovery
+    copies: Copies
+    writer: SnapshotWriter
+    optimizers: Any
+    """TorchTitan's container of the inner optimizers."""
+    device: torch.device
+    has_user_code: bool
+    """Whether a user's code may read or change the state between two steps."""
+
+    def __post_init__(self) -> None:
+        self._trained = self.context.progress.trained
+        """Seconds of training up to the last committed outer step."""
+
+    def recover(self) -> None:
+        """Get the state to train from, and take the outer step that it is due for.
+
+        A replica that averages gradients at every step heals in the quorum of its first step instead.
+        """
+        sync = self.sync
+        self.recovery.load()
+        if sync.window:
+            with self._until_peers_leave():
+                if sync.needs_peer_state:
+                    self._join_quorum()
+                if sync.healed or sync.has_local_steps or self.recovery.following:
+                    self._outer_steps()
+            self.recovery.publish()
+
+    def continues(self, *, wanted: bool, stepped: bool) -> bool:
+        """Return whether another step follows. If so, start the snapshots that are due before it.
+
+        Args:
+            wanted: the trainer's own answer. Replicas with peers end together, at their next outer step.
+            stepped: whether this process has taken a step.
+        """
+        if not self.clock.at_end:
+            self.recovery.serve_peers()
+            if self.sync.has_peers and not wanted:
+                self.clock.request(ends=True)
+                wanted = True
+        if wanted and stepped:
+            self.copies.between_steps()
+        return wanted
+
+    def step(self, train_step: TrainStep, batches: Iterator[Any], must_save_now: Callable[[], bool]) -> None:
+        """Take the inner step that TorchTitan has counted, and the outer step if it completes a window."""
+        clock, sync = self.clock, self.sync
+        with self.context.progress.step(), self._until_peers_leave():
+            clock.begin_step()
+            with clock.until_data_ends(titan.Trainer.DataExhausted):
+                self._train(train_step, batches)
+                sync.count_steps(1, trained=not self.context.idle)
+                self.recovery.follow()  # a replica that has returned late skips steps
+                self.pace.after_step()  # and so does a slow one
+                if must_save_now():
+                    self._end_window_now()
+            if sync.window_is_over:
+                self.pace.end_window()
+            self._outer_steps()
+        self.data.loaders.report_skipped_rows()
+
+    def _train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
+        """Run TorchTitan's step, which calls ``after_backward``. Repeat it if this replica had to heal meanwhile."""
+        try:
+            while True:
+                if self.sync.averages_gradients:
+                    self._join_quorum()
+                with contextlib.suppress(StepSuperseded):
+                    return self.data.train(train_step, batches)
+        finally:
+            self.writer.wait()  # the step may have had no optimizer step
+
+    def after_backward(self, tokens: StepTokens, *, update_is_next: bool) -> None:
+        """Prepare for the optimizer step. ``update_is_next``: nothing has changed the state in this step."""
+        for failed in self.sync.after_backward(StepTokens(0, 1) if self.context.idle else tokens, self._request):
+            self._apply(failed)
+        if update_is_next:
+            self.writer.before_update()
+
+    def _end_window_now(self) -> None:
+        """Obey an order to save or to end: in an early outer step, or at once if there are no peers."""
+        if self.sync.has_peers:
+            self.sync.cut_window()
+        else:
+            self.clock.apply(self._request())
+            self.context.note_save_agreed()
+
+    def _join_quorum(self) -> None:
+        try:
+            with self.context.progress.waiting():
+                self.sync.join_quorum()
+        finally:
+            self.recovery.report_healing()
+
+    def _outer_steps(self) -> None:
+        """Take the outer steps that are due, and retry those that lose a member."""
+        sync = self.sync
+        if sync.window and sync.window_is_over and upstream.accelerator() is None and not self.has_user_code:
+            self.optimizers.zero_grad(set_to_none=True)  # the exchange and a snapshot need the memory
+            return_free_memory()
+        for result in sync.outer_steps(self._request):
+            self._apply(result)
+
+    def _request(self) -> GlobalRequest:
+        """Return this replica's request, merged over its ranks so that all of them send the same one."""
+        own, ordered = self.clock.submit(), self.context.end_requested
+        request = replace(own, ends=own.ends or ordered, saves=own.saves or self.context.save_now, interrupts=ordered)
+        return replace(request, steps_cut=self.sync.steps_cut).on_all_ranks(self.device)
+
+    def _apply(self, result: SyncResult) -> None:
+        """Report an attempt at an outer step. If it committed, apply its request and begin the next window."""
+        context, first_batch = self.context, self.data.first_batch
+        if not result.committed:
+            self._report(result, first_batch)
+            return
+        if result.agreed.saves:
+            context.note_save_agreed()
+        self.clock.commit(result.agreed, result.steps_behind)
+        self.sync.begin_window()
+        self.data.report_position(self.sync.outer_step, result.position)
+        if self.monarch.compare_replicas == "outer_step":
+            context.report(self._state())
+        self._report(result, first_batch)
+        self._trained = context.progress.trained
+        self.pace.note_commit()
+        self.recovery.begin_window()
+        self.data.begin_window()
+
+    @contextlib.contextmanager
+    def _until_peers_leave(self) -> Generator[None]:
+        """Guard code that joins quorums: finish if the peers have finished, or if too few of them are left."""
+        try:
+            yield
+        except PeersFinished:  # their state has the last step
+            self.clock.commit(GlobalRequest())
+        except TooFewReplicas:
+            self.sync.end_without_commit()
+            self.clock.end_without_commit()
+
+    def finish(self) -> None:
+        """Report the end, and let lagging peers heal from this replica until the controller lets it exit."""
+        self._report_finished()
+        with self.context.progress.waiting():
+            while (joined := self.context.commands.get()) is not None:
+                try:
+                    if self.sync.help_peer_heal():
+                        self._report_finished()
+                finally:
+                    joined.set_result(None)
+
+    # Reports to the controller ----------------------------------------------------------------------------------------
+
+    def _report(self, result: SyncResult, first_batch: int) -> None:
+        if self.context.rank == 0:
+            event = OuterStep(
+                replica=self.context.replica,
+                outer_step=self.sync.outer_step,
+                step=self.clock.step,
+                participants=result.participants,
+                committed=result.committed,
+                contributed=result.contributed,
+                weight=round(result.weight, 6) if result.contributed else 0.0,
+                seconds=round(result.seconds, 4),
+                bytes=result.bytes * self.monarch.ranks_per_replica,
+                error=result.error,
+                first_batch=first_batch,
+                training_seconds=round(self.context.progress.trained - self._trained, 4),
+                seen_batches=self.data.committed_batches,
+                shard=result.position.shard,
+                steps_cut=self.pace.steps_cut,
+            )
+            self.context.report(event)
+
+    def _state(self) -> ReplicaState:
+        """Return hashes of the state that all replicas share, and of the state that healing copies."""
+        return ReplicaState(
+            replica=self.context.replica,
+            rank=self.context.rank,
+            outer_step=self.sync.outer_step,
+            step=self.clock.step,
+            healed=self.sync.healed,
+            global_parameters=self.sync.digest(),
+            outer_optimizer=self.sync.optimizer_digest(),
+            optimizer=digest(optimizer_tensors(self.optimizers)),
+            lr=float(self.optimizers.optimizers[0].param_groups[0]["lr"]),
+        )
+
+    def _report_finished(self) -> None:
+        context, clock = self.context, self.clock
+        if context.rank == 0 and self.data.ended:
+            context.report(DataEnded(replica=context.replica, step=clock.step))
+        self.data.loaders.report_skipped_rows(at_end=True)
+        end = {"step": clock.step, "outer_step": self.sync.outer_step, "interrupted": clock.interrupted}
+        context.report(TrainerFinished(**context.ids(), **end, state=self.sync.digest()))

@@ -1,0 +1,148 @@
+"""The data of one rank under a controller: the batches of each step, and the position that belongs to its state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import torch.distributed as dist
+
+from monarch_titan.control.events import OuterStepCommitted, ShardOpened
+from monarch_titan.control.folder.checkpoint_files import read_positions
+from monarch_titan.training.context import ReplicaContext
+from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards
+from monarch_titan.training.data_shards import Loaders
+from monarch_titan.training.parts import Part, Use, pickled
+from monarch_titan.training.progress import Account
+
+TrainStep: TypeAlias = Callable[[Iterator[Any]], None]
+"""TorchTitan's ``train_step``."""
+
+
+class ReplicaData:
+    """The data of a replica without peers: one dataloader, over which TorchTitan iterates."""
+
+    def __init__(self, dataloader: Any, loaders: Loaders) -> None:
+        self._dataloader, self.loaders = dataloader, loaders
+
+    def parts(self) -> list[Part]:
+        """Return its parts of the state."""
+        return [pickled("data", Use.OWN_COPY, self._dataloader.state_dict, self._dataloader.load_state_dict)]
+
+    def resume(self, checkpoint: Path, outer_step: int) -> None:
+        """Return to the window of a checkpoint whose parts have been loaded."""
+
+    def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
+        """Take a step with the next batches. ``batches`` is TorchTitan's iterator over the dataloader."""
+        train_step(batches)
+
+    def report_position(self, outer_step: int, position: Position) -> None:
+        """Report a committed position to the controller, for later readers of its shard."""
+
+    def begin_window(self) -> None:
+        """Choose the shard of the window after a committed outer step."""
+
+    def marks(self) -> dict[int, dict[int, Any]]:
+        """Return shard -> batch count -> dataloader state, for a checkpoint."""
+        return {}
+
+    @property
+    def drawn(self) -> int:
+        """Batches that were drawn from the replica's own shard."""
+        return 0
+
+    @property
+    def first_batch(self) -> int:
+        """Batches of the window's shard before this window."""
+        return 0
+
+    @property
+    def committed_batches(self) -> list[int]:
+        """Shard -> batches in the global parameters."""
+        return []
+
+    @property
+    def ended(self) -> bool:
+        """Whether all batches of all shards are in the global parameters."""
+        return False
+
+
+class SharedData(ReplicaData):
+    """The data of a replica with peers, which reads its own shard and those of absent replicas.
+
+    Args:
+        drawn: batches of the replica's shard before the position of ``dataloader``.
+    """
+
+    def __init__(
+        self, dataloader: Any, loaders: Loaders, context: ReplicaContext, consumed: CommittedBatches, drawn: int
+    ) -> None:
+        super().__init__(dataloader, loaders)
+        self._context, self.consumed = context, consumed
+        own = Batches(dataloader, drawn, context.positions.of(context.replica), context.replica, loaders.iterate)
+        self.batches = Shards(own, consumed, self._take_over, context.positions)
+        self._trained: list[int] = []
+        """``Shards.trained`` of the loaded checkpoint. Only those of 0.2.0 and later have it."""
+
+    def _take_over(self, shard: int) -> Batches:
+        if self._context.rank == 0:
+            self._context.report(ShardOpened(**self._context.ids(), shard=shard))
+        return self.loaders.batches(shard)
+
+    def parts(self) -> list[Part]:
+        return [
+            Part("batches", Use.ALL, self.consumed.state_dict, self.consumed.load_state_dict, is_data_position=True),
+            Part("trained", Use.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True),
+            pickled("data", Use.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
+        ]
+
+    def _load_trained(self, trained: list[int]) -> None:
+        self._trained = trained
+
+    def resume(self, checkpoint: Path, outer_step: int) -> None:
+        # A replica that fails before its next outer step continues from here.
+        self.report_position(outer_step, self.batches.own.position())
+        marks, known = read_positions(checkpoint, dist.get_rank()), self._context.positions
+        for shard, positions in marks.items():
+            known.learn({shard: {**known.of(shard), **positions}})
+        self.batches.resume(marks, self._trained)
+
+    def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
+        train_step(self.batches)
+
+    def report_position(self, outer_step: int, position: Position) -> None:
+        self.batches.present.mark(position)
+        self._context.report(
+            OuterStepCommitted(
+                **self._context.ids(),
+                outer_step=outer_step,
+                shard=position.shard,
+                batches=position.drawn,
+                data=position.state,
+                lineage=self.consumed.lineage,
+            )
+        )
+
+    def begin_window(self) -> None:
+        with self._context.progress.waiting(account=Account.SAVING):  # it may have to open a dataset and seek
+            self.batches.begin_window()
+
+    def marks(self) -> dict[int, dict[int, Any]]:
+        return self.batches.marks()
+
+    @property
+    def drawn(self) -> int:
+        return self.batches.own.drawn
+
+    @property
+    def first_batch(self) -> int:
+        return self.batches.present.began
+
+    @property
+    def committed_batches(self) -> list[int]:
+        return list(self.consumed.counts)
+
+    @property
+    def ended(self) -> bool:
+        return all(self.consumed.ended)

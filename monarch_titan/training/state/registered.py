@@ -1,0 +1,97 @@
+"""The objects that a trainer has added to the ``states`` of TorchTitan's checkpointer, as a part of the state.
+
+Like a checkpoint, a snapshot takes an object's ``state_dict``, or else the object itself, and is loaded into the
+tensors that the object already has.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+from collections.abc import Callable, Mapping, MutableMapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint.stateful import Stateful
+from torch.distributed.tensor import DTensor
+
+from monarch_titan.training.parts import Part, Use
+from monarch_titan.training.tensors import live, local
+
+logger = logging.getLogger(__name__)
+
+
+def registered_part(part: str, states: MutableMapping[str, Any], names: Callable[[], list[str]]) -> Part:
+    """Return the part for the entries of ``states`` that ``names`` lists."""
+
+    def save() -> dict[str, Any]:
+        return {name: _saved(_state_of(states[name])) for name in names()}
+
+    def load(saved: dict[str, Any]) -> None:
+        for name, value in saved.items():
+            if name not in states:
+                logger.warning("checkpointer.states[%r] is not restored: register it in the trainer's __init__", name)
+            elif isinstance(holder := states[name], Stateful):
+                holder.load_state_dict(_loaded(value, holder.state_dict()))
+            else:
+                states[name] = _loaded(value, holder)
+
+    return Part(part, Use.SHARED, save, load)
+
+
+def _state_of(holder: Any) -> Any:
+    return holder.state_dict() if isinstance(holder, Stateful) else holder
+
+
+@dataclass(frozen=True, slots=True)
+class _Shard:
+    """This rank's part of a tensor, and what it takes to build that tensor anew, as for an optimizer without state."""
+
+    values: torch.Tensor
+    device: str
+    layout: bytes | None
+    """Pickled arguments of ``DTensor.from_local``."""
+
+    @classmethod
+    def of(cls, tensor: torch.Tensor) -> _Shard:
+        layout = None
+        if isinstance(tensor, DTensor):
+            sharding = {"device_mesh": tensor.device_mesh, "placements": tensor.placements}
+            layout = pickle.dumps(sharding | {"shape": tensor.shape, "stride": tensor.stride()})
+        return cls(live(tensor), tensor.device.type, layout)
+
+    def into(self, own: Any) -> torch.Tensor:
+        if isinstance(own, torch.Tensor) and (local(own).shape, own.dtype) == (self.values.shape, self.values.dtype):
+            local(own).copy_(self.values)
+            return own
+        values = self.values.to(self.device, copy=True)
+        return values if self.layout is None else DTensor.from_local(values, **pickle.loads(self.layout))
+
+
+def _saved(value: Any) -> Any:
+    """Return nested containers with a _Shard for each tensor, and the pickle of every other value."""
+    if isinstance(value, torch.Tensor):
+        return _Shard.of(value)
+    if isinstance(value, Mapping):
+        return {key: _saved(each) for key, each in value.items()}
+    if type(value) in (list, tuple) and any(isinstance(each, torch.Tensor | Mapping | list | tuple) for each in value):
+        return type(value)(map(_saved, value))
+    return pickle.dumps(value)
+
+
+def _loaded(saved: Any, own: Any) -> Any:
+    """Return the value that ``_saved`` has seen, in the tensors and dictionaries of ``own`` where it has them."""
+    if isinstance(saved, _Shard):
+        return saved.into(own)
+    if isinstance(saved, bytes):
+        return pickle.loads(saved)
+    if isinstance(saved, dict):
+        mapping = own if isinstance(own, MutableMapping) else {}
+        values = {key: _loaded(each, mapping.get(key)) for key, each in saved.items()}
+        mapping.clear()
+        for key, each in values.items():
+            mapping[key] = each
+        return mapping
+    items = own if isinstance(own, list | tuple) and len(own) == len(saved) else [None] * len(saved)
+    return type(saved)(map(_loaded, saved, items))

@@ -1,0 +1,86 @@
+"""A subclass of TorchTitan's own trainer that adds to its checkpointer, and whose embedding is frozen."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+from torchtitan.trainer import Trainer
+
+from monarch_titan.training.tensors import digest, local
+from monarch_titan.training.trainer import MonarchTrainer
+
+NOTES = Path("notes.jsonl")
+
+
+class Teacher:
+    """An average of one weight, with an optimizer that has no state before its first step."""
+
+    def __init__(self, weight):
+        self.weight, self.average = weight, torch.nn.Parameter(torch.zeros_like(weight))
+        self.optimizer, self.steps = torch.optim.SGD([self.average], lr=0.1, momentum=0.5), 0
+
+    def update(self):
+        self.average.grad = self.average.detach() - self.weight.detach()
+        self.optimizer.step()
+        self.steps += 1
+
+    def state_dict(self):
+        momentum = self.optimizer.state[self.average].get("momentum_buffer", torch.zeros_like(self.average))
+        return {"average": self.average.detach(), "momentum": momentum, "steps": self.steps}
+
+    def load_state_dict(self, state):
+        self.optimizer.state[self.average]["momentum_buffer"], self.steps = state["momentum"], state["steps"]
+
+
+class Distilling(Trainer):
+    """Notes its own state before and after each step."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Trainer.Config):
+        pass
+
+    def __init__(self, config):
+        super().__init__(config)
+        self.frozen = self.model_parts[0].tok_embeddings.weight
+        self.teacher = self.checkpointer.states["teacher"] = Teacher(self.model_parts[0].lm_head.weight)
+        self.first = True
+
+    def train_step(self, data):
+        if self.step == 1:  # as weights that only the first start loads
+            local(self.frozen).mul_(1.5)
+        if self.first and self.context.attempt:
+            self._note("recovered")
+        self.first = False
+        super().train_step(data)
+        self.teacher.update()
+        self._note("trained")
+
+    def _note(self, kind):
+        state = self.teacher.state_dict()
+        values = [
+            self.context.rank,
+            state["steps"],
+            digest([state["average"], state["momentum"]]),
+            digest([self.frozen]),
+        ]
+        with NOTES.open("a", encoding="utf-8") as file:
+            file.write(json.dumps([kind, *values]) + "\n")
+
+
+class Constructed(MonarchTrainer):
+    """Has TorchTitan's constructor."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(MonarchTrainer.Config):
+        pass
+
+    def __init__(self, config):
+        super().__init__(config)
+
+
+def freezing(parallelize, model, **arguments):
+    model.tok_embeddings.requires_grad_(False)
+    return parallelize(model, **arguments)

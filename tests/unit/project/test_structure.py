@@ -1,0 +1,104 @@
+"""One owner each for a rank's step, its state and a replica's record, and a core that needs no optional part.
+
+Imports inside functions and for types count too.
+"""
+
+import ast
+import functools
+import graphlib
+import re
+
+from tests.support import ROOT
+
+PACKAGE = ROOT / "monarch_titan"
+CORE = ("run.py", "control/", "actors/", "training/")
+OPTIONAL = ("data/", "titan/hf/", "estimate/", "gpu_check/", "monitor/", "launch/schedulers/", "launch/agents/")
+
+
+@functools.cache
+def files(*prefixes):
+    names = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py")}
+    return {name: ast.parse(path.read_bytes()) for name, path in names.items() if name.startswith(prefixes or "")}
+
+
+def imported(name):
+    """Return the package's files that a file imports."""
+    paths = set()
+    for node in ast.walk(files()[name]):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            module = getattr(node, "module", None)
+            for dotted in (module, *(f"{module}.{each.name}" if module else each.name for each in node.names)):
+                paths.add(f"{(dotted or '').removeprefix('monarch_titan.').replace('.', '/')}.py")
+    return paths & files().keys()
+
+
+def nodes(*prefixes):
+    return [(name, node) for name, tree in files(*prefixes).items() for node in ast.walk(tree)]
+
+
+def writes(*prefixes):
+    """Return file, owner and name of each attribute of another object that is assigned, or changed as a set."""
+    found = []
+    for name, node in nodes(*prefixes):
+        match node:
+            case ast.Attribute(owner, field, ast.Store()) | ast.Call(
+                ast.Attribute(ast.Attribute(owner, field), "add" | "clear" | "discard")
+            ) if ast.unparse(owner) != "self":
+                found.append((name, ast.unparse(owner), field))
+    return found
+
+
+def test_no_file_of_training_needs_itself():
+    graph = {name: imported(name) for name in files("training/")}
+    assert "training/clock.py" in graph["training/loop.py"]
+    graphlib.TopologicalSorter({name: needs & graph.keys() for name, needs in graph.items()}).prepare()
+
+
+def test_only_the_clock_moves_the_step_and_the_end():
+    assert {name for name, _, field in writes("training/") if field in ("step", "last_step")} == {"training/clock.py"}
+    assert {name for name, owner, field in writes("training/") if "options" in owner and field == "steps"} == {
+        "training/clock.py"
+    }
+
+
+def test_parts_of_a_rank_change_their_own_attributes():
+    owners = re.compile("trainer|manager|context|membership|sync|seen|slots|metrics|rejoin|pace|checkpoints|clock|loop")
+    assert len([each for each in writes("training/") if owners.search(each[1])]) <= 8
+
+
+def test_no_part_takes_the_trainer():
+    arguments = [(name, node) for name, node in nodes("training/") if isinstance(node, ast.arg) and node.annotation]
+    takers = {name for name, node in arguments if re.search(r"Trainer\b", ast.unparse(node.annotation))}
+    assert takers == {"training/trainer.py"}
+
+
+def test_few_places_ask_for_the_role_or_the_kind_of_sync():
+    roles = re.compile(r"(membership|manager|context|rejoin|replica_checkpoints|place|pace)\)?$")
+    questions = []
+    for name, node in nodes("training/"):
+        match node:
+            case ast.Compare(ast.NamedExpr(_, value) | value, [ast.Is() | ast.IsNot()]):
+                questions += [name] * bool(roles.search(ast.unparse(value)))
+            case ast.Call(ast.Name("isinstance"), [_, kind]):
+                questions += [name] * ast.unparse(kind).endswith("Sync")
+    assert 0 < len(questions) <= 15
+
+
+def test_only_the_record_changes_its_fields():
+    record = "control/replica_record.py"
+    fields = {node.target.id for _, node in nodes(record) if isinstance(node, ast.AnnAssign)}
+    assert {name for name, _, field in writes("control/") if field in fields} == {record}
+
+
+def test_core_imports_no_optional_part():
+    assert [(name, each) for name in files(*CORE) for each in imported(name) if each.startswith(OPTIONAL)] == []
+
+
+def test_hosts_and_launchers_know_nothing_of_training():
+    assert [name for name in files("host/", "launch/") if imported(name) & files("training/").keys()] == [
+        "host/preload.py"
+    ]
+
+
+def test_start_of_a_run_has_few_imports():
+    assert 0 < len(imported("run.py")) <= 20

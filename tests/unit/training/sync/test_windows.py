@@ -1,0 +1,98 @@
+"""What counts in an outer step: each token alike, and no frozen parameter. And the steps at which one is taken."""
+
+import functools
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+
+from monarch_titan.errors import ConfigError
+from monarch_titan.options.sections import OuterOptimizer
+from monarch_titan.training.sync.base import StepTokens
+from monarch_titan.training.sync.fragments import Fragment
+from monarch_titan.training.sync.global_request import GlobalRequest
+from tests.support.outer_steps import TAIL, Peers, Replica, load, model, replicas
+
+
+def train(replica, value, *tokens):
+    """Take a step for each count of tokens, out of 100."""
+    replica.train(value)
+    for count in tokens:
+        assert list(replica.sync.after_backward(StepTokens(torch.tensor(count), 100), GlobalRequest)) == []
+        replica.sync.count_steps(1, trained=True)
+
+
+@pytest.mark.parametrize(("weighs", "mean"), [(None, (10 * 2 + 90 * 12) / 100), (False, 7)])
+def test_each_token_of_a_window_counts_alike(weighs, mean):
+    pair = replicas(2, method="local_sgd", sync_steps=2, weigh_by_tokens=weighs)
+    train(pair[0], 2.0, 3, 7)
+    train(pair[1], 12.0, 40, 50)
+    pair[0].manager.peers.together([replica.outer_steps for replica in pair])
+    assert [replica.values() for replica in pair] == [[[pytest.approx(mean)]]] * 2
+    assert [replica.outcomes[0].weight for replica in pair] == [1, 1], "both have trained all steps"
+
+
+def test_tokens_of_a_window_survive_a_copy_and_a_checkpoint(tmp_path):
+    (trained,), (restored,), (resumed,) = (replicas(1, sync_steps=4) for _ in range(3))
+    assert "masked_steps" not in trained.sync.state_dict()
+    train(trained, 2.0, 10, 30)
+    restored.restore_copy(trained)
+    dcp.save({"sync": trained.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    load(resumed, tmp_path)
+    for replica in (trained, restored, resumed):
+        train(replica, 2.0, 100)
+    weights = {replica.sync.fragments[0].weight for replica in (trained, restored, resumed)}
+    assert list(weights) == [pytest.approx(140 / 300)]
+
+
+@pytest.mark.parametrize(("shares", "step"), [(2.0, 1.0), (0.125, 0.5)])
+def test_error_feedback_damps_the_update_of_few_steps_but_not_that_of_few_tokens(shares, step):
+    fragment = Fragment(list(model().named_parameters()), functools.partial(torch.optim.SGD, lr=1), torch.device("cpu"))
+    fragment.residual = torch.zeros(1)
+    fragment.step(torch.tensor([0.01, 0.01]), shares=torch.tensor([shares]))
+    assert fragment.globals[0].item() == pytest.approx(1 - step)
+
+
+def with_frozen_layer(**options):
+    layers = model((300, 2))
+    layers[0].requires_grad_(False)
+    return Replica(Peers(1).managers[0], layers, **options)
+
+
+def test_frozen_parameters_are_neither_sent_nor_decayed():
+    replica = with_frozen_layer(outer_optimizer=OuterOptimizer(optimizer="torch.optim.AdamW"))
+    assert replica.join().bytes == 4 * (2 + 1) + TAIL
+    frozen, trained = replica.values()
+    assert frozen == [1.0] and trained[0] < 1
+
+
+def test_parameter_that_outer_steps_leave_out_cannot_be_trained_later():
+    replica = with_frozen_layer()
+    replica.model.requires_grad_(True)
+    with pytest.raises(ConfigError, match=r"0\.weight must stay frozen"):
+        replica.join()
+
+
+@pytest.mark.parametrize("delay", [0, 2])
+@pytest.mark.parametrize(
+    ("aligns", "cut", "steps"), [(None, 14, [10, 14, 20, 30]), (None, 17, [10, 17, 20, 30]), (False, 14, [10, 14, 24])]
+)
+def test_outer_steps_return_to_multiples_of_the_interval(aligns, cut, steps, delay):
+    (replica,), taken = replicas(1, sync_steps=10, fragment_sync_delay=delay, align_windows=aligns), []
+    for step in range(1, 31):
+        replica.progress = step, 100
+        replica.end_step(cut=step == cut)
+        taken += [step] * (len(replica.outcomes) - len(taken))
+    assert taken == steps
+
+
+def test_window_of_one_step_after_a_stop_has_no_second_outer_step_without_training(tmp_path):
+    (stopped,), (resumed,) = (replicas(1, sync_steps=10, fragment_sync_delay=2) for _ in range(2))
+    stopped.progress, stopped.at_end = (9, 100), True
+    stopped.sync.count_steps(9, trained=True)
+    stopped.outer_steps()
+    dcp.save({"sync": stopped.sync.state_dict()}, checkpoint_id=tmp_path, no_dist=True)
+    load(resumed, tmp_path)
+    resumed.progress = 10, 100
+    resumed.end_step()
+    assert len(stopped.outcomes) == len(resumed.outcomes) == 1 and resumed.sync.steps_to_quorum == 8
