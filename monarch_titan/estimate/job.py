@@ -41,8 +41,8 @@ class RankGroup:
     """The number of ranks in the group."""
     parameters: int
     """The number of parameter elements on ``rank``."""
-    trained: int
-    """Those of them that are not frozen, and that replicas exchange."""
+    exchanged: int
+    """The number of these that replicas exchange."""
     tensors: int
     """The number of its parameter tensors."""
     stages: int
@@ -192,14 +192,16 @@ def check_memory(config: MonarchTrainer.Config) -> None:
 
 
 def _rank_group(model: BaseMetaModel, part: titan.Part) -> RankGroup:
-    from monarch_titan.estimate.memory import rank_memory
+    from monarch_titan.estimate.memory import exchanged_numel, rank_memory
 
     return RankGroup(
         rank=part.rank,
         coordinates=part.coordinates,
         ranks=model.world_size // model.dims.pp,
         parameters=sum(shard.numel() for shard in part.shards()),
-        trained=sum(shard.numel() for shard in part.shards(trained=True)),
+        exchanged=exchanged_numel(
+            model.config, (each for module in part.modules for each in module.named_parameters())
+        ),
         tensors=len(part.shards()),
         stages=len(part.modules),
         memory=rank_memory(model.config, part),

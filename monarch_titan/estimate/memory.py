@@ -15,7 +15,7 @@ The allocator's fragmentation, the communication libraries' own buffers (0.5 to 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -127,15 +127,21 @@ def state_memory(config: MonarchTrainer.Config, parameters: list[tuple[str, torc
     section = config.fault_tolerance
     diloco = section.enable and section.semi_sync_method == "diloco"
     resets = diloco and section.num_fragments == 1 and not section.fragment_update_alpha
-    frozen = sum(local(p).untyped_storage().nbytes() for _, p in parameters if not p.requires_grad)
+    frozen = sum(local(p).untyped_storage().nbytes() for _, p in parameters if not _is_exchanged(config, p))
     derived = state["parameters"] - frozen if resets else 0
-    residual = FP32 * _numel(parameters) if _has_residual(config, _numel(parameters)) else 0
+    numel = exchanged_numel(config, parameters)
+    residual = FP32 * numel if _has_residual(config, numel) else 0
     return Memory(state=state, training={}, exchange={}, derived=derived, residual=residual)
 
 
-def _numel(parameters: list[tuple[str, torch.Tensor]]) -> int:
-    """Return the elements that replicas exchange: those of the parameters that are not frozen."""
-    return sum(local(parameter).numel() for _, parameter in parameters if parameter.requires_grad)
+def _is_exchanged(config: MonarchTrainer.Config, parameter: torch.Tensor) -> bool:
+    section = config.fault_tolerance
+    return parameter.requires_grad or (bool(section.sync_frozen_parameters) and section.semi_sync_method != "none")
+
+
+def exchanged_numel(config: MonarchTrainer.Config, parameters: Iterable[tuple[str, torch.Tensor]]) -> int:
+    """Return the elements of the shards that replicas exchange."""
+    return sum(local(parameter).numel() for _, parameter in parameters if _is_exchanged(config, parameter))
 
 
 def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
@@ -162,7 +168,7 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
     section = config.fault_tolerance
     if not section.enable:
         return 0, 0
-    numel = _numel(parameters)
+    numel = exchanged_numel(config, parameters)
     match section.semi_sync_method:
         case "none":
             return 0, FP32 * numel

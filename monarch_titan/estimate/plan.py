@@ -175,7 +175,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
     estimate, monarch, section, rates = measure(config), config.monarch, config.fault_tolerance, assumed.rates
     model, replica_layout, replicas = titan.costs(estimate.model), layout(config, estimate), monarch.num_replicas
     sync_steps = 1 if section.semi_sync_method == "none" else section.sync_steps
-    exchange = overheads.exchange(config, estimate.worst.trained)
+    exchange = overheads.exchange(config, estimate.worst.exchanged)
 
     def network(hardware: Gpu) -> float:
         return hardware.network if assumed.network is None else assumed.network * hardware.network / gpu.network

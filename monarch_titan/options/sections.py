@@ -157,6 +157,10 @@ class FaultTolerance:
     """Give each replica its own random numbers, as for dropout, once all have the same initial weights. Default: true,
     or that of the run that continues."""
 
+    sync_frozen_parameters: bool | None = None
+    """Include parameters without a gradient or an optimizer in outer steps. Set it if your code changes them, or trains
+    them later. Default: false, or that of the run that continues."""
+
     outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
 
     process_group: Literal["auto", "gloo", "nccl"] = "auto"

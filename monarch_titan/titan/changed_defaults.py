@@ -74,6 +74,7 @@ CHANGED = (
     ChangedDefault(option="fault_tolerance.align_windows", version="0.3.0", old=False, new=True),
     ChangedDefault(option="fault_tolerance.weigh_by_tokens", version="0.3.0", old=False, new=True),
     ChangedDefault(option="fault_tolerance.seed_per_replica", version="0.3.0", old=False, new=True),
+    ChangedDefault(option="fault_tolerance.sync_frozen_parameters", version="0.3.0", old=True, new=False),
     ChangedDefault(option="torchtitan.tokenization", version="0.2.0", old="torchtitan", new="transformers"),
     ChangedDefault(
         option="monarch.recovery.max_window_factor", version="0.2.0", old=0.0, new=RecoveryPolicy().window_factor

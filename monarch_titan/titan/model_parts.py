@@ -41,10 +41,9 @@ class Part:
     schedule: Any
     """TorchTitan's pipeline schedule; None without pipeline parallelism."""
 
-    def shards(self, *, trained: bool = False) -> list[torch.Tensor]:
-        """Return this rank's shard of each parameter, or of each that is ``trained``."""
-        parameters = (parameter for module in self.modules for parameter in module.parameters())
-        return [local(parameter) for parameter in parameters if parameter.requires_grad or not trained]
+    def shards(self) -> list[torch.Tensor]:
+        """Return this rank's shard of each parameter."""
+        return [local(parameter) for module in self.modules for parameter in module.parameters()]
 
     def gathered_units(self) -> list[tuple[str, int]]:
         """Return the name of each FSDP unit and its number of elements while it is gathered."""

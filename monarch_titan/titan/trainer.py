@@ -17,8 +17,8 @@ from monarch_titan.titan.contract import BuildShard, ModelExport
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.optimizers import follow_schedules
 
-TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state", "ema")
-"""The keys of the states that TorchTitan itself gives its checkpointer."""
+TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
+"""The keys of the states that TorchTitan itself gives its checkpointer, besides ``other_tensor_states``."""
 
 
 class BaseTrainer:

@@ -200,5 +200,5 @@ class CallbackLogger:
             self._logger.log(metrics, step)
             self._callbacks.log(metrics)
 
-    def close(self) -> None:
-        self._logger.close()
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_logger"), name)

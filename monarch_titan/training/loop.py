@@ -118,8 +118,7 @@ class Loop:
         """Prepare for the optimizer step. ``update_is_next``: nothing has changed the state in this step."""
         for failed in self.sync.after_backward(StepTokens(0, 1) if self.context.idle else tokens, self._request):
             self._apply(failed)
-        if update_is_next:
-            self.writer.before_update()
+        self.writer.before_update(overlaps=update_is_next)
 
     def _end_window_now(self) -> None:
         """Obey an order to save or to end: in an early outer step, or at once if there are no peers."""

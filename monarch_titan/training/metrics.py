@@ -96,8 +96,8 @@ class StepReporter:
                 self._context.report(WriteFailed(replica=self._context.replica, step=0, error=reason))
             self._write_failed = True
 
-    def close(self) -> None:
-        self._logger.close()
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_logger"), name)
 
 
 class Traffic:

@@ -46,6 +46,8 @@ class Part:
     """Takes a peer's value, if that differs from ``load``."""
     template: Callable[[Collection[str]], Any] | None = None
     """Returns the value to read a checkpoint into, if ``save`` does not. It gets the keys that are stored."""
+    needs_all_ranks: Callable[[], bool] = bool
+    """Returns whether ``save`` may have collectives. Otherwise a single rank calls it to serve a peer."""
     is_data_position: bool = False
     """Whether ``checkpoint.exclude_from_loading = ["dataloader"]`` leaves it out."""
 
@@ -69,6 +71,10 @@ class StateTable:
     def select(self, use: Use) -> list[Part]:
         """Return the parts that have a use."""
         return [part for part in self._parts if use in part.uses]
+
+    def needs_all_ranks(self, use: Use) -> bool:
+        """Return whether all ranks of the replica must call ``save`` together."""
+        return any(part.needs_all_ranks() for part in self.select(use))
 
     def save(self, use: Use) -> dict[str, Any]:
         """Return name -> value of the parts that have a use."""

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
@@ -45,7 +45,7 @@ from monarch_titan.training.metrics import StepReporter, wandb_names
 from monarch_titan.training.progress import Phase, Progress
 from monarch_titan.training.randomness import Randomness, random_state, set_random_state
 from monarch_titan.training.state.healing import trainer_parts
-from monarch_titan.training.state.registered import registered_part
+from monarch_titan.training.state.registered import Registered
 from monarch_titan.training.step_vote import StepVote
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.quorum import ReplicaManager
@@ -111,6 +111,7 @@ class MonarchTrainer(titan.Trainer):
         self._step_clock = Clock(self, options)
         self._randomness = Randomness(seed_per_replica=config.fault_tolerance.seed_per_replica is not False)
         self._replica_loop: Loop | None = None
+        self._user_states = Registered({})
         self._save_vote: StepVote | None = None
         self._joined, self._stepped, wandb = False, False, options.wandb
         if place is not None:
@@ -246,6 +247,7 @@ class MonarchTrainer(titan.Trainer):
         self._configured_accumulation, self._full_tokens = self.gradient_accumulation_steps, self.full_step_tokens()
         if self._titan_options.checkpoints:
             self._save_vote = StepVote(upstream.replica_store(), context.rank)
+        self._user_states = Registered(self.registered_states(), (*TITAN_STATES, *self.other_tensor_states(), REPLICA))
         loop = self._replica_loop = build_loop(self.config, context, self.manager, clock, self._components())
         if loop.pace.may_cut:  # a slow replica may skip all steps that ``metrics.log_freq`` selects
             should_log = self.metrics_processor.should_log
@@ -254,14 +256,15 @@ class MonarchTrainer(titan.Trainer):
         if loop.sync.window and (clock.committed or clock.interrupted):  # as its peers do after that outer step
             self._save_checkpoint()
         self.callbacks.after("on_begin", loop.sync.outer_step)
-        self._randomness.begin(context.replica, self.step)
+        self._restore_late_states(last_chance=False)
+        # A replica that heals in its first step does not know that step yet.
+        self._randomness.begin(context.replica, -context.attempt if loop.sync.needs_peer_state else self.step)
 
     def _components(self) -> Components:
-        others = self.other_tensor_states()
         parts = [
             *trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self),
-            registered_part("averages", others, lambda: list(others)),
-            registered_part("registered", self.registered_states(), self._registered_names),
+            replace(Registered(self.other_tensor_states()).part("averages"), needs_all_ranks=bool),
+            self._user_states.part("registered"),
             *self._step_clock.parts(),
             *self.callbacks.parts(),
             *self._randomness.parts(),
@@ -279,8 +282,11 @@ class MonarchTrainer(titan.Trainer):
             has_user_code=self.has_user_code,
         )
 
-    def _registered_names(self) -> list[str]:
-        return [name for name in self.registered_states() if name not in (*TITAN_STATES, REPLICA)]
+    def _restore_late_states(self, *, last_chance: bool) -> None:
+        """Restore the objects that were registered with the checkpointer after the state was loaded."""
+        names = self._user_states.adopt(last_chance=last_chance)
+        if names and not self._stepped and self.replica_checkpoints is not None:
+            self.replica_checkpoints.load_states(names)
 
     def should_continue_training(self) -> bool:
         """Return whether steps remain."""
@@ -305,6 +311,7 @@ class MonarchTrainer(titan.Trainer):
             with clock.until_data_ends(self.DataExhausted):
                 self._inner_step(data_iterator)
         self.callbacks.after("on_step", loop.sync.outer_step if loop else 0)
+        self._restore_late_states(last_chance=True)
         if self.config.monarch.callbacks and not self._has_peers:  # no outer step would apply their request
             clock.apply(clock.submit().on_all_ranks(self.device))
         if not self._stepped:
@@ -329,7 +336,7 @@ class MonarchTrainer(titan.Trainer):
         else:
             tokens = StepTokens(1, 1)
         # A user's step may have changed the state by now, and so may any hook of a registered object.
-        untouched = not (_overrides_step(type(self)) or self._registered_names())
+        untouched = not (_overrides_step(type(self)) or self._user_states.names())
         self._replica_loop.after_backward(tokens, update_is_next=untouched)
 
     def _save_checkpoint(self) -> None:

@@ -6,11 +6,12 @@ import pytest
 
 from monarch_titan.control.events import OuterStep, SourceUsed, Step
 from tests.support.in_trainers.registered import NOTES
-from tests.support.runs.harness import NO_COPIES, PEER_WAITS, TrainingRun, load_checkpoint
+from tests.support.runs.harness import NO_COPIES, TrainingRun, load_checkpoint
 
 pytestmark = pytest.mark.integration
 
 DISTILLING = ("torchtitan.config=llama3_distilling", "monarch.recovery.backoff_seconds=0")
+DISTILLING += ("monarch.callbacks=[tests.support.in_trainers.registered.Late]",)
 LONG_WINDOW = ("monarch.num_replicas=2", "training.steps=10000", "fault_tolerance.sync_steps=5000")
 LONG_WINDOW += ("dataloader.batch_seconds=0.1", "dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 8']")
 
@@ -36,7 +37,7 @@ def test_own_copy_and_checkpoint(tmp_path):
     assert sources(run) == ["own copy", "own copy", "checkpoint"] and recovered(tmp_path) == [13, 14, 10]
     assert len({(event.step, event.loss) for event in run.events(Step)}) == 20
     saved = load_checkpoint(run.folder / "replica_0/checkpoint/step-20")
-    assert saved["teacher.average"].any() and "tok_embeddings.weight" in saved
+    assert saved["ema.average"].any() and "tok_embeddings.weight" in saved
     assert [name for name in saved if name.startswith("replica.") and "tok_embeddings" in name] == []
 
 
@@ -54,11 +55,17 @@ def test_peer_within_a_window(tmp_path, source, option):
 
 
 def test_peer_in_a_quorum(tmp_path):
-    options = ("monarch.num_replicas=2", PEER_WAITS, NO_COPIES, "monarch.recovery.heal_within_window=false")
-    faults = ("dataloader.shard=1", "dataloader.faults=['SIGKILL at batch 14']")
+    """The two ranks heal from different peers, and the object's ``state_dict`` has a collective."""
+    options = (
+        "monarch.procs_per_host=2",
+        "monarch.min_replicas=3",
+        NO_COPIES,
+        "monarch.recovery.heal_within_window=false",
+    )
+    faults = ("dataloader.shard=2", "dataloader.faults=['SIGKILL at batch 14']")
     adamw = ("fault_tolerance.outer_optimizer.optimizer=torch.optim.AdamW", "fault_tolerance.outer_optimizer.lr=0.01")
     with TrainingRun(tmp_path, *DISTILLING, *options, *faults, *adamw) as run:
-        run.assert_ended_well(survivors=(0,))
+        run.assert_ended_well(survivors=(0, 2))
     assert sources(run) == ["outer step"] and recovered(tmp_path) == [20]
     saved = load_checkpoint(run.folder / "replica_0/checkpoint/step-30")
     trained = sum(each.nbytes for name, each in saved.items() if name.startswith("replica.sync.globals."))

@@ -121,7 +121,7 @@ def member(config, parts):
 
 def estimated(config):
     estimate = measure(config)
-    exchange, memory = overheads.exchange(config, estimate.worst.trained), estimate.worst.memory
+    exchange, memory = overheads.exchange(config, estimate.worst.exchanged), estimate.worst.memory
     sizes = {"changing": memory.changing, "snapshot": memory.snapshot, "slots": memory.slots, "items": memory.items}
     sizes |= {"written": overheads.checkpoint_bytes(config, estimate), "peak": memory.total}
     return sizes | {"collectives": exchange.collectives, "sent": exchange.sent}

@@ -15,7 +15,6 @@ from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.parts import Part, StateTable, Use
 from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.sync.global_request import GlobalRequest
-from monarch_titan.training.sync.quorum import ReplicaManager
 from tests.support.numbers import shards
 
 # Bytes that counts of batches, requests and fingerprints take in a buffer, of three replicas.
@@ -58,7 +57,8 @@ class Manager:
     def register_state_dict_fn(self, key, load_state_dict, state_dict):
         self.registered[key] = load_state_dict, state_dict
 
-    serve = ReplicaManager.serve
+    def serve(self, parts):
+        self.registered |= {part.name: (part.loader(Use.QUORUM), part.save) for part in parts}
 
     def state_dict(self):
         return {"step": self.step}

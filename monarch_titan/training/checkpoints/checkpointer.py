@@ -100,6 +100,18 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if self.loads_data_position:
             self._saved.data.resume(folder, read_manifest(folder, 0).outer_step)
 
+    def load_states(self, names: list[str]) -> None:
+        """Load entries of ``states`` that were added after the checkpoint was loaded, if it has them."""
+        if not (step := self._context.sources.load_step):
+            return
+        reader = installed.checkpoint_reader(step_folder(Path(self.folder), step), self._saved.model_parts)
+        keys = reader.read_metadata().state_dict_metadata
+        stored = [name for name in names if any(f"{key}.".startswith(f"{name}.") for key in keys)]
+        if state := {name: self.states[name] for name in stored if name not in self.exclude_from_loading}:
+            with torch.no_grad():
+                dcp.load(state, storage_reader=reader)
+            self.states.update(state)
+
     def _find_load_step(self, folder: str = "", max_step: int | None = None) -> int:
         """Ignore the folder's contents: unless the controller chose a step, training starts from scratch."""
         return -1

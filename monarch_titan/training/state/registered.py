@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import pickle
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Collection, Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,22 +22,54 @@ from monarch_titan.training.tensors import live, local
 logger = logging.getLogger(__name__)
 
 
-def registered_part(part: str, states: MutableMapping[str, Any], names: Callable[[], list[str]]) -> Part:
-    """Return the part for the entries of ``states`` that ``names`` lists."""
+class Registered:
+    """The entries of ``states`` that no other part has, whose names are ``known``.
 
-    def save() -> dict[str, Any]:
-        return {name: _saved(_state_of(states[name])) for name in names()}
+    An object that appears only after a recovery, as in ``on_begin``, gets its saved value at the next ``adopt``.
+    """
 
-    def load(saved: dict[str, Any]) -> None:
-        for name, value in saved.items():
-            if name not in states:
-                logger.warning("checkpointer.states[%r] is not restored: register it in the trainer's __init__", name)
-            elif isinstance(holder := states[name], Stateful):
-                holder.load_state_dict(_loaded(value, holder.state_dict()))
-            else:
-                states[name] = _loaded(value, holder)
+    def __init__(self, states: MutableMapping[str, Any], known: Collection[str] = ()) -> None:
+        self._states, self._known = states, known
+        self._adopted = set(self.names())
+        self._waiting: dict[str, Any] = {}
+        """Copies of the saved values whose objects are not registered yet."""
 
-    return Part(part, Use.SHARED, save, load)
+    def names(self) -> list[str]:
+        return [name for name in self._states if name not in self._known]
+
+    def part(self, name: str) -> Part:
+        """Return their part. As for a checkpoint, a user's ``state_dict`` may have collectives."""
+        return Part(name, Use.SHARED, self._save, self._load, needs_all_ranks=lambda: bool(self.names()))
+
+    def _save(self) -> dict[str, Any]:
+        return self._waiting | {name: _saved(_state_of(self._states[name])) for name in self.names()}
+
+    def _load(self, saved: dict[str, Any]) -> None:
+        self._waiting = {name: _saved(_loaded(each, None)) for name, each in saved.items() if name not in self._states}
+        for name in (name for name in saved if name in self._states):
+            self._load_one(name, saved[name])
+
+    def _load_one(self, name: str, value: Any) -> None:
+        if isinstance(holder := self._states[name], Stateful):
+            holder.load_state_dict(_loaded(value, holder.state_dict()))
+        else:
+            self._states[name] = _loaded(value, holder)
+
+    def adopt(self, *, last_chance: bool) -> list[str]:
+        """Restore the objects that have appeared since the last call. Returns those that no snapshot had.
+
+        Args:
+            last_chance: free the saved values that still have no object.
+        """
+        new = [name for name in self.names() if name not in self._adopted]
+        self._adopted.update(new)
+        missing = [name for name in new if name not in self._waiting]
+        for name in (name for name in new if name not in missing):
+            self._load_one(name, self._waiting.pop(name))
+        if last_chance and self._waiting:
+            logger.warning("checkpointer.states has no %s any more: not restored", ", ".join(self._waiting))
+            self._waiting = {}
+        return missing
 
 
 def _state_of(holder: Any) -> Any:

@@ -14,9 +14,11 @@ import logging
 import time
 from collections.abc import Callable
 
+from monarch_titan import upstream
 from monarch_titan.control.events import StateServed
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
+from monarch_titan.store.connection import Refused
 from monarch_titan.store.snapshot import Parts, Snapshot
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.data_position import CommittedBatches, Shards
@@ -30,6 +32,7 @@ from monarch_titan.training.state.peer_status import (
     slowest,
     step_to_reach,
 )
+from monarch_titan.training.step_vote import StepVote
 from monarch_titan.training.sync.diloco import OuterSync
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import from_rank_0
@@ -65,6 +68,10 @@ class Rejoin:
         """True from rejoining until the next outer step commits."""
         self._context.report(StateServed(**self._context.ids(), address=self.server.address))
 
+    @functools.cached_property
+    def _vote(self) -> StepVote:
+        return StepVote(upstream.replica_store(), self._context.rank, "snapshot_vote")
+
     # Serving ---------------------------------------------------------------------------------------------------------
 
     def publish(self) -> None:
@@ -89,9 +96,16 @@ class Rejoin:
 
     def between_steps(self) -> None:
         """Publish the next step, and start a snapshot if a peer has ordered one before it."""
-        if (order := self._board.begin_step(self._clock.step + 1)) is not None:
-            with self._context.progress.spending(Account.SAVING):
-                self.server.writer.start(Snapshot(self._table.save(Use.WINDOW))).add_done_callback(order.fulfil)
+        order = self._board.begin_step(self._clock.step + 1)
+        saves = order is not None
+        if self._table.needs_all_ranks(Use.WINDOW):  # the order may have reached only some of them in time
+            saves = self._vote.decide(saves)
+        with self._context.progress.spending(Account.SAVING):
+            state = self._table.save(Use.WINDOW) if saves else None
+            if order is not None and state is not None:
+                self.server.writer.start(Snapshot(state)).add_done_callback(order.fulfil)
+            elif order is not None:
+                order.label.set_exception(Refused("the order has not reached all ranks of the peer in time"))
 
     # Asking the peers ------------------------------------------------------------------------------------------------
 

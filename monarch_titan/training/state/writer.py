@@ -102,9 +102,9 @@ class SnapshotWriter:
             self.wait()
         return done
 
-    def before_update(self) -> None:
-        """Wait before the optimizer step. Snapshots overlap with training only in a trainer whose step calls this."""
-        self._overlaps = True
+    def before_update(self, *, overlaps: bool = True) -> None:
+        """Wait before the optimizer step. ``overlaps``: the next snapshot may last until this point of its step."""
+        self._overlaps = overlaps
         self.wait()
 
     def wait(self) -> None:

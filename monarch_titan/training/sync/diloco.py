@@ -56,7 +56,7 @@ from monarch_titan.training.sync.fragments import RESIDUAL, FloatBuffers, Fragme
 from monarch_titan.training.sync.global_request import MAX_STEPS_CUT, GlobalRequest
 from monarch_titan.training.sync.outer_optimizer import outer_optimizer, ramped_momentum
 from monarch_titan.training.sync.quorum import ReplicaManager
-from monarch_titan.training.tensors import digest, on_side_stream
+from monarch_titan.training.tensors import digest, on_side_stream, quick_checksum
 
 SYNC = "sync"
 """Name of the part with the outer state in a checkpoint."""
@@ -83,7 +83,7 @@ class OuterSync(PeerSync):
 
     Args:
         model_parts: the modules whose parameters are synchronised. Tied parameters count once.
-        frozen: their parameters that are not.
+        frozen: their parameters that are not, unless ``sync_frozen_parameters`` is set.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
     """
 
@@ -110,8 +110,11 @@ class OuterSync(PeerSync):
             for model in model_parts
             for name, parameter in model.named_parameters()
         ]
-        self._device, outer, left_out = parameters[0][1].device, outer_optimizer(config), set(map(id, frozen))
-        self._frozen = [each for each in parameters if id(each[1]) in left_out]
+        self._device, outer = parameters[0][1].device, outer_optimizer(config)
+        left_out = set() if config.sync_frozen_parameters else set(map(id, frozen))
+        self._frozen = [parameter for _, parameter in parameters if id(parameter) in left_out]
+        self._frozen_checksum: int | None = None
+        """Their checksum in the first step since the state was loaded."""
         self.fragments = [
             Fragment([each for each in part if id(each[1]) not in left_out], outer, self._device)
             for part in split(parameters, config.num_fragments)
@@ -132,6 +135,8 @@ class OuterSync(PeerSync):
     # Inner steps -----------------------------------------------------------------------------------------------------
 
     def after_backward(self, tokens: StepTokens, request: Request) -> Iterator[SyncResult]:
+        if self._frozen_checksum is None:
+            self._frozen_checksum = quick_checksum(self._frozen)
         if self._config.weigh_by_tokens is not False:
             for fragment in self.fragments:
                 fragment.count_tokens(*tokens)
@@ -223,12 +228,10 @@ class OuterSync(PeerSync):
     def _check_parameters(self) -> None:
         for fragment in self.fragments:
             fragment.require_finite()
-        for name, parameter in self._frozen:
-            if parameter.requires_grad:
-                raise ConfigError(
-                    f"{name} must stay frozen, because outer steps leave it out. To train it later, give it to an "
-                    "optimizer while the trainer is built, and freeze it afterwards."
-                )
+        changed = self._frozen_checksum not in (None, quick_checksum(self._frozen))
+        if changed or any(parameter.requires_grad for parameter in self._frozen):
+            rule = "be true if frozen parameters change during training, or get a gradient later"
+            raise ConfigError.must("fault_tolerance.sync_frozen_parameters", rule, False)
 
     def _send(self, request: GlobalRequest) -> _Pending:
         """Start the exchange of a buffer with the sections of ``_sizes``."""
@@ -276,7 +279,8 @@ class OuterSync(PeerSync):
         (step, momentum), checksums = self._planned_end(), [each.checksum() for each in self.fragments]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
         changed = checksums != [each.committed_checksum for each in self.fragments]
-        self._comparison.write(part, step=step, settings=settings, checksum=sum(checksums), changed=changed)
+        checksum = sum(checksums) + quick_checksum(self._frozen)
+        self._comparison.write(part, step=step, settings=settings, checksum=checksum, changed=changed)
 
     def _commit(self, pending: _Pending) -> SyncResult:
         """Wait for the exchange and vote. If it commits, update the global parameters and start from them."""
@@ -341,7 +345,7 @@ class OuterSync(PeerSync):
         ]
 
     def _load_window(self, window: tuple[int, int]) -> None:
-        self._steps, self._synced_fragments = window
+        (self._steps, self._synced_fragments), self._frozen_checksum = window, None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the outer state for a checkpoint. Its tensors have the names and the sharding of the parameters."""
@@ -386,6 +390,7 @@ class OuterSync(PeerSync):
         for fragment, flag, own in zip(self.fragments, contributes, counts, strict=True):
             fragment.load_own_state((flag, *own))
             fragment.committed_checksum = fragment.checksum()
+        self._synced_fragments = sum(not fragment.steps for fragment in self.fragments)
 
     def _stand_ins(self) -> dict[Hashable, torch.Tensor]:
         if self._alpha or self._delay or len(self.fragments) > 1:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
+from typing import Any
 
 import torchft
 
@@ -115,6 +117,8 @@ class ReplicaManager(torchft.Manager):
         self._cause: Exception | None = None
         """The first error of the last attempt, saved because aborting the group would mask it."""
         self._peer_was_held = False
+        self._served: list[Part] = []
+        self._saved_together: dict[str, Any] = {}
         self.register_state_dict_fn("held", self._on_healed, lambda: self.held)
         if self.must_heal:
             self._mark_as_behind()
@@ -125,8 +129,12 @@ class ReplicaManager(torchft.Manager):
 
     def serve(self, parts: Iterable[Part]) -> None:
         """Name the parts of the state that TorchFT transfers when it heals a replica in a quorum."""
-        for part in parts:
-            self.register_state_dict_fn(part.name, part.loader(Use.QUORUM), part.save)
+        self._served = list(parts)
+        for part in self._served:
+            self.register_state_dict_fn(part.name, part.loader(Use.QUORUM), functools.partial(self._value_of, part))
+
+    def _value_of(self, part: Part) -> Any:
+        return self._saved_together[part.name] if part.name in self._saved_together else part.save()
 
     def publish_step(self, step: int) -> None:
         """Show returning peers a step that this replica has skipped to."""
@@ -178,7 +186,7 @@ class ReplicaManager(torchft.Manager):
         Raises:
             PeersFinished: that peer had already trained all steps.
             TooFewReplicas: no outer step may commit any more.
-            TimeoutError: no peer had a state within ``monarch.max_quorum_wait_seconds``.
+            TimeoutError: no peer was available within ``monarch.max_quorum_wait_seconds``.
             RuntimeError: the peer's state could not be loaded.
         """
         deadline = time.monotonic() + self._max_quorum_wait_seconds
@@ -205,8 +213,11 @@ class ReplicaManager(torchft.Manager):
         self.server.board.end_window()
         if not self.held:
             self.context.report(QuorumRequested(**ids))
+        # Each rank of a healing replica may have another peer as its source.
+        self._saved_together = {part.name: part.save() for part in self._served if part.needs_all_ranks()}
         with self.server.quorum(stand_ins):
             super().start_quorum(allow_heal, shrink_only, timeout)
+        self._saved_together = {}
         if self.client.heal:
             self._check_healed()
         rank = self.participating_rank()

@@ -284,9 +284,9 @@ def _corrupt_next_outer_step() -> None:
     """Flip what a broken memory may flip: one value of the global parameters."""
     step = Fragment.step
 
-    def step_wrongly(self: Fragment, buffer: torch.Tensor, momentum: float | None = None) -> None:
+    def step_wrongly(self: Fragment, *arguments: Any) -> None:
         Fragment.step = step  # type: ignore[method-assign]
-        step(self, buffer, momentum)
+        step(self, *arguments)
         self.globals[0].view(-1)[0] += 1.0
 
     Fragment.step = step_wrongly  # type: ignore[method-assign]

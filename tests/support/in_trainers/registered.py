@@ -9,6 +9,7 @@ from pathlib import Path
 import torch
 from torchtitan.trainer import Trainer
 
+import monarch_titan as mt
 from monarch_titan.training.tensors import digest, local
 from monarch_titan.training.trainer import MonarchTrainer
 
@@ -28,6 +29,7 @@ class Teacher:
         self.steps += 1
 
     def state_dict(self):
+        torch.distributed.all_reduce(torch.zeros(1))  # as for a mean over ranks
         momentum = self.optimizer.state[self.average].get("momentum_buffer", torch.zeros_like(self.average))
         return {"average": self.average.detach(), "momentum": momentum, "steps": self.steps}
 
@@ -45,8 +47,8 @@ class Distilling(Trainer):
     def __init__(self, config):
         super().__init__(config)
         self.frozen = self.model_parts[0].tok_embeddings.weight
-        self.teacher = self.checkpointer.states["teacher"] = Teacher(self.model_parts[0].lm_head.weight)
-        self.first = True
+        self.teacher = self.checkpointer.states["ema"] = Teacher(self.model_parts[0].lm_head.weight)
+        self.first, self.late = True, torch.zeros(())
 
     def train_step(self, data):
         if self.step == 1:  # as weights that only the first start loads
@@ -56,10 +58,12 @@ class Distilling(Trainer):
         self.first = False
         super().train_step(data)
         self.teacher.update()
+        self.late += 1
         self._note("trained")
 
     def _note(self, kind):
         state = self.teacher.state_dict()
+        assert self.late.item() == state["steps"]
         values = [
             self.context.rank,
             state["steps"],
@@ -68,6 +72,13 @@ class Distilling(Trainer):
         ]
         with NOTES.open("a", encoding="utf-8") as file:
             file.write(json.dumps([kind, *values]) + "\n")
+
+
+class Late(mt.Callback):
+    """Registers one more object, after the state is loaded."""
+
+    def on_begin(self):
+        self.trainer.checkpointer.states["late"] = self.trainer.late
 
 
 class Constructed(MonarchTrainer):

@@ -11,7 +11,7 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 from monarch_titan.store.snapshot import Snapshot, as_bytes, load_parts
 from monarch_titan.training.parts import Part, StateTable, Use
-from monarch_titan.training.state.registered import registered_part
+from monarch_titan.training.state.registered import Registered
 
 
 def table_of(values, **uses):
@@ -45,12 +45,13 @@ def test_template_has_only_what_the_checkpoint_has(with_data_position):
 
 def carry(source, target):
     """Load the registered objects of one dictionary into another, through memory that is then reused."""
-    snapshot = Snapshot({"part": registered_part("part", source, lambda: list(source)).save()})
+    snapshot = Snapshot({"part": Registered(source).part("part").save()})
     memory = [as_bytes(tensor).clone() for tensor in snapshot.tensors]
     parts = load_parts(pickle.loads(snapshot.structure), memory.__getitem__)
-    registered_part("part", target, lambda: list(target)).load(parts["part"])
+    (registered := Registered(target)).part("part").load(parts["part"])
     for block in memory:
         block.fill_(255)
+    return registered
 
 
 class InPlace:
@@ -107,6 +108,9 @@ def test_second_optimizer_gets_its_sharded_state_before_its_first_step(mesh):
     assert torch.equal(*(weight.to_local() for weight in weights)) and fresh.state[weights[1]]["step"] == 2
 
 
-def test_object_that_is_registered_too_late_is_named(caplog):
-    carry({"late": 1}, {})
-    assert "checkpointer.states['late'] is not restored" in caplog.text
+def test_object_that_is_registered_after_the_recovery_gets_its_value_then(caplog):
+    registered = carry({"late": InPlace(3.0), "gone": 1}, states := {})
+    states |= {"late": InPlace(0.0), "new": InPlace(1.0)}
+    assert registered.adopt(last_chance=False) == ["new"] and not caplog.text
+    assert [each.values[0] for each in states.values()] == [3.0, 1.0]
+    assert registered.adopt(last_chance=True) == [] and "checkpointer.states has no gone any more" in caplog.text

@@ -11,7 +11,7 @@ from monarch_titan.options.sections import OuterOptimizer
 from monarch_titan.training.sync.base import StepTokens
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
-from tests.support.outer_steps import TAIL, Peers, Replica, load, model, replicas
+from tests.support.outer_steps import TAIL, Differ, Peers, Replica, load, model, replicas
 
 
 def train(replica, value, *tokens):
@@ -66,11 +66,24 @@ def test_frozen_parameters_are_neither_sent_nor_decayed():
     assert frozen == [1.0] and trained[0] < 1
 
 
-def test_parameter_that_outer_steps_leave_out_cannot_be_trained_later():
-    replica = with_frozen_layer()
-    replica.model.requires_grad_(True)
-    with pytest.raises(ConfigError, match=r"0\.weight must stay frozen"):
-        replica.join()
+@pytest.mark.parametrize("change", [lambda weight: weight.requires_grad_(True), lambda weight: weight.mul_(2)])
+def test_frozen_parameter_that_changes_needs_the_option(change):
+    refusing, syncing = with_frozen_layer(), with_frozen_layer(sync_frozen_parameters=True)
+    for replica in (refusing, syncing):
+        train(replica, 1.0, 100)
+        change(replica.model[0].weight)
+    assert syncing.join().bytes == 4 * (302 + 1) + TAIL
+    with pytest.raises(ConfigError, match="sync_frozen_parameters must be true if frozen parameters change"):
+        refusing.join()
+
+
+def test_replicas_with_different_frozen_parameters_do_not_commit():
+    peers, models = Peers(2), [model((3, 2)), model((3, 2))]
+    models[1][0].weight.detach()[0, 0] = 2.0
+    for each in models:
+        each[0].requires_grad_(False)
+    with pytest.raises(Differ):
+        peers.together([Replica(*pair).join for pair in zip(peers.managers, models, strict=True)])
 
 
 @pytest.mark.parametrize("delay", [0, 2])
