@@ -11,7 +11,7 @@ from rich.text import Text
 
 from monarch_titan import titan, versions
 from monarch_titan.config import legacy
-from monarch_titan.config.loader import Loaded, build, check_keys, load_given
+from monarch_titan.config.loader import Loaded, build, check_sections, load_given
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import OptionStatus, SourcedValue, applied_rows, leaves, located, nested, with_location
 from monarch_titan.titan import installed
@@ -110,7 +110,7 @@ def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[Option
 def _error_of(given: SourcedValue) -> ConfigError | None:
     """Return the error from applying the options, if any."""
     try:
-        check_keys(given)
+        check_sections(given)
         build(given)
     except ConfigError as error:
         return error

@@ -20,7 +20,7 @@ from monarch_titan.config.sources import COMMAND_LINE
 from monarch_titan.errors import ConfigError, closest, did_you_mean
 from monarch_titan.options.given import NO_EFFECT, OptionStatus, SourcedValue, leaves, lookup, with_source
 from monarch_titan.options.settings import Settings
-from monarch_titan.titan import installed, known_names
+from monarch_titan.titan import installed
 
 LEGACY_SOURCE = "TorchTitan 0.1 and 0.2"
 """The source that messages name for a legacy default."""
@@ -204,7 +204,8 @@ class _Translator:
         if section in NATIVE_SECTIONS:
             return True
         sections = {name.split(".")[0] for name in self._rules}
-        native = installed.options().native_paths("flux", "flux-dev") if self._flux else known_names.native_paths()
+        options = installed.options()
+        native = options.native_paths("flux", "flux-dev") if self._flux else options.native_paths()
         names = re.sub(r"\.\d+(?=\.|$)", ".0", key)
         above = {names[: dot.start()] for dot in re.finditer(r"\.", names)}
         tables = {path.rpartition(".")[0] for path in native} - {"optimizer.param_groups.0.optimizer_kwargs"}

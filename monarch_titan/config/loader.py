@@ -33,7 +33,7 @@ from monarch_titan.options.given import (
 )
 from monarch_titan.options.overlay import apply
 from monarch_titan.options.sections import SECTIONS, Base, FaultTolerance, Monarch
-from monarch_titan.titan import installed, known_names
+from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import COMPILE, run_defaults
 
 if TYPE_CHECKING:
@@ -118,13 +118,13 @@ def load_given(given: SourcedValue) -> Loaded:
     reinterpreted = [item.note for _, item in leaves(given) if item.note]
     if legacy.is_legacy(given):
         translation = legacy.translate(given)
-        _check_sections(translation.native)
+        check_sections(translation.native)
         translation.raise_refused()
         given, rows = translation.native, translation.rows
     else:
         rows = applied_rows(given)
     given = _with_local_validation(_expand_home(given))
-    check_keys(given)
+    check_sections(given)
     settings = []
     if names_model(given):
         with _located_in(given.value["torchtitan"]):
@@ -146,21 +146,6 @@ def names_model(given: SourcedValue) -> bool:
         for name in ("module", "config", "flavor") if base.model else ("revision", "train_from_scratch"):
             require(not getattr(base, name), f"torchtitan.{name}", rule, getattr(base, name))
     return bool(base.model)
-
-
-def check_keys(given: SourcedValue) -> None:
-    """Raise ConfigError for the wrong keys and types that are found without TorchTitan. Legacy names are not accepted.
-
-    These are all in this package's sections, and the keys that ``known_names`` refuses.
-    """
-    _check_sections(given)
-    known_names.check_keys(_chosen_base(given), given)
-
-
-def _chosen_base(given: SourcedValue) -> Base:
-    """Return the options of ``[torchtitan]``. Raises ConfigError."""
-    table = given.value.get("torchtitan")
-    return Base() if table is None else apply(Base(), table, "torchtitan")
 
 
 def base_config(base: Base) -> MonarchTrainer.Config:
@@ -205,7 +190,8 @@ def _needs_checkpoints(config: MonarchTrainer.Config, given: SourcedValue) -> bo
 
 
 def _base_of(given: SourcedValue) -> MonarchTrainer.Config:
-    base = _chosen_base(given)
+    table = given.value.get("torchtitan")
+    base = Base() if table is None else apply(Base(), table, "torchtitan")
     if not (base.model or (base.module and (base.config or base.flavor))):
         raise ConfigError(
             'add a base configuration: a table [torchtitan] with module = "llama3" and '
@@ -247,7 +233,8 @@ def _with_ranks(config: MonarchTrainer.Config, given: SourcedValue) -> MonarchTr
     return config
 
 
-def _check_sections(given: SourcedValue) -> None:
+def check_sections(given: SourcedValue) -> None:
+    """Raise ConfigError for a wrong key or type in this package's sections. This does not load TorchTitan."""
     for name, section in SECTIONS.items():
         item = given.value.get(name)
         if item is not None and not isinstance(item.value, dict):

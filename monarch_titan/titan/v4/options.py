@@ -24,6 +24,7 @@ from monarch_titan.options.given import (
     is_within,
     leaves,
     located,
+    lookup,
     with_source,
 )
 from monarch_titan.options.overlay import changed_fields, paths
@@ -83,13 +84,14 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
             table += f"{name}."
         else:
             raise  # an option of another class, such as the other kind of loader
-        path = names.name_in_0_4(table + name)
+        path, where = names.name_in_0_4(table + name), lookup(given, table + name, error).where
         if path == unknown and error.suggestion:  # it may be a field of a user's class
             known.add(error.suggestion.removeprefix(unknown.removesuffix(name)))
         if is_within(path, unknown) and (near := closest(name, known)):
-            raise UnknownOption.named(table + name, table + near, where=error.where) from error
-        if table == f"{unknown}.":  # a table that only 0.3 has
-            raise UnknownOption.named(table + name, among=sorted(known), where=error.where) from error
+            raise UnknownOption.named(table + name, table + near, where=where) from error
+        renamed = table.removesuffix(".") in names.RENAMED and path == unknown and not error.suggestion
+        if renamed or table == f"{unknown}.":  # a table that only 0.3 has
+            raise UnknownOption.named(table + name, among=sorted(known), where=where) from error
         raise
 
 

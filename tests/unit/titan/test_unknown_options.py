@@ -1,0 +1,96 @@
+"""An unknown option gives one line with its file, its line and the nearest name, on either version of TorchTitan."""
+
+import subprocess
+import sys
+
+import pytest
+
+from monarch_titan import titan
+from monarch_titan.cli import main
+from monarch_titan.config.loader import load
+from monarch_titan.errors import ConfigError, UnknownOption
+
+NEW = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'
+OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'
+
+
+@pytest.fixture
+def write(tmp_path):
+    def write(text):
+        (tmp_path / "run.toml").write_text(text)
+        return tmp_path / "run.toml"
+
+    return write
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "wrong", "right"),
+    [
+        (NEW + "[training]\nstepz = 5\n", 5, "training.stepz", "training.steps"),
+        (OLD + "[training]\nstepz = 5\n", 5, "training.stepz", "training.steps"),
+        (NEW + "[training]\nseq_ln = 5\n", 5, "training.seq_ln", "training.seq_len"),
+        (NEW + "[trainin]\nsteps = 5\n", 4, "trainin", "training"),
+        ("steps = 5\n" + NEW, 1, "steps", "training.steps"),
+        (NEW + "[checkpoint]\nenabled = true\n", 5, "checkpoint.enabled", "checkpoint.enable"),
+        (NEW + "[lr_scheduler]\nwarmup_step = 1\n", 5, "lr_scheduler.warmup_step", "lr_scheduler.warmup_steps"),
+        (NEW + "[validator]\nfrq = 1\n", 5, "validator.frq", "validator.freq"),
+    ],
+)
+@pytest.mark.parametrize("command", ["train", "plan"])
+def test_a_typo_gives_one_line_and_exit_code_2(write, capsys, command, text, line, wrong, right):
+    file = write(text)
+    assert main([command, str(file)]) == 2
+    expected = f"monarch-titan: error: {file}:{line}: unknown option {wrong}; did you mean {right}?\n"
+    assert capsys.readouterr().err == expected
+
+
+@pytest.mark.parametrize(
+    "table", ["", "training.", "parallelism.", "checkpoint.", "lr_scheduler.", "compile.", "validator.", "metrics."]
+)
+def test_a_key_without_a_near_name_lists_those_of_its_table(write, table):
+    with pytest.raises(UnknownOption, match=f"^command line: unknown option {table}xyzzy; there are: "):
+        load(write(NEW), f"{table}xyzzy=1")
+
+
+@pytest.mark.skipif(titan.version() != "v3", reason="these are options of 0.3")
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[optimizer.param_groups.0]\npatern = 'a'\n",
+        "[[optimizer.param_groups]]\npatern = 'a'\n",
+        "[optimizer.param_groups.4]\npattern = 'a'\n",
+        "[compile.components]\n2 = 'a'\n",
+        "[dataloader]\ndataset = 'local_text'\nencodin = 'ascii'\n",
+        "[dataloader]\nencoding = 'ascii'\n",
+        "[validator.dataloader]\ndataset = 'local_text'\nencodin = 'ascii'\n",
+        "[activation_checkpoint]\nmode = 'ful'\n",
+        "[activation_checkpoint]\nmode = 'full'\nmemory_budget = 0.5\n",
+        "[activation_checkpoint]\nmode = 'none'\ndebug = true\n",
+        "[loss]\nnum_chunk = 5\n",
+        "[profiler]\ntrace_post_processor = 'a'\n",
+        "[model_spec]\nname = 'a'\n",
+        "[torchtitan.converters.float8_linear]\nfilter_fqn = ['a']\n",
+        "[training]\nsteps = 'a'\n",
+        "[training]\ndtype = 'float8'\n",
+    ],
+)
+def test_a_mistake_in_a_class_or_a_type_has_its_file_and_line(write, text):
+    with pytest.raises(ConfigError, match=r"run\.toml:\d: "):
+        load(write(NEW + text))
+
+
+@pytest.mark.slow
+def test_a_new_process_prints_nothing_but_the_line(write):
+    file = write(NEW + "[training]\nstepz = 5\n")
+    command = [sys.executable, "-m", "monarch_titan", "train", str(file)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    expected = f"monarch-titan: error: {file}:5: unknown option training.stepz; did you mean training.steps?\n"
+    assert (done.returncode, done.stdout, done.stderr) == (2, "", expected)
+
+
+@pytest.mark.slow
+def test_validate_finds_the_other_mistakes_beside_a_wrong_key(write):
+    file = write(NEW + "[training]\nstepz = 5\nseq_len = 'x'\n[dataloader]\ndatset = 'c4'\n")
+    command = [sys.executable, "-m", "monarch_titan", "validate", str(file)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)
+    assert (done.returncode, done.stderr.count("monarch-titan: error: ")) == (2, 3), done.stderr
