@@ -64,6 +64,11 @@ def one_line(error: BaseException) -> str:
     return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
 
 
+def reason_of(error: BaseException) -> str:
+    """Return the first line of an exception's message, or its type if it has no message."""
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]
+
+
 def closest(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:
     """Return the most similar of ``names``, or "" if none has a similarity of ``cutoff``, between 0 and 1."""
     return next(iter(difflib.get_close_matches(name, list(names), n=1, cutoff=cutoff)), "")

@@ -21,7 +21,7 @@ from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
 from monarch_titan.control.folder.requests import Interrupted, interruptible
 from monarch_titan.control.time_limit import time_to_save
-from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.prepare import RunPlan, prepare
 from monarch_titan.released import moved_names
 from monarch_titan.runtime.files import output_to
@@ -76,7 +76,7 @@ def _event_log(plan: RunPlan, summary: Callable[[Event], None]) -> Generator[Eve
         reason = str(failure)
         raise
     except Exception as error:
-        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        reason = one_line(error)
         raise
     finally:
         events.detach_failed_observers()

@@ -10,6 +10,7 @@ from typing import Any
 
 from monarch_titan.data.documents import LONGEST_DOCUMENT, Block, ReadOptions, Unusable, too_long, valid_text
 from monarch_titan.data.files import File, first_bytes
+from monarch_titan.errors import reason_of
 
 
 def _require_text_column(schema: Any, path: str, options: ReadOptions, ending: str) -> None:
@@ -36,7 +37,7 @@ def _as_config_error(path: str, options: ReadOptions, name: str) -> Generator[No
     except (ArrowException, OSError) as error:
         if getattr(error, "errno", None) is not None or isinstance(error, MemoryError):
             raise
-        reason = str(error).splitlines()[0].rstrip(".")
+        reason = reason_of(error).rstrip(".")
         raise options.error(f"hold {name} data in every .{name.lower()} file", f"{path!r}: {reason}") from error
 
 
@@ -85,7 +86,7 @@ class Parquet:
                 with self._open() as parquet:
                     return parquet.read_row_group(index, columns=[name]).column(name)
             except ValueError as error:
-                return str(error.__cause__ or error).splitlines()[0].rstrip(".")
+                return reason_of(error.__cause__ or error).rstrip(".")
 
         def read(row: int) -> str | Unusable:
             where = f"{self._path!r} row {self._first[index] + row}"

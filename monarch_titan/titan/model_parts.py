@@ -98,7 +98,8 @@ def as_config_errors() -> Generator[None]:
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's shard of a DTensor, or a plain tensor unchanged."""
+    """Return this rank's shard of a DTensor, or a plain tensor itself. The result is detached and shares memory."""
+    tensor = tensor.detach()
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 

@@ -15,6 +15,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from monarch_titan import upstream
+from monarch_titan.titan.model_parts import local
 
 T = TypeVar("T")
 
@@ -31,12 +32,6 @@ def sharded(model: torch.nn.Module) -> torch.nn.Module:
         if isinstance(module, FSDPModule):
             module.reshard()
     return model
-
-
-def local(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's shard of a DTensor, or a plain tensor itself. The result is detached and shares memory."""
-    tensor = tensor.detach()
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
 def shard_like(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:

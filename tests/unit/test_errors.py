@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import monarch_titan
-from monarch_titan.errors import ConfigError, UnknownOption
+from monarch_titan.errors import ConfigError, UnknownOption, one_line, reason_of
 from monarch_titan.options.given import OptionStatus, with_location
 
 ROWS = [
@@ -44,6 +44,14 @@ def test_an_error_keeps_its_text_and_fields_in_another_process(error, text):
 )
 def test_the_place_is_that_of_the_option_or_else_of_one_in_its_rule(option, rule, start):
     assert str(with_location(ConfigError.must(option, rule, 0), ROWS, "run.toml")).startswith(start)
+
+
+@pytest.mark.parametrize(
+    ("error", "line", "reason"),
+    [(OSError("\nfirst\nsecond"), "OSError: first", "first"), (TimeoutError(), "TimeoutError", "TimeoutError")],
+)
+def test_an_error_is_cut_to_its_first_line(error, line, reason):
+    assert (one_line(error), reason_of(error)) == (line, reason)
 
 
 def test_a_message_that_begins_with_an_option_has_it_as_a_field():

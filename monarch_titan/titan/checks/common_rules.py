@@ -14,7 +14,7 @@ import torch
 
 from monarch_titan.control.folder.checkpoint_files import MODELS
 from monarch_titan.control.folder.checkpoints import saved_step
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.options.given import at_least, positive, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig
@@ -148,8 +148,7 @@ def _tokenizer(config: TrainerConfig) -> Any:
     try:
         return tokenizer_config(config).build(tokenizer_path=path)
     except Exception as error:
-        reason = str(error).strip().splitlines()[0]
-        raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason) from error
+        raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason_of(error)) from error
 
 
 def check_test_data(config: TrainerConfig) -> None:

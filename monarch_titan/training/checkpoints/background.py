@@ -27,6 +27,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from monarch_titan import upstream
 from monarch_titan.control.events import CheckpointSaved, SaveStarted, WriteFailed
 from monarch_titan.control.folder.checkpoint_files import RankManifest, write_options, write_positions
+from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.runtime import tasks
 from monarch_titan.store.slots import Written
@@ -281,4 +282,4 @@ def failure_reason(failure: CheckpointException, folder: Path) -> str:
     error = upstream.root_cause(failure)
     if isinstance(error, OSError) and error.strerror:
         return error.strerror
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]
+    return reason_of(error)

@@ -15,6 +15,7 @@ import torchft
 from monarch_titan import upstream
 from monarch_titan.control.events import MembersDiffer, Quorum, QuorumFormed, QuorumRequested
 from monarch_titan.control.fingerprint import Fingerprint, difference
+from monarch_titan.errors import reason_of
 from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions
 from monarch_titan.options.sections import FaultTolerance, Monarch
@@ -324,6 +325,5 @@ class ReplicaManager(torchft.Manager):
 
 def _first_line(error: BaseException | None) -> str:
     """Return the first line of an error's message. TorchFT appends whole tracebacks."""
-    original = getattr(error, "original_exception", error)
-    lines = str(original).strip().splitlines() or [type(original).__name__]
-    return lines[0][:300]
+    original: Any = getattr(error, "original_exception", error)
+    return reason_of(original)[:300]
