@@ -18,9 +18,18 @@ import torch
 from monarch_titan import upstream, versions
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.rates import Rates
-from monarch_titan.gpu_check import table as markdown
 from monarch_titan.gpu_check.host import HostCheck
-from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, slowest_rates, verdict
+from monarch_titan.gpu_check.report import (
+    TABLE_FOOT,
+    Finding,
+    guarded,
+    new_report,
+    report_of,
+    slowest_rates,
+    table_heading,
+    table_lines,
+    verdict,
+)
 from monarch_titan.gpu_check.trainings import Trainings
 from monarch_titan.host.rdma_cards import rdma_fault
 from monarch_titan.launch.gpu_variables import needed_variables
@@ -53,17 +62,17 @@ def check(expected: int | None, report: Path | None, *, table: bool = False) -> 
 
     with new_report(report) as file, tempfile.TemporaryDirectory(prefix="monarch-titan-check-") as name:
         if table:
-            print(markdown.heading(_host_info(gpus), time.strftime("%F")), flush=True)
+            print(table_heading(_host_info(gpus), time.strftime("%F")), flush=True)
         try:
             for finding in _findings(gpus, Path(name), expected or len(gpus.names), table=table, rates=rates):
                 findings.append(finding)
-                print(markdown.lines(finding) if table else finding.line(), flush=True)
+                print(table_lines(finding) if table else finding.line(), flush=True)
         finally:  # an interrupted check keeps what it has measured
             wrong, paths = any(finding.wrong for finding in findings), sorted(Path(name).rglob("*.log"))
             logs = {str(log.relative_to(name)): _tail(log) for log in paths} if wrong else {}
             json.dump({**_host_info(gpus), **report_of(findings), "logs": logs}, file, indent=1)
     if table:
-        print(f"\n{markdown.FOOT}", flush=True)
+        print(f"\n{TABLE_FOOT}", flush=True)
     last = f"{verdict(findings)}; {file.name} has all figures{' and the last lines of the logs' if wrong else ''}"
     print(f"\n{last}", file=sys.stderr if table else sys.stdout)
     return 1 if wrong else 0

@@ -1,16 +1,23 @@
-"""The findings of ``monarch-titan check``, and its report file."""
+"""The findings of ``monarch-titan check``: as lines, as the Markdown of ``--table``, and in the report file."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.gpu_check.probe_process import ProbeFailed
+
+TABLE_HEAD = "| test | what | measured | `plan` |\n|---|---|---|---|"
+
+TABLE_FOOT = (
+    "`plan` has used the rates above. One host shows nothing about the network between hosts or about a shared file "
+    "system: `monarch-titan check CONFIG` measures those."
+)
 
 
 class Row(NamedTuple):
@@ -81,3 +88,27 @@ def verdict(findings: list[Finding]) -> str:
     """Summarize the findings."""
     wrong = sum(finding.wrong for finding in findings)
     return f"{wrong} of {len(findings)} checks failed" if wrong else "all checks passed"
+
+
+def table_heading(host: Mapping[str, Any], date: str) -> str:
+    """Return the line about the host, and the head of the Markdown table."""
+    wanted = ("monarch-titan", "torch", "torchtitan", "torchft", "torchmonarch", "torchao", "triton")
+    versions = host["versions"] | host["runtime"]
+    names = ", ".join(f"{name} {versions[name]}" for name in (*wanted, *host["runtime"]) if versions.get(name))
+    machine = f"{len(host['accelerators'])} GPUs, {host['system']}"
+    return f"`monarch-titan check --table` on {date}: {machine}; {names}\n\n{TABLE_HEAD}"
+
+
+def table_lines(finding: Finding) -> str:
+    """Return the Markdown rows of a finding: its message, and then its figures."""
+    cells = [(f"**{finding.subject}**", f"{'**WRONG:** ' if finding.wrong else ''}{finding.message}", "", "")]
+    for row in finding.rows:
+        predicted = "" if row.predicted is None else _number(row.predicted)
+        cells.append(("", row.name, f"{_number(row.value)} {row.unit}".strip(), predicted))
+    return "\n".join(f"| {' | '.join(' '.join(cell.split()).replace('|', '/') for cell in each)} |" for each in cells)
+
+
+def _number(value: float) -> str:
+    if not math.isfinite(value):
+        return "unknown"
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"

@@ -20,12 +20,15 @@ from torchtitan.components.optim import AdamW, Optim, OptimizersContainer
 from torchtitan.config.configs import TrainingConfig
 from torchtitan.config.override import derive
 from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.models.common.activation import Sigmoid
 from torchtitan.trainer import Trainer
 
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Base
+from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.hf.architecture import Architecture
 from monarch_titan.titan.hf.hub import model_folder
+from monarch_titan.titan.hf.published_model import Builder, resized
 from monarch_titan.titan.registry import (
     TORCHFT_TRAINER,
     call_function,
@@ -37,7 +40,7 @@ from monarch_titan.titan.registry import (
     require_trainer_config,
     with_current_module,
 )
-from monarch_titan.titan.v4 import compat, datasets, models, published
+from monarch_titan.titan.v4 import compat, datasets, models
 from monarch_titan.titan.v4.components import BALANCERS, REMAT
 from monarch_titan.titan.v4.from_v3.migration import as_in_0_3
 from monarch_titan.titan.v4.from_v3.presets import PRESETS, Preset, preset_of, short_name
@@ -153,6 +156,21 @@ def _as_in_0_3(module: str, preset: Preset, choices: dict[str, Any]) -> Any:
     return _from_preset(preset, model)
 
 
+def _published_model(template: Any, file: Architecture, *, seq_len: int, parallelism: Any, attn_backend: str) -> Any:
+    """Return the model for a ``config.json``. ``template`` is any flavor of the module, built for ``parallelism``."""
+    builder = Builder(
+        parts=FlavorParts(f"torchtitan.models.{file.module}.flavors"),
+        attn_backend=attn_backend,
+        length={"max_context_length": seq_len},
+        layer={"enable_sp": parallelism.enable_sequence_parallel},
+        experts={"enable_ep": parallelism.expert_parallel_degree > 1},
+        deepseek={"router_score_func": Sigmoid.Config()},
+    )
+    model = resized(template, file, builder)
+    model.max_context_length, model.local_compile_regions = seq_len, []
+    return model
+
+
 def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     """Return a configuration with the model and the tokenizer of ``torchtitan.model``, for local text."""
     file = Architecture(folder := model_folder(base))
@@ -161,7 +179,7 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     choices = own | choices
     template = _model(f"torchtitan.models.{file.module}", "debugmodel", {"parallelism": choices["parallelism"]})
     try:
-        model = published.model_config(template, file, **choices)
+        model = _published_model(template, file, **choices)
     except ConfigError:
         raise
     except (ImportError, ValueError, NotImplementedError) as error:
