@@ -169,7 +169,7 @@ class ReplicaRecord:
     # Hosts -----------------------------------------------------------------------------------------------------------
 
     def enter_queue(self) -> None:
-        """Record that it waits for hosts, so that the run goes on without it."""
+        """Record that it waits for hosts, so that the run continues without it."""
         self.queued = True
         self.changes.notify()
 

@@ -19,6 +19,7 @@ from monarch_titan.monitor.notes import paragraph
 from monarch_titan.monitor.replica_summary import Failure, ReplicaSummary
 from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
+from monarch_titan.titan.changed_defaults import without_version
 from monarch_titan.titan.stored_options import overrides_to_continue
 
 FILES = {
@@ -226,7 +227,7 @@ def continue_command(run: Path, saved: int, summary: RunSummary) -> str | None:
         config = tomllib.loads(text)
     except (OSError, ValueError):
         text, config = "", {}
-    if text.startswith("#"):  # a leading comment lists Python objects that the file cannot express
+    if without_version(text).startswith("#"):  # a leading comment lists Python objects that the file cannot express
         return None
     overrides = overrides_to_continue(config, saved=saved, steps=summary.steps, resumed=summary.resumed)
     folder = config.get("dump_folder")

@@ -145,7 +145,7 @@ class RankSlots:
         self.kept = slot
 
     def stop_keeping(self) -> None:
-        """Keep no further copies, and free the memory that nobody reads."""
+        """Keep no further copies, and free the memory unless a snapshot is in use."""
         self.keeps_copies = self.keeps_memory = False
         self.release()
 

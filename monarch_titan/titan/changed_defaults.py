@@ -149,6 +149,11 @@ def with_version(text: str) -> str:
     return f"{HEADING}{VERSION}\n\n{text}"
 
 
+def without_version(text: str) -> str:
+    """Return the text of a ``config.toml`` from before ``with_version``."""
+    return re.sub(rf"\A{HEADING}\S+\s+", "", text)
+
+
 def tokenization_of(options: Mapping[str, Any]) -> Any:
     """Return ``torchtitan.tokenization`` of a checkpoint's options. Version 0.1.0 had only TorchTitan's."""
     return lookup(options, "torchtitan.tokenization") or "torchtitan"

@@ -30,7 +30,7 @@ class Callback:
     """The rank's ``MonarchTrainer``. Set before ``on_begin``. Not available on the controller."""
 
     def on_begin(self) -> None:
-        """Called before the first step after each start or restart of a replica, once the checkpoint is loaded."""
+        """Called before the first step after each start or restart of a replica, once its state is recovered."""
 
     def on_step(self) -> None:
         """Called on every rank after each inner step."""
@@ -60,7 +60,7 @@ class Callback:
         """Called on the controller when the target number of replicas changes."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to save in checkpoints and to send to a healing peer."""
+        """Return the state to save in checkpoints and copies, and to send to a healing peer."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -1,7 +1,7 @@
 """A rank's place in time: its step, its last step, and the request to save or to end.
 
-TorchTitan adds 1 to the step before it trains. Only this module changes the step in any other way, and it moves the
-learning-rate schedule with it.
+TorchTitan adds 1 to the step before it trains, and a loaded state brings its own step. Only this module moves the step
+in any other way, and it moves the learning-rate schedule with it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A rank's state as one table of parts. Healing, copies and checkpoints each save and load a selection of its rows.
 
-Each object with state lists its own rows in a method ``parts``, and ``training.trainer`` joins these lists. To add a
+Each object with state lists its own rows in a method ``parts``, and ``training.assembly`` joins these lists. To add a
 piece of state, add one row there. Model, optimizers, schedule and dataloader have no ``Use.CHECKPOINT``, because
 TorchTitan writes them itself, in a form that other numbers of ranks can load.
 """

@@ -28,18 +28,19 @@ def divide_validation(
     """
     if not hasattr(validator, "dl_config"):  # a user's validator that reads its data in its own way
         return None
-    data, tokens = validator.dl_config, None
-    if manager is not None:
-        data = QuorumShardedConfig(data, manager)
+    sharded = manager is not None
+    if sharded:
+        validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
     if options.validation_steps == -1:
-        data = LockstepConfig(data, device)
-    if manager is not None and type(validator).__module__.startswith("torchtitan.components."):
-        tokens, metrics = (
-            ValidationTokens(count, dist.get_world_size() // options.dp_ranks, device),
-            validator.metrics_processor,
-        )
-        data, metrics.log_validation = CountedConfig(data, tokens), tokens.before(metrics.log_validation)
-    validator.dl_config = data
+        validator.dl_config = LockstepConfig(validator.dl_config, device)
+    if not (sharded and type(validator).__module__.startswith("torchtitan.components.")):
+        return None
+    tokens, metrics = (
+        ValidationTokens(count, dist.get_world_size() // options.dp_ranks, device),
+        validator.metrics_processor,
+    )
+    validator.dl_config = CountedConfig(validator.dl_config, tokens)
+    metrics.log_validation = tokens.before(metrics.log_validation)
     return tokens
 
 

@@ -9,7 +9,7 @@ import pytest
 from monarch_titan.control.events import Metrics, ReplicaFailed, ReplicaState
 from tests.support.runs.harness import TrainingRun
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.main_path]
 
 PLAN = {"slower": 2, "saves": 5, "ends": 12}
 """At which outer step one replica asks for what; all do it at the next one."""

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.integration
 PAIR = ("monarch.num_replicas=2", "dataloader.batch_seconds=0.1")
 
 
+@pytest.mark.main_path
 def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *PAIR, "training.steps=15") as run:
         assert run.finish() == 0, run.terminal()
@@ -35,7 +36,7 @@ def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path)
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         assert run.finish() == 0, run.terminal()
         assert [event.step for event in run.events(Resumed)] == [15, stopped]
-        steps = [*range(15, stopped, 10), *range(stopped, 40, 10), 40]
+        steps = sorted({15, stopped, 20, 30, 40})
         assert [event.step for event in run.events(OuterStep) if event.replica == 0] == [10, *steps]
         assert [event.status for event in run.events(RunFinished)] == ["succeeded", "interrupted", "succeeded"]
     for shard in (0, 1):

@@ -22,7 +22,7 @@ from monarch_titan.control.events import (
 )
 from tests.support.runs.harness import TrainingRun
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.main_path]
 
 VICTIM, SURVIVORS = 1, (0, 2)
 HANG_SECONDS = 5

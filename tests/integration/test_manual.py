@@ -57,6 +57,7 @@ def test_trainer_of_the_manual_trains_and_torch_reads_its_model(
         assert run.events(Step)
         validated = {event.loss for event in run.events(Validation) if event.step == 4}
         assert len(validated) == 2, "the same parameters, and each replica's own share of the data"
+        assert {event.loss_tokens for event in run.events(Validation)} == {run.events(Step)[0].loss_tokens} != {0}
     monkeypatch.chdir(tmp_path)
     plain = _code("checkpoints.md", "python", "## In plain PyTorch")
     names: dict[str, Any] = {}

@@ -8,7 +8,7 @@ from monarch_titan.control.events import OuterStep, SourceUsed, Step
 from tests.support.in_trainers.registered import NOTES
 from tests.support.runs.harness import NO_COPIES, TrainingRun, load_checkpoint
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.main_path]
 
 DISTILLING = ("torchtitan.config=llama3_distilling", "monarch.recovery.backoff_seconds=0")
 DISTILLING += ("monarch.callbacks=[tests.support.in_trainers.registered.Late]",)

@@ -52,7 +52,7 @@ class Audit(mt.Callback):
         context = self.trainer.context
         line = {"kind": kind, "time": time.time(), "quorum": self.quorum, **context.ids(), **values}
         with (self._folder / "audit.jsonl").open("a", encoding="utf-8") as file:
-            file.write(json.dumps(line) + "\n")
+            file.write("\n" + json.dumps(line))  # a kill can cut a write at the end of a page
 
     def on_begin(self):
         for shard, names in enumerate(self._reference()):

@@ -25,7 +25,8 @@ ENDS = "left to heal from", "monarch.min_replicas is", "replicas left"
 def broken(story):
     """Return the breaches of all promises."""
     path = story.folder / "audit.jsonl"
-    lines = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()] if path.exists() else []
+    text = path.read_text(encoding="utf-8") if path.exists() else ""
+    lines = [json.loads(line) for line in text.splitlines() if line.endswith("}")]  # a kill has cut the others
     checks = _equal_after_each_outer_step, _each_sample_once, _never_behind_a_checkpoint, _only_victims_fail, _ends_well
     return list(dict.fromkeys(sentence for check in checks for sentence in check(story, lines)))
 

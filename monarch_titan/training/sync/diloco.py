@@ -7,9 +7,10 @@ i after its inner steps, each replica contributes the pseudo-gradient d_i = g - 
     g <- outer_optimizer(g, d)             by default SGD with Nesterov momentum, see ``training.sync.outer_optimizer``
     p_i <- (1 - alpha) g + alpha p_i       alpha is 0 by default
 
-w_i is the share of a full window's tokens that are in the replica's loss: 1 unless labels are masked, or it has
-rejoined within the window (``training.state.rejoin``), or it is slow (``training.sync.pace``). It is 0 after healing in
-a quorum, which copies a peer's parameters: they would count twice. Frozen parameters take no part.
+w_i is the number of tokens in the replica's loss, divided by that of full steps since its last outer step: 1 unless
+labels are masked, or it has rejoined within the window (``training.state.rejoin``), or it is slow
+(``training.sync.pace``). It is 0 after healing in a quorum, which copies a peer's parameters: they would count twice.
+Frozen parameters take no part.
 ``local_sgd`` is the same with plain SGD at learning rate 1, where g - mean(g - p_i) is the mean of the parameters.
 
 With F fragments (https://arxiv.org/abs/2501.18512), one fragment is synchronised every ``sync_steps / F`` steps. The

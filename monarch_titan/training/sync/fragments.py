@@ -88,7 +88,7 @@ class Fragment:
 
     @property
     def weight(self) -> float:
-        """The share of a full window's tokens that were in the replica's loss."""
+        """The tokens in the replica's loss, as a share of those of ``steps`` full steps."""
         return self._share_without(self.skipped + self.masked)
 
     def _share_without(self, steps: float) -> float:

@@ -86,6 +86,7 @@ class Mishap(mt.Callback):
 
         def on_step():
             context = self.trainer.context
+            time.sleep(0.1 * (self.trainer.step < step))  # or the rest of the window may look too short to join
             if self.trainer.step >= step and not Path("killed").exists():  # by now, each has announced its first copy
                 Path(f"pid_{context.replica}").write_text(str(os.getpid()), encoding="utf-8")
                 with context.progress.waiting():

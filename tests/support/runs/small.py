@@ -185,15 +185,20 @@ def _halve(part: Any, seen: set[int]) -> None:
         _halve(value, seen)
 
 
-def with_fsdp(parallelize: Any, *arguments: Any, **keywords: Any) -> Any:
-    """A user's function makes one CPU rank keep FSDP, so that its state consists of DTensors as on every GPU."""
-    return parallelize(*arguments, **keywords)
+@dataclass(frozen=True)
+class WithFsdp:
+    """A user's code makes one CPU rank keep FSDP, so that its state consists of DTensors as on every GPU."""
+
+    parallelize: Any
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        return self.parallelize(*arguments, **keywords)
 
 
 def _trained(base: Trainer.Config, name: str) -> MonarchTrainer.Config:
     config = as_monarch(base)
     config.torchtitan.module, config.torchtitan.config = __name__, name
-    config.model_spec.parallelize_fn = functools.partial(with_fsdp, config.model_spec.parallelize_fn)
+    config.model_spec.parallelize_fn = WithFsdp(config.model_spec.parallelize_fn)
     config.dataloader = FaultyDataLoader.Config()
     config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), BYTE_TOKENIZER
     config.validator.enable = False  # its data would have to be downloaded

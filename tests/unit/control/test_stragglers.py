@@ -1,4 +1,4 @@
-"""Replicas that keep their peers waiting are named with the cause, and nobody else is."""
+"""Only replicas that keep their peers waiting are reported, with the cause."""
 
 import asyncio
 

@@ -27,6 +27,7 @@ from monarch_titan.control.events import (
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.monitor.report import print_report, report
 from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.titan.changed_defaults import with_version
 
 START = 1000.0
 LONG = "torch.OutOfMemoryError: HIP out of memory. Tried to allocate 3.91 GiB. GPU 0 has a capacity of 191.98 GiB."
@@ -272,6 +273,12 @@ def test_no_command_is_suggested_for_what_only_a_python_program_can_start(tmp_pa
     lines = continuing(tmp_path, 40, "# Made in Python: ...")
     assert lines[0] == ("Saved at step 40. To continue, start the same Python program again, with more training.steps")
     assert not any("monarch-titan train" in line for line in lines)
+
+
+@pytest.mark.parametrize(("config", "suggests"), [("", True), ("# Made in Python: ...", False)])
+def test_version_in_the_configuration_is_no_sign_of_a_python_program(tmp_path, config, suggests):
+    lines = continuing(tmp_path, 40, with_version(config))
+    assert any("monarch-titan train" in line for line in lines) == suggests
 
 
 def test_steps_that_were_set_aside_are_not_the_newest(tmp_path):
