@@ -86,10 +86,12 @@ class Spares:
             try:
                 await asyncio.wait([assign, spare.end], timeout=ASSIGN_SECONDS, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                if not assign.done():
-                    await cancel(assign)
+                try:
+                    if not assign.done():
+                        await cancel(assign)
+                finally:
+                    spare.left.set()
                 refused = assign.cancelled() or assign.exception() is not None
-                spare.left.set()
             # No await from here on, so the caller cannot be cancelled before it owns the spare.
             if not refused and not spare.end.done():
                 spare.settled = settled
@@ -152,6 +154,8 @@ class Spares:
             return _failure(spare), spare.ready
         finally:
             left.cancel()
+            if spare not in self._waiting:  # an assignment under way decides who owns its processes
+                await finish_uncancelled(spare.left.wait())
             if spare.settled is None:
                 self._waiting = [other for other in self._waiting if other is not spare]
                 self._changes.notify()

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from monarch_titan.control import spares
 from monarch_titan.control.events import LighthouseFailed, ReplicaFailed, SpareFailed, SpareReady
 from monarch_titan.control.recovery import Action
+from monarch_titan.control.spares import Spares
+from monarch_titan.runtime.tasks import ConditionSignal
 from tests.support.controller import FakeReplica, Run, fail, policy, settle, train
 
 
@@ -290,3 +293,26 @@ def test_run_cancelled_while_a_spare_takes_a_place_stops_everything(turns):
 
     with pytest.raises(asyncio.CancelledError):
         train(scenario, spares=1)
+
+
+def test_spare_that_is_being_assigned_outlives_the_request_for_it():
+    """A slow replica fails and takes its own successor, so the replacement is called off at that moment."""
+
+    async def scenario():
+        answered, never = asyncio.Event(), asyncio.Event()
+        replica, hosts = Mock(run=never.wait, assign=lambda _: answered.wait(), stop=AsyncMock()), AsyncMock()
+        cluster, pool = Mock(launch_spare=AsyncMock(return_value=replica)), Mock(take=AsyncMock(return_value=hosts))
+        spares = Spares(cluster, pool, policy(), ConditionSignal(), lambda _: None)
+        started = asyncio.create_task(spares.start_once(0))
+        await settle()
+        taken = asyncio.create_task(spares.take(Mock(), lambda: True))
+        await settle()
+        started.cancel()
+        await settle()
+        answered.set()
+        launched = await taken
+        await asyncio.wait([started], timeout=5)
+        assert started.cancelled() and launched is not None and not launched.spare_run.done()
+        assert not replica.stop.called and not hosts.release.called
+
+    asyncio.run(scenario())
