@@ -159,7 +159,7 @@ class FakeReplica:
     def step(self, step: int) -> None:
         self._run.controller.receive(Step(replica=self.launch.replica, step=step, loss=1.0, tokens=1, seconds=1.0))
 
-    def tell_outer_step(self, outer_step: int, *, committed: bool, contributed: bool, seconds: float = 1.0) -> None:
+    def tell_outer_step(self, outer_step: int, *, committed: bool, contributed: bool) -> None:
         self._run.controller.receive(
             OuterStep(
                 replica=self.launch.replica,
@@ -170,7 +170,7 @@ class FakeReplica:
                 contributed=contributed,
                 seconds=0.1,
                 bytes=8,
-                training_seconds=seconds,
+                training_seconds=1.0,
             )
         )
 
