@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shutil
@@ -13,10 +14,14 @@ from pathlib import Path
 
 import pytest
 
+from monarch_titan.config.loader import find
 from monarch_titan.control.events import HostsAwaited, HostsLent, ReplicaFailed, ReplicaStarted, RunFinished
 from monarch_titan.control.folder.checkpoints import saved_step
 from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
 from monarch_titan.launch.agents.job_queue import agent_command
+from monarch_titan.launch.contracts import JobEnded
+from monarch_titan.launch.schedulers.ssh import Ssh
+from monarch_titan.options import schedulers
 from tests.support import ROOT
 from tests.support.clusters.contract import VARIABLE, Site, check_contract
 from tests.support.clusters.network import INTERFACE, PREFIX, SWITCH, address, ip, network
@@ -85,6 +90,22 @@ def test_contract(tmp_path):
         options = *over_ssh(names), f"monarch.controller_address={address()}"
         site = Site(options=options, hosts=2, names=tuple(names))
         check_contract(tmp_path, site, namespace=SWITCH, environment={VARIABLE: "set"})
+
+
+def test_host_that_lacks_the_controllers_directory_starts_its_command(tmp_path, monkeypatch):
+    async def scenario(hosts):
+        job = await hosts.submit("replica0-abc", 1, ["pwd"])
+        async with asyncio.timeout(60):
+            while not await hosts.pending_reason(job):
+                await asyncio.sleep(0.05)
+
+    (tmp_path / "hosts").mkdir()
+    (own := tmp_path / "login" / "own").mkdir(parents=True)
+    monkeypatch.chdir(own)
+    with network(1) as names, pytest.raises(JobEnded, match=r"exit code 0 \(/\)"):
+        options = find(None, over_ssh(names)).plain()["monarch"]["ssh"]
+        options["ssh"][:0] = "unshare", "--mount", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(own.parent)
+        asyncio.run(scenario(Ssh(schedulers.Ssh(**options), tmp_path)))
 
 
 def test_agent_survives_a_closed_output(tmp_path: Path) -> None:

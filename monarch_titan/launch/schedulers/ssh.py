@@ -70,7 +70,7 @@ class Ssh:
     def _ssh(self, host: str, index: int, command: Sequence[str]) -> list[str]:
         remote = ["exec", "env", f"MONARCH_TITAN_HOST={index}", f"{HOST_NAME}={host}", *command]
         # Python must not start in the home folder, where a clone would hide the installed package.
-        return [*self._options.ssh, host, f"cd {shlex.quote(os.getcwd())} && {shlex.join(remote)}"]
+        return [*self._options.ssh, host, f"cd {shlex.quote(os.getcwd())} || cd /; {shlex.join(remote)}"]
 
     async def host_addresses(self) -> list[str]:
         """Return the hosts' names or addresses, without user names."""
