@@ -9,7 +9,7 @@ ARG TORCH_INDEX=https://pypi.org/simple
 RUN apt-get update && apt-get install --yes --no-install-recommends libibverbs1 ibverbs-providers librdmacm1 \
     && rm -rf /var/lib/apt/lists/* && python -c "import ctypes; ctypes.CDLL('libibverbs.so.1')"
 # What SkyPilot would otherwise download in each new pod. Name the controller's version, or "" to leave this out.
-ARG SKYPILOT=0.14.1
+ARG SKYPILOT=0.14.3
 COPY docs/skypilot_runtime.sh /tmp/
 RUN [ -z "$SKYPILOT" ] || { apt-get update \
     && apt-get install --yes --no-install-recommends rsync curl wget netcat-openbsd gcc patch pciutils openssh-server procps \

@@ -10,7 +10,7 @@ RUN apt-get update && apt-get install --yes --no-install-recommends libibverbs1 
 #   Pollara: libionic1 from AMD's packages for the card
 # On a host, `monarch-titan check` names the cards that this image cannot open.
 # What SkyPilot would otherwise download in each new pod. Name the controller's version, or "" to leave this out.
-ARG SKYPILOT=0.14.1
+ARG SKYPILOT=0.14.3
 COPY docs/skypilot_runtime.sh /tmp/
 RUN [ -z "$SKYPILOT" ] || { apt-get update \
     && apt-get install --yes --no-install-recommends rsync curl wget netcat-openbsd gcc patch pciutils openssh-server procps \

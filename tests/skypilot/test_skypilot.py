@@ -37,7 +37,7 @@ class Found(mt.Callback):
 def cluster(tmp_path_factory):
     if reason := obstacle():
         pytest.skip(reason)
-    with skypilot(tmp_path_factory.mktemp("sky"), 2) as started:
+    with skypilot(tmp_path_factory.mktemp("sky"), 3) as started:
         yield started
 
 
@@ -84,7 +84,7 @@ def test_contract(cluster, folder):
     options = "monarch.scheduler=skypilot", f"monarch.controller_address={address()}"
     options += tuple(f"monarch.skypilot.{each}" for each in ("infra=k8s", f"image=docker:{IMAGE}", "task=task.yaml"))
     commands = {"preempt": "kubectl delete pods --all --wait=false", "jobs": "kubectl get pods -o name"}
-    site = Site(options=options, names=("node0", "node1"), seconds=1200, **commands)
+    site = Site(options=options, hosts=2, names=("node0", "node1", "node2"), seconds=1200, **commands)
     check_contract(folder, site, namespace=SWITCH, environment=cluster.environment)
 
 
