@@ -15,7 +15,7 @@ import yaml
 from monarch_titan.control.contracts import LaunchError
 from monarch_titan.errors import ConfigError, one_line
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity, with_image_python
-from monarch_titan.launch.schedulers.kubernetes import name_and_avoid_nodes
+from monarch_titan.launch.schedulers.kubernetes import PERMANENT_REASONS, name_and_avoid_nodes
 from monarch_titan.launch.schedulers.yaml_file import read_mapping, without_empty
 from monarch_titan.options.schedulers import SkyPilot as Options
 from monarch_titan.runtime.files import COLOURS
@@ -74,7 +74,7 @@ class SkyPilot:
         if options.spot:
             resources["use_spot"] = True
         try:
-            task["config"] = _with_pod(without_empty(task.get("config") or {}), exclude)
+            task["config"] = _with_pod(without_empty(task.get("config") or {}), name, exclude)
         except (AttributeError, LookupError, TypeError) as error:
             rule = "have a valid config, in which containers and env are lists and a preStop is an exec"
             raise ConfigError.must("monarch.skypilot.task", rule, repr(options.task), cause=one_line(error)) from error
@@ -88,7 +88,7 @@ class SkyPilot:
             if not launch.done():
                 return "SkyPilot is provisioning hosts"
             if (error := launch.exception()) is not None:
-                raise launch_error(error)(f"SkyPilot's cluster {job}: {COLOURS.sub('', one_line(error))}")
+                raise launch_error(error)(f"SkyPilot's cluster {job}: {launch_cause(error)}")
         # Without a refresh, SkyPilot lists hosts that the cloud has taken back.
         clusters = await _request(lambda: sky.status(cluster_names=[job], refresh=sky.StatusRefreshMode.FORCE))
         if not clusters or clusters[0]["status"] != sky.ClusterStatus.UP:
@@ -113,7 +113,7 @@ class SkyPilot:
         return yaml.safe_dump(self.task(name, hosts, command), sort_keys=False)
 
 
-def _with_pod(config: dict[str, Any], exclude: Sequence[str]) -> dict[str, Any]:
+def _with_pod(config: dict[str, Any], job: str, exclude: Sequence[str]) -> dict[str, Any]:
     """Add what a host on Kubernetes needs to a task's ``config``. Other clouds ignore it.
 
     The first process of SkyPilot's pods ignores SIGTERM, and its hooks run only on a cluster's first pod.
@@ -128,7 +128,8 @@ def _with_pod(config: dict[str, Any], exclude: Sequence[str]) -> dict[str, Any]:
     pod.setdefault("terminationGracePeriodSeconds", GRACE_SECONDS + sum(hook.get("timeout", 600) for hook in hooks))
     lifecycle = containers[0].setdefault("lifecycle", {})
     own = lifecycle["preStop"]["exec"]["command"] if "preStop" in lifecycle else []
-    patterns = [AGENT, SKYLET] if hooks else [AGENT]
+    agent = f"{AGENT} .* {job}"  # with hostPID, a pod sees the agents of other jobs
+    patterns = [agent, SKYLET] if hooks else [agent]
     stops = [f"pkill -f -- '{each}'; while pgrep -f -- '{each}'; do sleep 1; done" for each in patterns]
     end = [END_POD] if pod.setdefault("shareProcessNamespace", not pod.get("hostPID")) else []
     lifecycle["preStop"] = {"exec": {"command": ["/bin/sh", "-c", "\n".join([*stops, shlex.join(own), *end])]}}
@@ -180,6 +181,15 @@ async def _request(send: Callable[[], Any]) -> Any:
         raise kind(f"SkyPilot: {one_line(error)}") from error
 
 
+def launch_cause(error: BaseException) -> str:
+    """Return one line on a failed launch. SkyPilot's first line names what has failed, and its last one says why."""
+    attempts = getattr(error, "failover_history", [error])
+    if not attempts:  # nothing was tried, and the further lines are hints
+        return COLOURS.sub("", one_line(error))
+    details = COLOURS.sub("", str(attempts[-1])).strip().splitlines()[1:]
+    return COLOURS.sub("", one_line(attempts[-1])) + (f" ({details[-1].strip(' .')})" if details else "")
+
+
 def launch_error(error: BaseException) -> type[Exception]:
     """Classify a failed launch as temporary (NoCapacity), permanent (LaunchError) or unknown (JobEnded)."""
     import sky
@@ -188,8 +198,9 @@ def launch_error(error: BaseException) -> type[Exception]:
     if isinstance(error, errors.ResourcesUnavailableError):
         # The history is empty if no cloud offers the resources, and has other errors if only checks have failed.
         history = getattr(error, "failover_history", [])
-        tried = any(isinstance(attempt, errors.ResourcesUnavailableError) for attempt in history)
-        return NoCapacity if tried else LaunchError
+        tried = [str(attempt) for attempt in history if isinstance(attempt, errors.ResourcesUnavailableError)]
+        hopeless = all(any(reason in attempt for reason in PERMANENT_REASONS) for attempt in tried)
+        return LaunchError if hopeless else NoCapacity
     if isinstance(error, (errors.ApiServerConnectionError, errors.ServerTemporarilyUnavailableError)):
         return NoCapacity
     permanent = errors.NoCloudAccessError, errors.NotSupportedError, errors.VolumeNotFoundError, ValueError
