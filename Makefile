@@ -132,7 +132,7 @@ test-newest:
 		$(MAKE) VENV=.venv-newest test-next && exit $$releases
 
 # The nightlies of TorchFT and Monarch: hosts over TLS, older checkpoints, open ports, NCCL and random failures.
-test-next: $(VENV)-next/.ready $(VENV4)-next/.ready
+test-next: $(VENV)-next/.newest $(VENV4)-next/.newest
 	$(VENV)-next/bin/python -m pytest $(addprefix tests/integration/test_,hosts.py released.py strangers.py stop.py)
 	$(VENV4)-next/bin/python -m pytest tests/cuda
 	$(VENV)-next/bin/python -m tests.soak --minutes $(MINUTES)
@@ -193,12 +193,12 @@ $(VENV)-skypilot/.ready: $(READY)
 	@touch $@
 
 # An environment with the nightlies in front of its packages. Monarch's has a package "tests", which would hide ours.
-%-next/.ready: %/.ready
+# The target is never written, so each run upgrades them.
+%-next/.newest: %/.ready
 	$(PYTHON) -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --pre --upgrade torchft-nightly torchmonarch
 	cd $(@D)/lib/python*/site-packages && rm -rf tests && \
 		echo "import site; site.addsitedir('$$(echo $(abspath $*)/lib/python*/site-packages)')" > others.pth
-	@touch $@
 
 # With three signs, pip takes no build with a suffix, such as +cpu.
 $(VENV_CUDA)/.ready: $(READY)

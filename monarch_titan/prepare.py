@@ -80,6 +80,7 @@ def prepare(config: MonarchTrainer.Config, observers: Sequence[Callable[[Event],
     The lock comes before the choice of the checkpoint, and is held until the block ends. The steps after it are set
     aside only after the last check.
     """
+    versions.check_working_directory()
     completed = complete(config, titan_flags.options())
     options, monarch = installed.titan_options(config), config.monarch
     if options.seed is None:

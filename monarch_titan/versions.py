@@ -7,6 +7,7 @@ import importlib.metadata
 import shlex
 from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.version import Version
@@ -85,6 +86,19 @@ def running(name: str) -> str | None:
     return VERSION if name == NAME else _installed(name)
 
 
+def check_working_directory() -> None:
+    """Raise ConfigError if the working directory has another version of this package, which trainers would import."""
+    if not (clone := Path("monarch_titan")).joinpath("__init__.py").is_file():
+        return
+    with contextlib.suppress(FileNotFoundError):
+        if f'VERSION = "{VERSION}"' in (clone / "released.py").read_text(encoding="utf-8"):
+            return
+    raise ConfigError(
+        f"the trainers would import {clone.absolute()}, which is not version {VERSION} like this program: "
+        "install that clone, or start in another directory."
+    )
+
+
 def torchtitan() -> int:
     """Return 3 or 4, for the supported version of TorchTitan that is nearest to the installed one.
 
@@ -116,7 +130,9 @@ def repair(wrong: Iterable[Package]) -> str:
         for package in wrong
     ]
     ranges = [shlex.quote(f"{package.name}{package.range}") for package in wrong]
-    return f"{', '.join(states)}. To install a tested version: pip install {' '.join(ranges)}"
+    nightly = any(package.name == "torchft" for package in wrong) and _installed(NIGHTLY)
+    first = f"pip uninstall {NIGHTLY} torchft && " if nightly else ""  # both own the same files
+    return f"{', '.join(states)}. To install a tested version: {first}pip install {' '.join(ranges)}"
 
 
 def explain(error: Exception) -> str | None:

@@ -418,6 +418,24 @@ class HostsLent(Event):
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class JobsAwaited(Event):
+    """The run has ended, and waits until the scheduler has cancelled the jobs with these ids."""
+
+    numbers: list[str]
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class JobNotCancelled(Event):
+    """The controller has given up cancelling a job, which may still hold its hosts."""
+
+    number: str
+    """The scheduler's job id."""
+    reason: str
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class ControllerCutOff(Event):
     """The controller hears fewer than half of its hosts. Replicas keep training, and their events arrive later."""
 

@@ -220,7 +220,7 @@ def apply_request(request: Request) -> None:
     os.chdir(request.folder)
     sys.argv = ["monarch_bootstrap"]
     paths = [os.getcwd(), *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    sys.path[:0] = [path for path in paths if path not in sys.path]
+    sys.path[:] = dict.fromkeys([*paths, *sys.path])
     # As in Monarch's own main: data loaders must not be forked from a process with Monarch's threads.
     multiprocessing.set_start_method("forkserver", force=True)
 

@@ -135,6 +135,7 @@ class HostAgent:
         """Whether this host has failed its check."""
         self._session = ""
         """Name of the latest session with a controller."""
+        self._job_directory, self._python_path = os.getcwd(), os.environ.get("PYTHONPATH")
 
     async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
@@ -147,7 +148,7 @@ class HostAgent:
             if (missing := unmet_requirement(**request["needs"])) is not None:
                 connection.send(unfit=missing)
                 return missing
-            _enter(request["directory"])
+            self._enter(request["directory"])
             kills = container_memory_kills()
             if not request["start"]["tls"]:
                 own = certificates.of_host(request["authority"], endpoint.token, connection.local_address)
@@ -175,6 +176,16 @@ class HostAgent:
         finally:
             connection.close()
             certificate.close()
+
+    def _enter(self, directory: str) -> None:
+        """Work in the controller's directory, to which the run's relative paths and modules refer."""
+        try:
+            os.chdir(directory)
+        except OSError as error:
+            os.chdir(self._job_directory if os.path.isdir(self._job_directory) else "/")
+            _print_once(f"this host works in {os.getcwd()}, not in the controller's {directory}: {error.strerror}")
+        if os.getcwd() != self._job_directory:  # its modules stay importable, as those of an image
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._python_path]))
 
     async def _prepare(
         self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool
@@ -318,20 +329,10 @@ def _kill_session(leader: int) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
-def _enter(directory: str) -> None:
-    """Work in the controller's directory, to which the run's relative paths and modules refer."""
-    try:
-        if (before := os.getcwd()) != directory:
-            os.chdir(directory)  # modules in the job's own directory stay importable, as those of an image
-            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [before, os.environ.get("PYTHONPATH")]))
-    except OSError as error:
-        _print_once(f"this host works in {os.getcwd()}, not in the controller's {directory}: {error.strerror}")
-
-
 def _write_to(log: Path) -> None:
     """Append the output of this process and its children to a log, which outlives a pod or an ssh connection."""
     with contextlib.suppress(OSError), log.open("ab") as file:  # serve reports a missing folder
-        print(time.strftime("%X"), f"see {log} for the output of host {host_name()}", flush=True)
+        print(time.strftime("%X"), f"host {host_name()} has started, and writes to {log}", flush=True)
         for descriptor in (1, 2):
             os.dup2(file.fileno(), descriptor)
 

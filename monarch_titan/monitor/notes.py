@@ -194,6 +194,10 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
         case events.HostsLeftOut():
             hosts = f"{' and '.join(event.hosts)} {'is' if len(event.hosts) == 1 else 'are'}"
             yield "bad", f"{hosts} excluded from now on: {event.reason}"
+        case events.JobsAwaited():
+            yield "info", f"waiting for the scheduler to cancel {plural(len(event.numbers), 'job')}"
+        case events.JobNotCancelled():
+            yield "warning", f"job {event.number} may still hold its hosts, so cancel it yourself: {event.reason}"
         case events.RdmaUnusable():
             yield "warning", f"{', '.join(event.hosts)}: {event.reason}"
         case events.ControllerCutOff():

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
+import shutil
 import subprocess
 import sys
 from email.message import Message
 
 import pytest
 
-from monarch_titan import cli, versions
+from monarch_titan import cli, released, versions
 from monarch_titan.config import loader
 
 REQUIRED = [
@@ -110,3 +111,23 @@ def test_torchtitan_that_cannot_run_on_this_torch_is_one_line(installed, monkeyp
     assert line.endswith(
         "needs torch 2.15 or newer, got 2.14.1+rocm7.2. To keep this torch: pip install 'torchtitan==0.3.*'"
     )
+
+
+def test_nightly_of_torchft_is_uninstalled_before_its_release_is_installed(installed):
+    importlib.metadata.metadata(versions.NAME)["Requires-Dist"] = "torchft==0.2.*"
+    installed |= {"torchft": "0.2.0", "torchft-nightly": "2026.10.26"}
+    command = "pip uninstall torchft-nightly torchft && pip install 'torchft==0.2.*'"
+    assert versions.repair(versions.untried()).endswith(command)
+
+
+def test_clone_of_another_version_in_the_working_directory_is_refused(tmp_path, monkeypatch, capsys):
+    (clone := tmp_path / "monarch_titan").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    versions.check_working_directory()  # the folder around a clone has no package
+    (clone / "__init__.py").touch()
+    shutil.copy(released.__file__, clone)
+    versions.check_working_directory()
+    (clone / "released.py").write_text('VERSION = "0.2.0"')
+    assert cli.main(["demo"]) == 2
+    assert "the trainers would import" in capsys.readouterr().err

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 import os
 import secrets
 import sys
@@ -14,7 +13,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import Event, HostsAwaited, HostsLent, RdmaUnusable
+from monarch_titan.control.events import Event, HostsAwaited, HostsLent, JobNotCancelled, JobsAwaited, RdmaUnusable
+from monarch_titan.errors import reason_of
 from monarch_titan.launch.agents.agent_connection import (
     Host,
     Job,
@@ -46,13 +46,11 @@ from monarch_titan.runtime.timeouts import (
 
 T = TypeVar("T")
 
-logger = logging.getLogger(__name__)
-
 AGENT = [sys.executable, "-m", "monarch_titan.host.host_agent"]
 """Command of the host agent. All hosts have the same paths as the controller."""
 
-CANCEL_RETRIES = 12
-"""Retries of a failed cancellation. The agents of a job that remains are released when they connect."""
+CANCEL_ATTEMPTS = 13
+"""Attempts to cancel a job. The agents of a job that remains are released when they connect."""
 
 RENEWAL_WINDOW = 0.5, 0.9
 """Fractions of a job's time between which its replica moves to a new job. Jobs that started together must not end
@@ -73,11 +71,13 @@ def growing_waits(first: float) -> Iterator[float]:
 
 async def _bounded(call: Awaitable[T]) -> T:
     """Await a call to a scheduler. Raises CommandFailed if it takes too long."""
+    limit = asyncio.timeout(SCHEDULER_SECONDS)
     try:
-        async with asyncio.timeout(SCHEDULER_SECONDS):
+        async with limit:
             return await call
-    except TimeoutError:
-        raise CommandFailed(f"the scheduler did not answer within {SCHEDULER_SECONDS:g} s") from None
+    except TimeoutError as error:
+        silent = f"the scheduler did not answer within {SCHEDULER_SECONDS:g} s"
+        raise CommandFailed(silent if limit.expired() else reason_of(error)) from None
 
 
 class HostFaulty(JobEnded):
@@ -118,8 +118,8 @@ class JobQueue:
         """Host -> its fault when it was last allocated."""
         self._waits: dict[str, Iterator[float]] = {}
         """Replica or spare -> waits before its next jobs, while its jobs get faulty hosts or none."""
-        self._cancellations: set[asyncio.Task[None]] = set()
-        self._retries: dict[asyncio.Task[None], Job] = {}
+        self._cancellations: dict[asyncio.Task[None], Job] = {}
+        self._closing = False
         self.submitting: set[str] = set()
         """Names of the jobs whose submission is not answered yet. Their hosts may connect already."""
         self._holds: set[asyncio.Task[None]] = set()
@@ -369,30 +369,38 @@ class JobQueue:
         for host in filter(None, job.hosts.values()):
             host.connection.send(release=True)
             host.connection.close()
-        self._cancellations.add(cancellation := asyncio.create_task(self._cancel_once(job)))
-        cancellation.add_done_callback(self._cancellations.discard)
+        self._cancellations[cancellation := asyncio.create_task(self._cancel_at_scheduler(job))] = job
+        cancellation.add_done_callback(self._cancellations.pop)
         await asyncio.wait([cancellation], timeout=CANCEL_SECONDS)
 
     async def close(self) -> None:
-        """Cancel all jobs, also those whose cancellation has failed, and wait for one answer about each."""
-        overdue = list(self._retries.values())
-        await cancel(*self._retries)
-        await asyncio.gather(*map(self.cancel, list(self._jobs.values())), *map(self._cancel_once, overdue))
-        await asyncio.gather(*self._cancellations)
+        """Cancel all jobs, and wait up to ``SCHEDULER_SECONDS`` for these cancellations and earlier ones."""
+        self._closing = True
+        self._changes.notify()
+        try:
+            await asyncio.gather(*map(self.cancel, list(self._jobs.values())))
+            if numbers := [job.number for task, job in self._cancellations.items() if not task.done()]:
+                self._log(JobsAwaited(numbers=numbers))
+                await asyncio.wait(self._cancellations, timeout=SCHEDULER_SECONDS - CANCEL_SECONDS)
+        finally:
+            await cancel(*self._cancellations)
 
-    async def _cancel_once(self, job: Job) -> None:
-        with contextlib.suppress(Exception):  # agents without a controller exit by themselves
-            try:
-                await _bounded(self._scheduler.cancel(job.number))
-            except (CommandFailed, LaunchError) as error:
-                logger.warning("Job %s could not be cancelled: %s", job.number, error)
-                if isinstance(error, CommandFailed):
-                    self._retries[retry := asyncio.create_task(self._retry_cancel(job))] = job
-                    retry.add_done_callback(self._retries.pop)
-
-    async def _retry_cancel(self, job: Job) -> None:
-        for wait in itertools.islice(growing_waits(RETRY_SECONDS), CANCEL_RETRIES):
-            await asyncio.sleep(wait)
-            with contextlib.suppress(CommandFailed, JobEnded, LaunchError):
-                await _bounded(self._scheduler.cancel(job.number))
-                return
+    async def _cancel_at_scheduler(self, job: Job) -> None:
+        """Repeat a cancellation while its errors are temporary. Report a job that may remain, also if interrupted."""
+        reason = "the scheduler has not answered"
+        try:
+            for wait in itertools.islice(growing_waits(RETRY_SECONDS), CANCEL_ATTEMPTS):
+                try:
+                    with contextlib.suppress(JobEnded):
+                        await _bounded(self._scheduler.cancel(job.number))
+                    reason = ""
+                    return
+                except (CommandFailed, OSError) as error:
+                    reason = reason_of(error)
+                await asyncio.sleep(RETRY_SECONDS)
+                await self._changes.until(lambda: self._closing, within=wait - RETRY_SECONDS)
+        except Exception as error:  # noqa: BLE001 (another package's scheduler has errors of its own)
+            reason = reason_of(error)
+        finally:
+            if reason:
+                self._log(JobNotCancelled(number=job.number, reason=reason))

@@ -64,6 +64,8 @@ NAMES = [
     "controller_reconnected",
     "hosts_left_out",
     "rdma_unusable",
+    "jobs_awaited",
+    "job_not_cancelled",
     "quorum",
     "outer_step",
     "replica_state",

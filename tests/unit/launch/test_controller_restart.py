@@ -1,10 +1,16 @@
 """A restarted controller keeps the previous hosts and collects the events that it missed."""
 
 import asyncio
+import contextlib
+import os
+import shutil
+import subprocess
+from unittest import mock
 
 from monarch_titan.control.events import ReplicaBehind, to_json
 from monarch_titan.control.folder.event_backlog import EventBacklog, merge_backlogs
 from monarch_titan.host import host_agent
+from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.launch.agents import leases
 
 
@@ -50,3 +56,27 @@ def test_missed_events_are_appended_once_and_in_order(tmp_path):
     merge_backlogs(tmp_path)
     assert log.read_text().splitlines() == [*lines[:2], lines[2][:9], *lines[2:]]
     assert not list(tmp_path.glob("hosts/*"))
+
+
+def test_host_imports_from_the_directory_of_its_newest_controller(tmp_path, monkeypatch):
+    for name in ("hosts", "job", "first", "second"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "mine.py").write_text(f"print({name!r}, flush=True)")
+    monkeypatch.chdir(tmp_path / "job")
+
+    async def imported(agent, directory):
+        agent._enter(str(tmp_path / directory))
+        options = {"preload": False, "single_rank": True, "tls": {}, "float8_experts": False}
+        environment, start = await agent._prepare("127.0.0.1", **options)
+        return subprocess.check_output(
+            start, env=environment | {MODULE_VARIABLE: "mine"}, text=True, timeout=60
+        ).strip()
+
+    async def scenario():
+        with contextlib.closing(host_agent.HostAgent(tmp_path, "replica0", asyncio.Event())) as agent:
+            found = [await imported(agent, each) for each in ("first", "job", "second", "absent", "first")]
+            shutil.rmtree(tmp_path / "first")
+            return [*found, await imported(agent, "second")]
+
+    with mock.patch.dict(os.environ):
+        assert asyncio.run(scenario()) == ["first", "job", "second", "job", "first", "second"]

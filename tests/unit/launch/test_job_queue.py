@@ -1,6 +1,7 @@
 """Submission, retries and bad hosts, with a simulated scheduler in virtual time."""
 
 import asyncio
+import contextlib
 import itertools
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import HostsAwaited, HostsLeftOut
+from monarch_titan.control.events import HostsAwaited, HostsLeftOut, JobNotCancelled, JobsAwaited
 from monarch_titan.launch.agents.agent_connection import Job
 from monarch_titan.launch.agents.job_queue import JobQueue
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity
@@ -214,11 +215,39 @@ def test_scheduler_that_never_answers_keeps_no_host_idle_and_no_run_from_ending(
 
 def test_end_of_a_run_cancels_all_jobs_at_once_and_repeats_a_failed_cancellation(runner):
     async def scenario():
-        cluster = Cluster("n0", cancel=[CommandFailed("busy")])
+        cluster = Cluster("n0", cancel=[CommandFailed("busy")] * 9)
         first, *_ = [(await cluster.queue.allocate("replica0"))[0] for _ in range(4)]
         await cluster.queue.cancel(first)
+        await asyncio.sleep(150)  # the next attempt is minutes away
         cluster.cancel, began = lambda job: asyncio.sleep(40, cluster.active.pop(job)), now()
         await cluster.queue.close()
         return now() - began, cluster.active
 
     assert runner.run(scenario()) == (pytest.approx(40), {})
+
+
+@pytest.mark.parametrize(
+    ("errors", "reasons"),
+    [
+        ([CommandFailed("busy"), ConnectionResetError("reset")] * 3, []),
+        ([TimeoutError("read timed out")] * 99, ["read timed out"]),
+        ([LaunchError("forbidden")], ["forbidden"]),
+    ],
+)
+def test_end_of_a_run_leaves_no_job_or_names_it(runner, errors, reasons):
+    cluster = Cluster("n0", cancel=errors)
+    runner.run(cluster.node())
+    runner.run(asyncio.wait_for(cluster.queue.close(), 30))
+    left = [(event.number, event.reason) for event in cluster.events if isinstance(event, JobNotCancelled)]
+    assert left == list(zip(cluster.active, reasons, strict=True))
+
+
+def test_wait_for_a_cancellation_is_announced_and_its_interruption_names_the_job(runner):
+    cluster = Cluster("n0")
+    runner.run(cluster.node())
+    cluster.cancel = lambda _: asyncio.Future()
+    with contextlib.suppress(TimeoutError):
+        runner.run(asyncio.wait_for(cluster.queue.close(), 20))
+    *_, awaited, left = cluster.events
+    assert (type(awaited), type(left)) == (JobsAwaited, JobNotCancelled)
+    assert awaited.numbers == [left.number] == list(cluster.active)
