@@ -93,7 +93,15 @@ MOVED = {
 }
 """Former homes of modules. Queued jobs of an earlier version run two of them with ``python -m``."""
 
-MOVED_NAMES = {"monarch_titan.run": {"train": "monarch_titan.api"}}
+REPORTS = (
+    *("Report", "QuorumRequested", "QuorumFormed", "StateServed", "StateAdopted", "OuterStepCommitted"),
+    *("CopyKept", "SaveStarted", "MembersDiffer", "ShardOpened", "TrainerFinished"),
+)
+
+MOVED_NAMES = {
+    "monarch_titan.control.events": dict.fromkeys(REPORTS, "monarch_titan.control.reports"),
+    "monarch_titan.run": {"train": "monarch_titan.api"},
+}
 """Module -> a name that it used to define -> the module that defines it now."""
 
 TITAN_NAMES = {

@@ -22,7 +22,8 @@ from monarch_titan.actors.process_exit import ProcessExits, stop_mesh
 from monarch_titan.actors.replica_processes import ReplicaProcesses
 from monarch_titan.actors.trainer import Setup
 from monarch_titan.control.contracts import Allocation, HostsLost, Launch, LighthouseServer
-from monarch_titan.control.events import Event, LighthouseStarted, Report, Step
+from monarch_titan.control.events import Event, LighthouseStarted, Step
+from monarch_titan.control.reports import Report
 from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
 from monarch_titan.host.services import HostServices

@@ -28,8 +28,9 @@ from monarch_titan.control.contracts import DataPositions, Launch, LighthouseRes
 from monarch_titan.control.copies import StateFault
 from monarch_titan.control.data_interface import select_gloo_interface
 from monarch_titan.control.data_positions import KnownPositions, of_rank
-from monarch_titan.control.events import Event, Report, TrainerFinished
+from monarch_titan.control.events import Event
 from monarch_titan.control.folder.event_backlog import EventBacklog
+from monarch_titan.control.reports import Report, TrainerFinished
 from monarch_titan.errors import one_line
 from monarch_titan.host.orphans import AGENT_SOCKET, follow_agent
 from monarch_titan.host.processes import pid_namespace

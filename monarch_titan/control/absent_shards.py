@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from monarch_titan.control.contracts import DataPositions
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.events import ShardOpened
 from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.reports import ShardOpened
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast
 
 ABSENT_LAG = 2

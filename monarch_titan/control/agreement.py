@@ -13,16 +13,10 @@ from collections.abc import Callable, Collection, Sequence
 
 from monarch_titan.control.contracts import Failure
 from monarch_titan.control.copies import StateFault
-from monarch_titan.control.events import (
-    Event,
-    MembersDiffer,
-    OuterStepCommitted,
-    ReplicasDiffer,
-    ReplicaState,
-    StateAdopted,
-)
+from monarch_titan.control.events import Event, ReplicasDiffer, ReplicaState
 from monarch_titan.control.fingerprint import difference, right_members
 from monarch_titan.control.replica_record import ReplicaRecord
+from monarch_titan.control.reports import MembersDiffer, OuterStepCommitted, StateAdopted
 
 # Number of recent outer steps kept for comparison. A month of them would exhaust the memory.
 KEPT_OUTER_STEPS = 2

@@ -28,11 +28,8 @@ from monarch_titan.control.events import (
     BatchesCleared,
     CheckpointSaved,
     CopiesOff,
-    CopyKept,
     Event,
-    MembersDiffer,
     OuterStep,
-    OuterStepCommitted,
     OutlierFound,
     ReplicaBehind,
     ReplicaFailed,
@@ -41,15 +38,10 @@ from monarch_titan.control.events import (
     ReplicaLost,
     ReplicaStarted,
     ReplicaState,
-    Report,
     RunEnding,
-    ShardOpened,
     SpareReady,
     SpikePersisted,
-    StateAdopted,
     Step,
-    TrainerFinished,
-    WindowTimed,
     WriteFailed,
 )
 from monarch_titan.control.folder.requests import Refused
@@ -57,6 +49,16 @@ from monarch_titan.control.lighthouse import Lighthouse
 from monarch_titan.control.recovery import Action, RecoveryPolicy
 from monarch_titan.control.replica_launcher import ReplicaLauncher
 from monarch_titan.control.replica_record import Attempt, LeaveReason, Origin, ReplicaRecord
+from monarch_titan.control.reports import (
+    CopyKept,
+    MembersDiffer,
+    OuterStepCommitted,
+    Report,
+    ShardOpened,
+    StateAdopted,
+    TrainerFinished,
+    WindowTimed,
+)
 from monarch_titan.control.restart import Checkpoints, Restart
 from monarch_titan.control.scaling import Scaling
 from monarch_titan.control.slow.replacement import Replacement

@@ -11,7 +11,7 @@ from enum import Enum, auto
 
 from monarch_titan.control.contracts import Allocation, Failure, Replica
 from monarch_titan.control.copies import CopyRecord, StateFault
-from monarch_titan.control.events import (
+from monarch_titan.control.reports import (
     CopyKept,
     OuterStepCommitted,
     QuorumFormed,

@@ -20,8 +20,9 @@ from typing import Any
 
 from monarch_titan.control.contracts import EndEarly, JoinQuorum, Launch, Leave, Order, PeerGone, SaveNow, WindowLimit
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.control.events import Event, Report
+from monarch_titan.control.events import Event
 from monarch_titan.control.recovery import RecoveryPolicy
+from monarch_titan.control.reports import Report
 from monarch_titan.control.sources import Sources
 from monarch_titan.runtime.timeouts import ORPHAN_PEER_SECONDS
 from monarch_titan.training.progress import Phase, Progress

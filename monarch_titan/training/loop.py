@@ -14,7 +14,8 @@ from typing import Any
 import torch
 
 from monarch_titan import titan, upstream
-from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState, TrainerFinished
+from monarch_titan.control.events import DataEnded, OuterStep, ReplicaState
+from monarch_titan.control.reports import TrainerFinished
 from monarch_titan.options.sections import Monarch
 from monarch_titan.store.host_memory import return_free_memory
 from monarch_titan.training.clock import Clock

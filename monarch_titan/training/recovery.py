@@ -13,7 +13,8 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any
 
 from monarch_titan.control.copies import CopyLocation, CopyLost
-from monarch_titan.control.events import OWN_STATE, CopyRestored, ReplicaRejoined, SourceUsed, StateAdopted
+from monarch_titan.control.events import OWN_STATE, CopyRestored, ReplicaRejoined, SourceUsed
+from monarch_titan.control.reports import StateAdopted
 from monarch_titan.control.sources import NextQuorum, OwnCopy, PeerCopy, Peers, Saved, Source
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch

@@ -10,7 +10,8 @@ from typing import Any
 import torch
 from torchft.process_group import ProcessGroupDummy
 
-from monarch_titan.control.events import OuterStep, OuterStepCommitted, Step
+from monarch_titan.control.events import OuterStep, Step
+from monarch_titan.control.reports import OuterStepCommitted
 from monarch_titan.training.context import Assignment
 from monarch_titan.training.sync import quorum
 from monarch_titan.training.trainer import MonarchTrainer

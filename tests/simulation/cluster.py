@@ -8,9 +8,10 @@ from dataclasses import dataclass
 
 from monarch_titan.control.contracts import Allocation, Launch
 from monarch_titan.control.controller import Controller
-from monarch_titan.control.events import Event, LighthouseStarted, Report
+from monarch_titan.control.events import Event, LighthouseStarted
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.reports import Report
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.errors import RunFailed
 from tests.simulation.clock import VirtualTime, now

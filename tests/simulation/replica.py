@@ -19,7 +19,7 @@ from monarch_titan.control.contracts import (
     PeerGone,
 )
 from monarch_titan.control.data_positions import KnownPositions, of_rank
-from monarch_titan.control.events import QuorumFormed, QuorumRequested
+from monarch_titan.control.reports import QuorumFormed, QuorumRequested
 from monarch_titan.training.data_position import Batches, CommittedBatches, Shards
 from tests.simulation.clock import now
 from tests.simulation.quorum import PATIENCE, Quorum, State, Window

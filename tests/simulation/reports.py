@@ -5,16 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.control.events import (
-    Event,
-    OuterStep,
-    OuterStepCommitted,
-    ReplicaStarted,
-    ReplicaState,
-    Report,
-    Step,
-    TrainerFinished,
-)
+from monarch_titan.control.events import Event, OuterStep, ReplicaStarted, ReplicaState, Step
+from monarch_titan.control.reports import OuterStepCommitted, Report, TrainerFinished
 from tests.simulation.clock import now
 from tests.simulation.quorum import State
 from tests.simulation.schedule import LastWords

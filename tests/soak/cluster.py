@@ -15,7 +15,8 @@ import cloudpickle
 
 from monarch_titan import upstream
 from monarch_titan.control.contracts import Failure
-from monarch_titan.control.events import Event, ReplicaStarted, Report
+from monarch_titan.control.events import Event, ReplicaStarted
+from monarch_titan.control.reports import Report
 from monarch_titan.host.forkserver import MODULE_VARIABLE
 from monarch_titan.host.services import HostServer
 from monarch_titan.launch.contracts import reserved_port

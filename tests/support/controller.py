@@ -22,18 +22,9 @@ from monarch_titan.control.contracts import (
 )
 from monarch_titan.control.controller import Controller
 from monarch_titan.control.copies import CopyLocation
-from monarch_titan.control.events import (
-    Event,
-    OuterStep,
-    OuterStepCommitted,
-    QuorumFormed,
-    QuorumRequested,
-    ReplicaState,
-    Report,
-    Step,
-    TrainerFinished,
-)
+from monarch_titan.control.events import Event, OuterStep, ReplicaState, Step
 from monarch_titan.control.recovery import Action, RecoveryPolicy
+from monarch_titan.control.reports import OuterStepCommitted, QuorumFormed, QuorumRequested, Report, TrainerFinished
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy
 from monarch_titan.errors import RunFailed

@@ -24,8 +24,9 @@ import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
 from monarch_titan import upstream
-from monarch_titan.control.events import CheckpointSaved, SaveStarted, WriteFailed
+from monarch_titan.control.events import CheckpointSaved, WriteFailed
 from monarch_titan.control.folder.checkpoint_files import RankManifest
+from monarch_titan.control.reports import SaveStarted
 from monarch_titan.errors import reason_of
 from monarch_titan.options.sections import DAY, Monarch
 from monarch_titan.runtime import tasks

@@ -19,7 +19,8 @@ import torch.distributed as dist
 
 from monarch_titan import upstream
 from monarch_titan.control.copies import SLOTS, CopyLocation, CopySchedule, StoreAddress, automatic_interval
-from monarch_titan.control.events import CopiesOff, CopyKept
+from monarch_titan.control.events import CopiesOff
+from monarch_titan.control.reports import CopyKept
 from monarch_titan.errors import one_line
 from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime import tasks

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 
 from monarch_titan import upstream
-from monarch_titan.control.events import StateServed
+from monarch_titan.control.reports import StateServed
 from monarch_titan.errors import one_line
 from monarch_titan.runtime import tasks
 from monarch_titan.store.connection import Refused

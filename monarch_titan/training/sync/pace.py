@@ -11,7 +11,7 @@ import gc
 import torch.distributed as dist
 
 from monarch_titan import upstream
-from monarch_titan.control.events import WindowTimed
+from monarch_titan.control.reports import WindowTimed
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Account
 from monarch_titan.training.step_vote import StepVote

@@ -14,8 +14,9 @@ from typing import Any
 import torchft
 
 from monarch_titan import upstream
-from monarch_titan.control.events import HAS_OUTLIER, MembersDiffer, Quorum, QuorumFormed, QuorumRequested
+from monarch_titan.control.events import HAS_OUTLIER, Quorum
 from monarch_titan.control.fingerprint import Fingerprint, difference
+from monarch_titan.control.reports import MembersDiffer, QuorumFormed, QuorumRequested
 from monarch_titan.errors import reason_of
 from monarch_titan.float8.collectives import Wire
 from monarch_titan.float8.regions import Regions

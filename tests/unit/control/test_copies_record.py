@@ -4,7 +4,8 @@ import pytest
 
 from monarch_titan.control.copies import RESTORES, CopyLocation, StateFault
 from monarch_titan.control.data_positions import KEPT, PINNED, DataLedger
-from monarch_titan.control.events import CopiesOff, CopyKept
+from monarch_titan.control.events import CopiesOff
+from monarch_titan.control.reports import CopyKept
 from tests.support.controller import Saved, fail, needs_copy, own_copy, policy, settle, state, train
 
 HERE = CopyLocation(writer="a", stores=())

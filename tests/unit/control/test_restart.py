@@ -7,16 +7,9 @@ import pytest
 from monarch_titan.control.contracts import PeerGone
 from monarch_titan.control.copies import CopyLocation, StateFault
 from monarch_titan.control.data_positions import DataLedger
-from monarch_titan.control.events import (
-    CopyKept,
-    QuorumFormed,
-    ReplicaFailed,
-    Restarted,
-    RunEnding,
-    ShardOpened,
-    TrainerFinished,
-)
+from monarch_titan.control.events import ReplicaFailed, Restarted, RunEnding
 from monarch_titan.control.folder.requests import Refused
+from monarch_titan.control.reports import CopyKept, QuorumFormed, ShardOpened, TrainerFinished
 from monarch_titan.control.restart import Checkpoint
 from monarch_titan.control.sources import OwnCopy, PeerCopy
 from tests.support.controller import RESPAWN, Saved, fail, needs_copy, own_copy, policy, settle, train

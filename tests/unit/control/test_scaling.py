@@ -12,11 +12,11 @@ from monarch_titan.control.events import (
     ReplicaFailed,
     ReplicaLeft,
     ReplicaLost,
-    SaveStarted,
     Scaled,
 )
 from monarch_titan.control.folder.requests import Refused
 from monarch_titan.control.recovery import Action
+from monarch_titan.control.reports import SaveStarted
 from monarch_titan.options.sections import Monarch
 from tests.support.controller import Run, Saved, fail, policy, settle, train
 

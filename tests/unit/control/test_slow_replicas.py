@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.control.events import ReplicaFailed, ReplicaReplaced, SpareLeft, SpareReady, WindowTimed
+from monarch_titan.control.events import ReplicaFailed, ReplicaReplaced, SpareLeft, SpareReady
+from monarch_titan.control.reports import WindowTimed
 from monarch_titan.control.slow import stragglers
 from monarch_titan.control.slow.replacement import SLOW_WINDOWS
 from tests.support.controller import fail, policy, settle, train

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from monarch_titan.control.events import ReplicaSlow, WindowTimed
+from monarch_titan.control.events import ReplicaSlow
+from monarch_titan.control.reports import WindowTimed
 from tests.support.controller import policy, settle, train
 
 RANKS = 2

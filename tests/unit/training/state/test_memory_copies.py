@@ -10,6 +10,7 @@ import torch
 
 from monarch_titan.control import events
 from monarch_titan.control.copies import CopyLost, CopySchedule, automatic_interval
+from monarch_titan.control.reports import CopyKept
 from monarch_titan.control.sources import NextQuorum, OwnCopy, Sources
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.summary import RunSummary
@@ -68,7 +69,7 @@ class Rank:
         return Rank(rejoin=Mock(settled_peer=lambda: peer), order=(own, NextQuorum()))
 
     def copied(self):
-        return [report.step for report in self.reports if isinstance(report, events.CopyKept)]
+        return [report.step for report in self.reports if isinstance(report, CopyKept)]
 
 
 @pytest.fixture

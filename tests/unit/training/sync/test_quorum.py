@@ -12,7 +12,8 @@ import pytest
 import torch
 import torchft
 
-from monarch_titan.control.events import Quorum, QuorumFormed, QuorumRequested
+from monarch_titan.control.events import Quorum
+from monarch_titan.control.reports import QuorumFormed, QuorumRequested
 from monarch_titan.control.sources import NextQuorum, Sources
 from monarch_titan.options.sections import FaultTolerance, Monarch
 from monarch_titan.runtime import tasks

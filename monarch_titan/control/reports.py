@@ -1,0 +1,125 @@
+"""The reports of trainers. Unlike events, they go only to the controller, and never into ``events.jsonl``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from monarch_titan.control.copies import CopyLocation
+from monarch_titan.control.fingerprint import Fingerprint
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Report:
+    """Base of the messages that trainers send to the controller only."""
+
+    replica: int
+    attempt: int
+    rank: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class QuorumRequested(Report):
+    """This rank is about to request a quorum, which peers held at the end must join."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class WindowTimed(Report):
+    """This rank has ended a window that shows its pace, and has spent these times in it."""
+
+    outer_step: int
+    """Outer steps before the window."""
+    training_seconds: float
+    """Time that the training of the whole window has taken, or would have."""
+    user_seconds: float = 0.0
+    saving_seconds: float = 0.0
+    may_cut: bool = True
+    """Whether its windows can end early."""
+    cut: bool = False
+    """Whether it has ended the window early because of a WindowLimit."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class QuorumFormed(Report):
+    """This rank has its quorum."""
+
+    has_state: bool
+    """Whether peers can heal from the rank: it had a state already or has just healed."""
+    is_behind: bool = False
+    """Whether it had to heal, and its peer failed before it had."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StateServed(Report):
+    """This rank's state server is ready for returning peers."""
+
+    address: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class StateAdopted(Report):
+    """This rank has loaded a state within a window, and all ranks of its replica have received theirs."""
+
+    outer_step: int
+    lineage: str
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OuterStepCommitted(Report):
+    """An outer step committed; the rank's data position belongs to it."""
+
+    outer_step: int
+    shard: int
+    """The shard read in this window."""
+    batches: int
+    """Total batches drawn from this rank's part of the shard."""
+    data: Any
+    """``state_dict()`` of the rank's dataloader there."""
+    lineage: str
+    """Identifies the outer steps that produced the state. Different lineages at one outer step mean different states.
+    """
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CopyKept(Report):
+    """Rank 0 has a copy of this step in host memory, and all ranks have this copy or an earlier one."""
+
+    step: int
+    location: CopyLocation | None
+    outer_step: int = 0
+    lineage: str = ""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SaveStarted(Report):
+    """The replica has begun to write a checkpoint. ``CheckpointSaved`` or ``WriteFailed`` follows."""
+
+    step: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class MembersDiffer(Report):
+    """The members of a quorum have entered an exchange with different states. It does not commit."""
+
+    outer_step: int
+    """The last outer step that has committed."""
+    members: dict[int, Fingerprint]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ShardOpened(Report):
+    """This replica has taken over a shard, and needs its newest data positions."""
+
+    shard: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TrainerFinished(Report):
+    """This rank has ended its training, and is held until the others have too."""
+
+    step: int
+    outer_step: int
+    state: str
+    """Hash of the rank's global parameters."""
+    interrupted: bool = False
+    """Whether an order or a lack of replicas ended it before its last step, rather than user code or the data."""
