@@ -237,8 +237,10 @@ def _child_cgroups() -> Generator[list[Path]]:
     made = [Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent)) for parent in parents]
 
     def removed() -> bool:
-        for folder, _, _ in (entry for cgroup in made for entry in os.walk(cgroup, topdown=False)):
+        for folder, _, files in (entry for cgroup in made for entry in os.walk(cgroup, topdown=False)):
             with contextlib.suppress(OSError):  # a process is still exiting
+                if "freezer.state" in files:  # runc freezes a container to kill it, and may have died meanwhile
+                    Path(folder, "freezer.state").write_text("THAWED", encoding="ascii")
                 os.rmdir(folder)
         return not any(cgroup.exists() for cgroup in made)
 
