@@ -131,8 +131,8 @@ def repair(wrong: Iterable[Package]) -> str:
     ]
     ranges = [shlex.quote(f"{package.name}{package.range}") for package in wrong]
     nightly = any(package.name == "torchft" for package in wrong) and _installed(NIGHTLY)
-    first = f"pip uninstall {NIGHTLY} torchft && " if nightly else ""  # both own the same files
-    return f"{', '.join(states)}. To install a tested version: {first}pip install {' '.join(ranges)}"
+    uninstall = f"pip uninstall {NIGHTLY} torchft && " if nightly else ""  # both own the same files
+    return f"{', '.join(states)}. To install a tested version: {uninstall}pip install {' '.join(ranges)}"
 
 
 def explain(error: Exception) -> str | None:

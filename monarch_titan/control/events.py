@@ -433,6 +433,10 @@ class JobNotCancelled(Event):
     """The scheduler's job id."""
     reason: str
 
+    def describe(self) -> str:
+        """Return the line that a run and ``check`` print."""
+        return f"job {self.number} may still hold its hosts; cancelling it failed: {self.reason}"
+
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)

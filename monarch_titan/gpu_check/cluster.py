@@ -93,10 +93,7 @@ class _ClusterCheck:
             case HostsLent():
                 print(f"{event.job} has {', '.join(event.hosts)}", file=self._output)
             case JobNotCancelled():
-                print(
-                    f"job {event.number} may still hold its hosts; cancelling it failed: {event.reason}",
-                    file=self._output,
-                )
+                print(event.describe(), file=self._output)
             case HostsLeftOut() | RdmaUnusable():
                 print(f"{', '.join(event.hosts)}: {event.reason}", file=self._output)
                 self.findings += [Finding(subject=host, wrong=True, message=event.reason) for host in event.hosts]

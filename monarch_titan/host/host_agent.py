@@ -135,7 +135,7 @@ class HostAgent:
         """Whether this host has failed its check."""
         self._session = ""
         """Name of the latest session with a controller."""
-        self._job_directory, self._python_path = os.getcwd(), os.environ.get("PYTHONPATH")
+        self._job_directory, self._job_python_path = os.getcwd(), os.environ.get("PYTHONPATH")
 
     async def work(self, connection: AgentConnection, endpoint: ControllerEndpoint) -> str | None:
         """Serve one connection. Return None if the controller releases this host, else why the connection ended."""
@@ -185,7 +185,7 @@ class HostAgent:
             os.chdir(self._job_directory if os.path.isdir(self._job_directory) else "/")
             _print_once(f"this host works in {os.getcwd()}, not in the controller's {directory}: {error.strerror}")
         if os.getcwd() != self._job_directory:  # its modules stay importable, as those of an image
-            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._python_path]))
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._job_python_path]))
 
     async def _prepare(
         self, address: str, *, preload: bool, single_rank: bool, tls: dict[str, str], float8_experts: bool

@@ -197,7 +197,7 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
         case events.JobsAwaited():
             yield "info", f"waiting for the scheduler to cancel {plural(len(event.numbers), 'job')}"
         case events.JobNotCancelled():
-            yield "warning", f"job {event.number} may still hold its hosts; cancelling it failed: {event.reason}"
+            yield "warning", event.describe()
         case events.RdmaUnusable():
             yield "warning", f"{', '.join(event.hosts)}: {event.reason}"
         case events.ControllerCutOff():
