@@ -205,7 +205,7 @@ class Progress:
         longest, pause, measured = max(self._recent, default=None), self.stall_limit, self._step_limit()
         compiling = time.monotonic() - self._compiled_at
         allowed = max(self._policy.stall_timeout_seconds, self._init_timeout_seconds)
-        if compiling <= allowed and phase is not Phase.PEERS:  # a compiler may hold the GIL, and stop the heartbeats
+        if compiling <= allowed and phase is not Phase.PEERS:
             return Heartbeat(seconds=compiling, phase=Phase.PAUSE, limit=allowed, silence=allowed, longest=longest)
         silence = min(self._policy.stall_timeout_seconds, SILENCE_FACTOR * self._policy.hang_timeout_seconds)
         if measured is None:
@@ -214,5 +214,7 @@ class Progress:
             limit = pause if phase in (Phase.PAUSE, Phase.DATA) else measured
             # A step may be about to start, so a pause does not get the full stall timeout.
             silence = max(silence, measured) if phase is Phase.PAUSE else measured
+        if compiling <= allowed:  # a compiler may hold the GIL, also in an outer step, and stop the heartbeats
+            silence = allowed
         seconds = time.monotonic() - since
         return Heartbeat(seconds=seconds, phase=phase, limit=limit, silence=silence, longest=longest)

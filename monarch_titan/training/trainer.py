@@ -195,6 +195,7 @@ class MonarchTrainer(titan.Trainer):
         set_random_state(random)
         if self.config.monarch.callbacks:  # compiled code would ignore their hooks; the caches on disk stay
             torch.compiler.reset()
+            upstream.on_compilation(place.progress.note_compilation)
         logger.info("A pass without an update has compiled the kernels in %.1f s.", time.monotonic() - began)
 
     def _start_replica_trackers(self, context: ReplicaContext, *, wandb: bool) -> None:

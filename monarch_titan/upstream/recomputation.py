@@ -39,8 +39,8 @@ def keep_top_k(model: torch.nn.Module, router: type[torch.nn.Module]) -> None:
     compiler: Any = importlib.import_module("torch._functorch.config")
     if compiler.activation_memory_budget < 1 and compiler.joint_custom_pass is None:
         compiler.joint_custom_pass = _mark_top_k
-        # With exactly 0, the partitioner ignores all marks.
-        compiler.activation_memory_budget = max(compiler.activation_memory_budget, 1e-9)
+        # With exactly 0, the partitioner ignores all marks. The cache's key has the budget too, but not the pass.
+        compiler.activation_memory_budget += 1e-9
 
 
 def _takes_contexts(*, use_reentrant: bool = True, debug: bool = False, context_fn: Any = None, **_: Any) -> bool:

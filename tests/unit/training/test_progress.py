@@ -76,6 +76,14 @@ def test_step_that_compiles_is_a_pause_with_the_limit_of_the_first_step(clock):
     assert announced == [1800]
 
 
+def test_rank_that_compiles_in_an_outer_step_may_be_silent_as_long(clock):
+    made = warm(clock)
+    with made.step(), made.waiting():
+        made.note_compilation()
+        assert made.heartbeat().phase is Phase.PEERS
+        assert made.heartbeat().silence == 600
+
+
 def test_compilation_changes_no_limit_of_a_later_step(clock):
     made = warm(clock)
     with made.step():
