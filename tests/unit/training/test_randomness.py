@@ -62,3 +62,13 @@ def test_checkpoint_from_before_the_first_step_leads_to_the_replicas_own_seed():
 def test_states_of_another_number_of_ranks_are_not_loaded():
     keys = ["random.rank_0", "random.rank_1"]
     assert [list(started(0).template(keys[:count], with_data_position=True)) for count in (1, 2)] == [["random"], []]
+
+
+def test_first_iterator_after_a_resume_draws_no_number():
+    state = started(0).save(Use.OWN_COPY)
+    expected = draw()
+    randomness = Randomness(seed_per_replica=True)
+    StateTable(randomness.parts()).load(Use.OWN_COPY, state)
+    randomness.begin(0, 5)
+    iter(randomness.preserved(torch.utils.data.DataLoader(range(3))))
+    assert draw() == expected
