@@ -103,6 +103,7 @@ class PackedSource:
         """Samples packed so far, including those of other shards if all shards read all documents."""
         self._usable = self._broken = 0
         self._has_chats = False
+        self.pads_last_piece = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
@@ -159,7 +160,7 @@ class PackedSource:
                 start, missing = start + take, missing - take
                 if not missing:
                     yield sample()
-        if is_chat and pieces:
+        if pieces and (is_chat or self.pads_last_piece):
             yield sample()
 
     def _unread_ids(

@@ -87,6 +87,11 @@ class LocalTextDataset(IterableDataset):
         """The documents of each source; None if it is not read."""
         return [self._sources[n].corpus if n in self._sources else None for n in range(len(self._unread))]
 
+    def pad_last_pieces(self) -> None:
+        """Pad the trailing tokens of each source to a sample instead of dropping them. Call it before iterating."""
+        for source in self._sources.values():
+            source.pads_last_piece = True
+
     def state_dict(self) -> dict[str, Any]:
         """Return the position of the next sample."""
         states = [self._sources[n].state_dict() if n in self._sources else each for n, each in enumerate(self._unread)]
