@@ -220,7 +220,8 @@ def _check_and_measure(
             check(config, files=False)
             require_packable(config)
             notes += require_same_vocabulary(config, previous)
-            data += list_data(config, previous).lines
+            listed = list_data(config, previous)
+            data += [*listed.lines, *listed.sample.splitlines()]
             is_exportable(config, notes, previous)
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
             try:

@@ -12,7 +12,8 @@ from monarch_titan import titan
 from monarch_titan.control.folder.checkpoint_files import DATA_FILES
 from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.control.folder.run_folder import RunFolder
-from monarch_titan.data.chats import chat_tokenizer, check_chats
+from monarch_titan.data.chat_check import ChatCheck
+from monarch_titan.data.chats import chat_tokenizer
 from monarch_titan.data.earlier_readers import layout_of
 from monarch_titan.data.files import fingerprint
 from monarch_titan.data.inventory import Inventory, take_inventory
@@ -28,6 +29,12 @@ from monarch_titan.titan.local_text import MANIFEST, saved_fingerprints, sources
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
 
+CHANGED_CHATS = (
+    "chats: the run resumes at its row. Unlike in version 0.3.0, an answer that the chat template changes in later "
+    "turns gets a sequence of its own, reasoning and a system column reach the model, and neither tool results nor "
+    "unwanted answers count in the loss; see docs/upgrading.md"
+)
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RunData:
@@ -36,6 +43,8 @@ class RunData:
     inventories: list[tuple[Dataset, Inventory]]
     lines: list[str]
     """What is read and what is ignored, one line for each source."""
+    sample: str = ""
+    """The first chat, with its trained parts marked."""
 
     @property
     def first_files(self) -> list[str]:
@@ -78,22 +87,31 @@ def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> Ru
     run = RunFolder(Path(config.dump_folder))
     previous = point.options if point.step and installed.titan_options(config).loads_data_position else None
     inventories = []
-    for dataset, sources in local_sources(config):
+    before = [] if previous is None else _manifest(run, point)
+    has_older_chats = any(each.chats and not each.skips_incomplete for each in before)
+    for dataset, configured in local_sources(config):
+        sources = configured
+        if sources[0].options.held_out and has_older_chats:  # validated as they are trained
+            sources = [replace(each, options=replace(each.options, skips_incomplete=False)) for each in configured]
         unfiltered = config.monarch.filter_validation_files is False and not dataset.loader.indexed
         if sources[0].options.held_out and unfiltered:
             inventory = take_inventory(sources, fingerprints=list(map(_released_fingerprint, sources)))
         elif sources[0].options.held_out or previous is None:
             inventory = take_inventory(sources, fingerprints=[0] * dataset.loader.indexed)
         else:
-            inventory = take_inventory(sources, _manifest(run, point), saved_fingerprints(previous))
+            inventory = take_inventory(sources, before, saved_fingerprints(previous))
         inventories.append((dataset, inventory))
     lines = [line for _, inventory in inventories for line in inventory.lines]
-    lines += _chat_lines(config, [corpus for _, inventory in inventories for corpus in inventory.chats])
+    checks = _check_chats(config, [corpus for _, inventory in inventories for corpus in inventory.chats])
+    if checks and has_older_chats and not point.start:
+        lines.append(CHANGED_CHATS)
+    lines += [f"chats: {corpus.path}: {line}" for corpus, check in checks.items() for line in check.lines()]
     if first_ids := {file: ids for _, inventory in inventories for file, ids in inventory.first_ids.items()}:
         lines += titan.separator_notes(config, first_ids)
     if len(inventories) == 2:
         lines += _compare(inventories[0][1], inventories[1][1], continues=previous is not None)
-    return RunData(inventories=inventories, lines=lines)
+    sample = next((check.sample for check in checks.values()), "")
+    return RunData(inventories=inventories, lines=lines, sample=sample)
 
 
 def _released_fingerprint(source: Configured) -> str:
@@ -103,17 +121,20 @@ def _released_fingerprint(source: Configured) -> str:
     return fingerprint(files) if files else ""
 
 
-def _chat_lines(config: MonarchTrainer.Config, corpora: list[Corpus]) -> list[str]:
-    """Try the first chats of each source, and return a line on each. Raises ConfigError."""
+def _check_chats(config: MonarchTrainer.Config, corpora: list[Corpus]) -> dict[Corpus, ChatCheck]:
+    """Try the first chats of each source. Raises ConfigError."""
     if not corpora:
-        return []
-    tokenizer, lines = chat_tokenizer(titan.build_tokenizer(config), corpora[0].options), []
+        return {}
+    tokenizer = chat_tokenizer(titan.build_tokenizer(config), corpora[0].options)
+    checks = {}
     for corpus in corpora:
         with readable(corpus.options.option):
             documents = (document for _, document in corpus.read(Cursor()))
-            result = check_chats(documents, tokenizer, installed.titan_options(config).seq_len, corpus.options)
-        lines.append(f"chats: {corpus.path}: {result}")
-    return lines
+            check = ChatCheck(documents, tokenizer, installed.titan_options(config).seq_len, corpus.options)
+        if corpus.options.skips_incomplete or not check.sample:  # the stricter rules must not end an older run
+            check.require_usable()
+        checks[corpus] = check
+    return checks
 
 
 def _manifest(run: RunFolder, point: ResumePoint) -> list[ListedSource]:

@@ -94,6 +94,7 @@ def _options_of_step(part: Path | None) -> dict[str, Any]:
         options[COPIES] = 0  # its default would be looked up in the run's bucket
     if (tokenizer := saved_assets(part, TOKENIZER)) is not None:
         options["hf_assets_path"] = str(tokenizer)
+        options["torchtitan.chat_template"] = ""
     elif part is not None and named_tokenizer(part / CONFIG) == BYTE_TOKENIZER:
         options["hf_assets_path"] = BYTE_TOKENIZER
     return options

@@ -30,6 +30,7 @@ from monarch_titan.control.events import (
     CheckpointSaved,
     CodeWarning,
     CopiesOff,
+    DataWarning,
     Event,
     OuterStep,
     OutlierFound,
@@ -463,7 +464,7 @@ class Controller:
                 self._suspect_hosts.note_cleared(message)
             case SpikePersisted():
                 self._spike = message
-            case CodeWarning():
+            case CodeWarning() | DataWarning():
                 if message.reason in self._warnings:
                     return
                 self._warnings.add(message.reason)

@@ -443,6 +443,16 @@ class RowsLeftOut(Event):
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class DataWarning(Event):
+    """Rows are trained, but perhaps not as they are meant: a key is not used, for example. Reported once per start."""
+
+    reason: str
+    where: str
+    """The file and line of one such row."""
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class DataEnded(Event):
     """A replica finished because all shards of the data are trained."""
 

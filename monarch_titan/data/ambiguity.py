@@ -19,6 +19,8 @@ from monarch_titan.errors import ConfigError
 MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS
 """The reasons of ignored files that must not be the larger part of a folder."""
 
+REMEDIES = {Reason.LFS: ", run git lfs pull", Reason.NOT_LINES: ", name a JSON array by itself"}
+
 TOKEN_BYTES = 12
 """Bytes of token files for each byte of text, above which they were not made from that text."""
 
@@ -51,7 +53,7 @@ def _largest(listing: Listing, reasons: tuple[Reason, ...]) -> tuple[str, int]:
     if (path := max(sizes, key=sizes.__getitem__, default=None)) is None:
         return "", 0
     reason = listing.ignored[path][0]
-    remedy = ", run git lfs pull" if reason is Reason.LFS else ""
+    remedy = REMEDIES.get(reason, "")
     return f"{listing.found.name(path)} ({reason}{remedy})", sum(sizes.values())
 
 

@@ -11,6 +11,7 @@ from monarch_titan.data.ambiguity import refusal
 from monarch_titan.data.content import bom_encoding
 from monarch_titan.data.documents import TO_CHANGE_DATA, ReadOptions
 from monarch_titan.data.files import File, fingerprint, first_bytes
+from monarch_titan.data.json_array import is_json_array
 from monarch_titan.data.listing import Listing, Reason, list_files, without_compression
 from monarch_titan.data.manifest import Entry, ListedSource, probe
 from monarch_titan.data.released_listing import indexed_files, released_files, released_paths
@@ -38,7 +39,10 @@ def list_new(path: str | None, listing: Listing, options: ReadOptions) -> Listed
     if (error := refusal(path, listing, options)) is not None:
         raise error
     source = _source(path, listing, _finished(listing.files, listing), options)
-    return Listed(source=replace(source, chats=True, reads_separator=options.reads_separator), listing=listing)
+    source = replace(
+        source, chats=True, skips_incomplete=options.skips_incomplete, reads_separator=options.reads_separator
+    )
+    return Listed(source=source, listing=listing)
 
 
 def _finished(files: list[File], listing: Listing) -> list[File]:
@@ -52,7 +56,7 @@ def _finished(files: list[File], listing: Listing) -> list[File]:
 
 
 def _unfinished_bytes(file: File) -> int:
-    if file.format != "jsonl" or file.compressed:
+    if file.format != "jsonl" or file.compressed or is_json_array(file):
         return 0
     with open(file.path, "rb", buffering=0) as opened:
         end, size = file.start + file.size, min(file.size, LAST_LINE)

@@ -1,36 +1,50 @@
-"""Chats as ids and labels. The tokenizer's template renders a chat, and only the answers count in the loss.
+"""Chats as ids and labels. Three rules hold for every row and any template, or the row is skipped:
 
-A template can mark these with ``{% generation %}``. Otherwise an answer is what the template adds to the prompt for it,
-including the token that ends the turn.
+1. Each text of the row is rendered (``data.chat_marks``).
+2. Only the assistant's tokens count in the loss.
+3. Each answer is trained as it is generated (``data.chat_answers``).
+
+By the third rule, a chat may need several sequences. The first has the whole chat, and trains as many of its last
+answers as possible. The next ends with the answer before those, and so on.
 """
 
 from __future__ import annotations
 
+import bisect
+import functools
 import itertools
-import json
-import os
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Protocol, runtime_checkable
 
 import numpy
 
-from monarch_titan.data.documents import ANSWER_MARK, MAX_BROKEN_SHARE, Chat, Document, ReadOptions, Unusable
-from monarch_titan.data.messages import ASSISTANT, CALLS, Message, is_trained, parsed
+from monarch_titan.data.chat_answers import Unfit, earlier_answers, last_turn
+from monarch_titan.data.chat_forms import forms, with_separate_reasoning
+from monarch_titan.data.chat_marks import NO_MESSAGE, PREFIX, MarkedChat, Span, Text, unmarked, unmarked_spans
+from monarch_titan.data.chat_rows import Chat
+from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE, MAX_WARNINGS, ReadOptions, Unusable
+from monarch_titan.data.messages import ASSISTANT, CALLS, REASONING, REASONING_KEYS, is_trained
 from monarch_titan.errors import ConfigError, reason_of
 
 IGNORED = -100
 """The label of a position that does not count in the loss."""
 
-MARK = "\U0010fffd"
-"""A character for private use, which shows where a template puts something."""
+BLOCK_MARK = "\U0010fffd"
+"""A character for private use, which shows the ends of the ``{% generation %}`` blocks."""
 
-REASONING = ("thinking", "reasoning", "reasoning_content")
-"""Keys of a message that templates leave out in earlier turns."""
+KNOWN_KEYS = frozenset({"role", "content", "weight", "tool_call_id", REASONING, CALLS})
 
-CHECKED_CHATS = 1000
-"""Rows at the start of a source that are tried before a run."""
+PIECE = 2**14
+"""Characters that are tokenized at a time, to tell that a long chat cannot fit."""
 
-Span: TypeAlias = tuple[int, int]
+CUT_TOKENS = 32
+"""More than the tokens that a cut between two pieces adds."""
+
+QUESTION = {"role": "user", "content": "Why?"}
+ANSWER = {"role": ASSISTANT, "content": "Because"}
+"""Messages with which a template is tried."""
 
 
 @runtime_checkable
@@ -44,128 +58,259 @@ class ChatTokenizer(Protocol):
     def locate_tokens(self, text: str) -> tuple[list[int], list[Span], list[Span]]: ...
 
 
-class Labelled(NamedTuple):
-    """Input ids and the label of each, int64."""
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LabelledChat:
+    """One sequence of a chat."""
 
     inputs: numpy.ndarray
     labels: numpy.ndarray
+    done: int
+    """The messages at the chat's end that need no further sequence."""
+    text: str
+    trained: list[Span]
+    """The characters of ``text`` that count in the loss."""
+    end_token: int | None
+    """The special token that ends the last answer."""
+    warnings: list[str]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Rendering:
+    text: str
+    trained: list[Span]
+    rest: int
+    """The messages up to the last answer that needs another sequence."""
+    lost: list[Text]
+    warnings: list[str]
+
+
+class _TooLong(Unfit):
+    def __init__(self, tokens: object, seq_len: int) -> None:
+        super().__init__(f"is a chat of {tokens} tokens, longer than training.seq_len ({seq_len})")
 
 
 def chat_tokenizer(tokenizer: object, options: ReadOptions) -> ChatTokenizer:
     """Return the tokenizer if it can render chats. Raises ConfigError."""
     if not (isinstance(tokenizer, ChatTokenizer) and tokenizer.has_chat_template):
         rule = f"hold a tokenizer with a chat template, for the chats of {options.option}"
-        remedy = 'add a file chat_template.jinja to that folder, with torchtitan.tokenization = "transformers"'
-        raise ConfigError.must("hf_assets_path", rule, f"none: {remedy}")
+        raise ConfigError.must("hf_assets_path", rule, f"none: name a Jinja file in {CHAT_TEMPLATE}")
     return tokenizer
 
 
-def label_chat(chat: Chat, tokenizer: ChatTokenizer, seq_len: int) -> Labelled | Unusable:
-    """Return the ids of a chat without the last one, and their labels. A chat is never cut."""
+def label_chat(
+    chat: Chat, tokenizer: ChatTokenizer, seq_len: int, done: int = 0, *, skips_incomplete: bool = True
+) -> LabelledChat | Unusable:
+    """Return the next sequence of a chat: its ids without the last one, and their labels. It is never cut.
 
-    def render(messages: list[Message], **options: Any) -> str:
-        defaults = {"tools": chat.tools, "documents": None, "add_generation_prompt": False}
-        return tokenizer.apply_chat_template(messages, **defaults | options)
-
-    try:
-        messages = _with_rendered_calls(chat.messages, render)
-        ids, places, special = tokenizer.locate_tokens(text := render(messages))
-        if len(ids) - 1 > seq_len:
-            why = f"is a chat of {len(ids) - 1} tokens, longer than training.seq_len ({seq_len})"
-            return Unusable(chat.where, why, broken=False)
-        answers = _marked_answers(messages, render(messages, **{ANSWER_MARK: MARK}), text) or [
-            _answer(messages, index, text, render, special) for index, each in enumerate(messages) if is_trained(each)
-        ]
-    except Exception as error:  # noqa: BLE001 (a template can raise anything, which affects only this chat)
-        return Unusable(chat.where, f"is refused by the chat template: {reason_of(error)}")
-    tokens, (begins, ends) = numpy.array(ids, dtype=numpy.int64), numpy.array(places).reshape(-1, 2).T
-    trained = numpy.any([(ends > begin) & (begins < end) for begin, end in answers], axis=0)
-    if not trained[1:].any():
-        return Unusable(chat.where, "has no answer that the chat template renders")
-    return Labelled(tokens[:-1], numpy.where(trained, tokens, IGNORED)[1:])
-
-
-def _with_rendered_calls(messages: list[Message], render: Callable[..., str]) -> list[Message]:
-    """Return the messages in the first form in which the template renders all tool calls.
-
-    Templates want arguments as an object or as its JSON, and the content beside a call as empty or as null.
+    Args:
+        done: that of the sequence before.
+        skips_incomplete: see ``ReadOptions``.
     """
-    if not (count := sum(len(each.get(CALLS, ())) for each in messages)):
-        return messages
-    errors: list[Exception] = []
-    for convert, empty in itertools.product((parsed, _as_json), ("", None)):
-        try:
-            if render([_with_calls(each, convert, empty, name=MARK) for each in messages]).count(MARK) >= count:
-                return [_with_calls(each, convert, empty) for each in messages]
-            errors.append(ValueError(f"it leaves out {CALLS}"))
-        except Exception as error:  # noqa: BLE001 (the next form may do)
-            errors.append(error)
-    raise errors[0]
+    start = replace(chat, messages=chat.messages[: len(chat.messages) - done])
+    where = f"{chat.where}, up to its message {len(start.messages)}," if done else chat.where
+    try:
+        rendering = _Renderer(tokenizer, seq_len).most_complete(start)
+        warnings = [*map(_unused_key, chat.unused), *rendering.warnings]
+        for text in rendering.lost:
+            if skips_incomplete or text.kind == CALLS:
+                place = "" if text.message == NO_MESSAGE else f" in its message {text.message + 1}"
+                raise Unfit(f"has {text.kind}{place} that the chat template leaves out")
+            warnings.append(f"rows are trained without {text.kind} that the chat template leaves out")
+        return _labelled(rendering, tokenizer, seq_len, len(chat.messages) - rendering.rest, warnings)
+    except Unfit as error:
+        return Unusable(where, str(error), broken=False)
+    except Exception as error:  # noqa: BLE001 (a template can raise anything, which affects only this chat)
+        return Unusable(where, f"is refused by the chat template: {reason_of(error)}")
 
 
-def _as_json(arguments: Any) -> str:
-    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
-
-
-def _with_calls(message: Message, convert: Callable[[Any], Any], empty: str | None, **changes: str) -> Message:
-    def changed(call: dict[str, Any]) -> dict[str, Any]:
-        if "function" in call:
-            return call | {"function": changed(call["function"])}
-        return call | {"arguments": convert(call.get("arguments", {}))} | changes
-
-    if CALLS not in message:
-        return message
-    return message | {"content": message["content"] or empty, CALLS: list(map(changed, message[CALLS]))}
-
-
-def _marked_answers(messages: list[Message], marked: str, text: str) -> list[Span]:
-    """Return the ``{% generation %}`` blocks that count, or none if they cannot be told from those of weight 0."""
-    bounds = list(itertools.accumulate(map(len, marked.split(MARK)))) if MARK not in text else []
-    blocks = list(zip(bounds[:-1:2], bounds[1::2], strict=True))
-    trained = [is_trained(each) for each in messages if each["role"] == ASSISTANT]
-    if all(trained):
-        return blocks
-    return list(itertools.compress(blocks, trained)) if len(blocks) == len(trained) else []
-
-
-def _answer(messages: list[Message], index: int, text: str, render: Callable[..., str], special: list[Span]) -> Span:
-    """Return the characters of one answer in ``text``, the whole chat."""
-    prompts = []
-    for start in _forms(messages[: index + 1]):
-        prompts.append(prompt := render(start[:-1], add_generation_prompt=True) if index else MARK)
-        if text.startswith(so_far := render(start)) and so_far.startswith(prompt):
-            return len(prompt), len(so_far)
-    # Some templates render the last turn in another way, as Qwen3 does its reasoning.
-    other = render([*messages[:index], {"role": ASSISTANT, "content": MARK}, *messages[index + 1 :]])
-    begin = next((len(prompt) for prompt in prompts if text.startswith(prompt)), _common_start(text, other))
-    end = len(text) - _common_start(text[::-1], other[::-1])
-    closing = next((place for place in special if place[1] > end), None)
-    return begin, closing[1] if closing and not text[end : closing[0]].strip() else end
-
-
-def _forms(messages: list[Message]) -> Iterator[list[Message]]:
-    """Yield the start of a chat as it is, and then without what templates drop once a later answer follows."""
-    yield messages
-    if any(CALLS in each for each in messages):
-        bare = [{key: item for key, item in each.items() if key not in REASONING} for each in messages]
-        yield [each | {"content": ""} if CALLS in each and each["content"] else each for each in bare]
-
-
-def _common_start(text: str, other: str) -> int:
-    return len(os.path.commonprefix([text, other]))  # noqa: RUF071 (these are no paths)
-
-
-def check_chats(documents: Iterable[Document], tokenizer: ChatTokenizer, seq_len: int, options: ReadOptions) -> str:
-    """Try a source's first rows, and describe the result. Raises ConfigError if too many would be skipped."""
-    rows = [
-        label_chat(each, tokenizer, seq_len) if isinstance(each, Chat) else each
-        for each in itertools.islice(documents, CHECKED_CHATS)
+def answer_ends(tokenizer: object) -> list[int]:
+    """Return the special tokens with which a tokenizer's template ends an answer or a tool call."""
+    if not (isinstance(tokenizer, ChatTokenizer) and tokenizer.has_chat_template):
+        return []
+    function = {"name": "ask", "description": "Ask.", "parameters": {"type": "object", "properties": {}}}
+    call = {"id": "123456789", "type": "function", "function": {"name": "ask", "arguments": {}}}
+    chats = [
+        Chat("", [QUESTION, ANSWER]),
+        Chat("", [QUESTION, ANSWER | {REASONING: "Well"}]),
+        Chat("", [QUESTION, ANSWER | {"content": "", CALLS: [call, call]}], [function]),
+        Chat("", [QUESTION, ANSWER | {"content": "", CALLS: [call]}], [function]),
     ]
-    skipped = [each for each in rows if isinstance(each, Unusable)]
-    broken = [each for each in skipped if each.broken]
-    if len(broken) > MAX_BROKEN_SHARE * CHECKED_CHATS or 2 * len(skipped) > len(rows):
-        example = max(broken, [each for each in skipped if not each.broken], key=len)[0]
-        rule = "hold chats of which at most a tenth are broken, and at least half can be trained"
-        raise options.error(rule, f"{len(skipped)} unusable among the first {len(rows)}: {example}")
-    example = f", as {skipped[0]}" if skipped else ""
-    return f"only the answers count in the loss; {len(skipped)} of the first {len(rows)} rows are skipped{example}"
+    results = (label_chat(each, tokenizer, PIECE, skips_incomplete=False) for each in chats)
+    labelled = [each for each in results if isinstance(each, LabelledChat)]
+    ends = {each.end_token for each in labelled if each.end_token is not None}
+    # A token that also stands between two calls would stop the model after the first.
+    return sorted(end for end in ends if all((each.labels == end).sum() <= 1 for each in labelled))
+
+
+def _labelled(
+    rendering: _Rendering, tokenizer: ChatTokenizer, seq_len: int, done: int, warnings: list[str]
+) -> LabelledChat:
+    ids, places, special = tokenizer.locate_tokens(rendering.text)
+    if len(ids) - 1 > seq_len:
+        raise _TooLong(len(ids) - 1, seq_len)
+    begins, ends = numpy.array(places).reshape(-1, 2).T
+    counts = numpy.zeros(len(ids), dtype=bool)
+    for begin, end in rendering.trained:
+        counts[ends.searchsorted(begin, "right") : begins.searchsorted(end)] = True
+    if not counts[1:].any():
+        raise Unfit("has no answer that the chat template renders")
+
+    answer_end = len(rendering.text[: rendering.trained[-1][1]].rstrip())
+    last = begins.searchsorted(answer_end) - 1
+    end_token = ids[last] if places[last] in special else None
+    if end_token is None:
+        warnings.append("the chat template ends an answer with no special token, so the model does not learn to stop")
+    tokens = numpy.array(ids, dtype=numpy.int64)
+    return LabelledChat(
+        inputs=tokens[:-1],
+        labels=numpy.where(counts, tokens, IGNORED)[1:],
+        done=done,
+        text=rendering.text,
+        trained=rendering.trained,
+        end_token=end_token,
+        warnings=list(dict.fromkeys(warnings)),
+    )
+
+
+def _unused_key(key: str, of: str = "a row") -> str:
+    return f'the key "{key[:80]}" of {of} is not used'
+
+
+class _Renderer:
+    """Renders one sequence of a chat, and checks the result."""
+
+    def __init__(self, tokenizer: ChatTokenizer, seq_len: int) -> None:
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
+        self._now = time.localtime()
+        """Templates print the time, which must be the same in renderings that are compared."""
+
+    def most_complete(self, chat: Chat) -> _Rendering:
+        """Return the first form's rendering that loses no text, or else the best. Raises if there is none."""
+        if len(chat.messages) > self._seq_len + 1:
+            raise _TooLong(f"at least {len(chat.messages) - 1}", self._seq_len)
+        if (separated := with_separate_reasoning(chat)) != chat and self._knows_reasoning():
+            chat = separated
+        renderings = []
+        errors = []
+        for form in forms(chat):
+            try:
+                rendering = self._checked(form)
+            except _TooLong:
+                raise
+            except Exception as error:  # noqa: BLE001 (the next form may do)
+                errors.append(error)
+                continue
+            if not rendering.lost:
+                return rendering
+            renderings.append(rendering)
+        if not renderings:
+            raise next((each for each in errors if isinstance(each, Unfit)), errors[0])
+        return min(renderings, key=lambda each: len(each.lost))
+
+    def _knows_reasoning(self) -> bool:
+        return PREFIX in self._render(Chat("", [QUESTION, ANSWER | {REASONING: PREFIX}]))
+
+    def _render(self, chat: Chat, count: int | None = None, with_prompt: bool = False, **variables: Any) -> str:
+        messages = [
+            each | dict.fromkeys(REASONING_KEYS, each[REASONING]) if REASONING in each else each
+            for each in chat.messages[:count]
+        ]
+        return self._tokenizer.apply_chat_template(
+            messages,
+            tools=chat.tools,
+            documents=None,
+            add_generation_prompt=with_prompt,
+            strftime_now=lambda pattern: time.strftime(pattern, self._now),
+            **variables,
+        )
+
+    def _checked(self, chat: Chat) -> _Rendering:
+        plain = self._render(chat)
+        self._require_room(plain)
+        marked = MarkedChat(chat)
+        render = functools.lru_cache(1)(functools.partial(self._render, marked.chat))
+        whole = render(len(chat.messages), False)
+        *earlier, last = (index for index, each in enumerate(chat.messages) if is_trained(each))
+        turn = last_turn(render, marked, last)
+        count = len(chat.messages) if whole.startswith(turn.text) else last + 1
+        text = whole if count > last + 1 else turn.text
+        self._require_room(unmarked(text))
+        answers = earlier_answers(render, marked, text, earlier) | {last: (turn.begin, len(turn.text))}
+
+        lost = list(_lost_texts(marked, text, answers, count))
+        if not lost and unmarked(whole) != plain:
+            raise Unfit("has a text that the chat template rewrites, so that its answers cannot be found")
+        blocks = _generation_blocks(self._render(marked.chat, count, **{ANSWER_MARK: BLOCK_MARK}), text)
+        trained = sorted({each for span in answers.values() for each in _overlapping(blocks, span) or [span]})
+        if others := {each for begin, end in trained for each in marked.messages_in(text[begin:end])} - answers.keys():
+            what = "tools" if min(others) == NO_MESSAGE else f"a message {min(others) + 1}"
+            raise Unfit(f"has {what} that the chat template renders within an answer")
+
+        warnings = list(self._unused_keys(chat, plain))
+        if count < len(chat.messages):
+            warnings.append("the messages after a row's last trained answer are not used")
+        if turn.prefill:
+            warnings.append(
+                f"the chat template's prompt ends with {turn.prefill!r}, and answers are trained without it"
+            )
+        return _Rendering(
+            text=unmarked(text),
+            trained=unmarked_spans(text, trained),
+            rest=max((index + 1 for index in earlier if index not in answers), default=0),
+            lost=lost,
+            warnings=warnings,
+        )
+
+    def _require_room(self, text: str) -> None:
+        """Raise for a text that is far too long, after tokenizing little more than one sequence of it."""
+        if len(text) <= max(PIECE, 8 * self._seq_len):
+            return
+        tokens = 0
+        for start in range(0, len(text), PIECE):
+            tokens += len(self._tokenizer.locate_tokens(text[start : start + PIECE])[0]) - CUT_TOKENS
+            if tokens > self._seq_len:
+                raise _TooLong(f"about {tokens * len(text) // min(start + PIECE, len(text))}", self._seq_len)
+
+    def _unused_keys(self, chat: Chat, rendered: str) -> Iterator[str]:
+        """Yield a warning for each key of the messages without which the template renders the same."""
+        keys = {key for each in chat.messages for key, value in each.items() if value not in ("", [], {})}
+        for key in sorted(keys - KNOWN_KEYS)[:MAX_WARNINGS]:
+            others = [{name: value for name, value in each.items() if name != key} for each in chat.messages]
+            try:
+                is_unused = self._render(replace(chat, messages=others)) == rendered
+            except Exception:  # noqa: BLE001 (the template needs the key)
+                is_unused = False
+            if is_unused:
+                yield _unused_key(key, "a message")
+
+
+def _lost_texts(marked: MarkedChat, text: str, answers: Mapping[int, Span], count: int) -> Iterator[Text]:
+    """Yield the texts of the first ``count`` messages that a rendering lacks. An answer's must be in its span."""
+    rendered = set()
+    for place in marked.places(text):
+        begin, end = answers.get(place.message, (0, len(text)))
+        if begin <= place.begin and place.end <= end:
+            rendered.add(place.number)
+    for number, each in enumerate(marked.texts):
+        if number in rendered or each.message >= count:
+            continue
+        message = marked.chat.messages[each.message]
+        # Templates drop an earlier answer's reasoning in use as well. For gpt-oss, that includes text beside a call.
+        is_reasoning = each.kind == "reasoning" or (each.kind == "content" and CALLS in message)
+        if not is_reasoning or message["role"] != ASSISTANT or each.message in answers:
+            yield each
+
+
+def _generation_blocks(with_marks: str, text: str) -> list[Span]:
+    """Return the ``{% generation %}`` blocks of a rendering, with which a template says what counts in the loss."""
+    pieces = with_marks.split(BLOCK_MARK)
+    if "".join(pieces) != text:
+        return []
+    bounds = list(itertools.accumulate(map(len, pieces)))
+    return list(zip(bounds[:-1:2], bounds[1::2], strict=True))
+
+
+def _overlapping(blocks: list[Span], span: Span) -> list[Span]:
+    first = bisect.bisect_right(blocks, span[0], key=lambda block: block[1])
+    return blocks[first : bisect.bisect_left(blocks, span[1], key=lambda block: block[0])]

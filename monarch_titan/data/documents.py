@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import codecs
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
+from monarch_titan.data.chat_rows import MESSAGES, Chat, chat_field, is_message_list, read_chat
 from monarch_titan.data.content import UTF_8, bom_encoding
-from monarch_titan.data.messages import MESSAGES, TOOLS, Message, objects, read_messages
+from monarch_titan.data.messages import NotForTraining
 from monarch_titan.errors import ConfigError
 
 if TYPE_CHECKING:
     import numpy
 
 DATASET_PATH = "dataloader.dataset_path"
+
+CHAT_TEMPLATE = "torchtitan.chat_template"
 
 TO_CHANGE_DATA = "to change data, set checkpoint.exclude_from_loading to ['dataloader']"
 
@@ -24,6 +27,9 @@ ANSWER_MARK = "answer_mark"
 
 # Maximum share of broken documents among those read, and the minimum count that the share is applied to.
 MAX_BROKEN_SHARE, MIN_DOCUMENTS = 0.1, 1000
+
+MAX_WARNINGS = 64
+"""Different warnings about the rows of a source that are reported."""
 
 LONGEST_DOCUMENT = 2**28
 """Bytes of a line of JSON, or characters in a row of a table, above which a document is unusable."""
@@ -47,15 +53,6 @@ Tokens: TypeAlias = "list[numpy.ndarray]"
 """Token ids, int64, with one array for each stretch in which a token predicts the next."""
 
 
-@dataclass(frozen=True, slots=True)
-class Chat:
-    """A row with messages, which ``data.chats`` renders."""
-
-    where: str
-    messages: list[Message]
-    tools: list[Any] | None = None
-
-
 Document: TypeAlias = "str | Chat | Tokens | Unusable"
 
 
@@ -70,6 +67,9 @@ class ReadOptions:
     text_field: str = "text"
     chats: bool = True
     """Whether rows with messages are read. A source that an older version has begun keeps skipping them."""
+    skips_incomplete: bool = True
+    """Whether a chat is skipped if the template leaves out one of its texts. A source that version 0.3.0 has begun
+    may have no other chats, so it trains them with a warning."""
     reads_separator: bool = False
     """Whether an EOS token that precedes the documents of a token file is also their first input."""
     vocab_size: int | None = None
@@ -86,16 +86,15 @@ class ReadOptions:
         """Return the full name of another option in the same table."""
         return f"{self.option.rpartition('.')[0]}.{name}"
 
-    def field_among(self, fields: Collection[str]) -> str:
-        """Return the field to read from a row with these: that of the text, or else that of a chat."""
-        has_only_chat = self.text_field == "text" and "text" not in fields and MESSAGES in fields
-        return MESSAGES if self.chats and has_only_chat else self.text_field
+    def chat_field(self, fields: Collection[str]) -> str | None:
+        """Return the field with the answers of a chat, unless the options ask for another field."""
+        return chat_field(fields) if self.chats and self.text_field in ("text", MESSAGES) else None
 
-    def field_remedy(self, fields: Collection[str]) -> str:
-        """Say what to do about rows that have these fields, and not the one with the text."""
-        if {MESSAGES, "conversation", "conversations"} & set(fields):
-            return f"name the one with the messages in {self.beside('text_field')}; see docs/fine_tuning.md"
-        return f"name the one with the text in {self.beside('text_field')}"
+    @property
+    def field_remedy(self) -> str:
+        """The advice for rows that have neither the field of the text nor the shape of a chat."""
+        pairs = 'call a question and its answer "prompt" and "completion"'
+        return f"{pairs}, or name a field with a whole document or chat in {self.beside('text_field')}"
 
     def error(self, rule: str, value: object) -> ConfigError:
         """Return the error for a file or a source that is unusable as a whole."""
@@ -166,15 +165,30 @@ def valid_text(text: object, where: str, field: str = "text") -> str | Unusable:
     return text.encode(errors="replace").decode()
 
 
-def valid_row(value: object, tools: object, where: str, field: str, options: ReadOptions) -> str | Chat | Unusable:
-    """Validate the value of a row's field, which is a text or a list of messages."""
-    has_objects = isinstance(value, list) and any(isinstance(each, dict) for each in value)
-    if not (options.chats and (has_objects or field != options.text_field)):
-        return valid_text(value, where, field)
+def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | Chat | Unusable | None:
+    """Return the text or the chat in a row of any format, or None if it has no field for either."""
+    field = options.text_field
+    if not row.get(field) and (answers := _answer_field(row, options)):
+        field = answers
+    elif field not in row:
+        return None
+    elif not (options.chats and _holds_messages(row[field], field)):
+        return valid_text(row[field], where, field)
     try:
-        return Chat(where, read_messages(value, field), objects(tools or [], TOOLS) or None)
+        return read_chat(row, field, where)
     except ValueError as error:
-        return Unusable(where, str(error), is_chat=True)
+        return Unusable(where, str(error), broken=not isinstance(error, NotForTraining), is_chat=True)
+
+
+def _answer_field(row: Mapping[str, Any], options: ReadOptions) -> str | None:
+    """Prefer the fields that have a value. A table gives each row the fields of all shapes in it."""
+    return options.chat_field([name for name, value in row.items() if value]) or options.chat_field(row)
+
+
+def _holds_messages(value: object, field: str) -> bool:
+    if isinstance(value, list):
+        return any(isinstance(each, dict) for each in value) or is_message_list(value)
+    return field != "text" and is_message_list(value)
 
 
 def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | Chat | Unusable:
@@ -190,11 +204,10 @@ def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | C
         document: Any = json.loads(line)
     except (ValueError, RecursionError):  # an integer can be too long, too
         return Unusable(where, f"is not JSON: {line.strip()[:80]!r}")
-    if isinstance(document, dict):
-        found = options.field_among([name for name, value in document.items() if value or name == MESSAGES])
-        if found in document:
-            return valid_row(document[found], document.get(TOOLS), where, found, options)
-    remedy = f" ({options.field_remedy(document)})" if isinstance(document, dict) else ""
+    if isinstance(document, dict) and (row := read_row(document, where, options)) is not None:
+        return row
+    remedy = f" ({options.field_remedy})" if isinstance(document, dict) else ""
     if isinstance(document, list) and document and all(isinstance(each, dict) for each in document):
-        remedy = " (convert a JSON array with jq -c '.[]')"
+        is_chat = is_message_list(document)
+        remedy = " (convert it with jq -c '{messages: .}')" if is_chat else " (convert a JSON array with jq -c '.[]')"
     return Unusable(where, f'is not a JSON object with a field "{field}": {line.strip()[:80]!r}{remedy}')

@@ -10,7 +10,7 @@ import sysconfig
 from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
-from monarch_titan.data.messages import MESSAGES, is_chat
+from monarch_titan.data.chat_rows import is_chat
 
 Format: TypeAlias = Literal["text", "jsonl", "parquet", "arrow", "tokens", "llm.c"]
 
@@ -98,7 +98,7 @@ def is_json_lines(path: str, field: str) -> bool:
         row = json.loads(first)
     except (ValueError, RecursionError):  # the first document may be longer than what was read
         return not others and first.startswith(b"{") and f'"{field}"'.encode() in first
-    return isinstance(row, dict) and (field in row or is_chat(row.get(MESSAGES)) or bool(others))
+    return isinstance(row, dict) and (field in row or is_chat(row) or bool(others))
 
 
 def fingerprint(files: Sequence[File]) -> str:

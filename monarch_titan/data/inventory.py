@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from rich.filesize import decimal
 
 from monarch_titan.data.changes import Listed, holds, list_again, list_new, list_released
+from monarch_titan.data.chat_rows import MESSAGES
 from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.files import fingerprint, suffixes
 from monarch_titan.data.listing import Listing, list_files
@@ -17,6 +18,7 @@ from monarch_titan.data.manifest import Entry, ListedSource
 from monarch_titan.data.search import absolute
 from monarch_titan.data.sources import Configured, readable, require_sources
 from monarch_titan.data.text_files import Corpus
+from monarch_titan.errors import ConfigError
 
 SHOWN_REASONS, SHOWN_FOLDERS = 4, 6
 
@@ -171,11 +173,25 @@ def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -
         if (owner := inventory.owners.setdefault(real, options.option)) != options.option:
             raise options.error(f"share no file with {owner}", repr(file.path))
     inventory.manifest.append(listed.source)
-    inventory.chats.extend([corpus] if corpus.begins_with_chats() else [])
     if ids := corpus.first_ids():
         inventory.first_ids[corpus.files[0].path] = ids
     inventory.first_files.append(corpus.files[0].path)
     inventory.lines.append(_describe(source, listed))
+    if corpus.begins_with_chats():
+        inventory.chats.append(corpus)
+    elif _has_unread_chats(source, listed.source):
+        remedy = f'to train their answers after their questions, set {options.beside("text_field")} = "{MESSAGES}"'
+        line = f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
+        inventory.lines.append(line)
+
+
+def _has_unread_chats(source: Configured, listed: ListedSource) -> bool:
+    """Return whether rows that are read as text also have the shape of a chat."""
+    try:
+        first_file = replace(listed, entries=listed.entries[:1], counts=[])
+        return Corpus.of(source.path, replace(source.options, text_field=MESSAGES), first_file).begins_with_chats()
+    except ConfigError:  # a table without such columns
+        return False
 
 
 def _count(number: int, noun: str = "file") -> str:

@@ -87,6 +87,8 @@ class ListedSource:
     """What was read before each time that the run resharded its data: see ``data.earlier_readers``."""
     chats: bool = False
     """Whether its rows with messages are read, as in all sources that version 0.3.0 or a later one has begun."""
+    skips_incomplete: bool = False
+    """That of ``ReadOptions``: true in all sources that version 0.4.0 or a later one has begun."""
     reads_separator: bool = False
     """That of ``ReadOptions`` when the source was begun. Positions depend on it."""
 

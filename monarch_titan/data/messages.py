@@ -1,4 +1,7 @@
-"""The messages of a row, as people save them, in the one form that chat templates expect."""
+"""One message of a chat, as people save it, in the form that chat templates expect.
+
+The functions raise ValueError with the end of a sentence about the row.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +9,34 @@ import contextlib
 import json
 from typing import Any, TypeAlias
 
-MESSAGES, TOOLS, CALLS, ASSISTANT = "messages", "tools", "tool_calls", "assistant"
+ASSISTANT = "assistant"
+CALLS = "tool_calls"
 
-ROLES = ("system", "developer", "user", ASSISTANT, "tool", "function", "ipython", "observation", "environment")
-"""Templates drop the text of any other role, or do not take it for an answer."""
+COMMON_ROLES = {
+    "developer": "system",
+    "function": "tool",
+    "ipython": "tool",
+    "observation": "tool",
+    "environment": "tool",
+}
+"""A role that only some templates know -> its name in the others."""
+
+ROLES = ("system", "user", ASSISTANT, "tool", *COMMON_ROLES)
+
+SPEAKERS = {"human": "user", "gpt": ASSISTANT, "chatgpt": ASSISTANT, "model": ASSISTANT, "function_call": ASSISTANT}
+"""ShareGPT's names for roles."""
+
+REASONING = "reasoning_content"
+REASONING_KEYS = (REASONING, "thinking", "reasoning")
+
+WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss")
+"""Keys with which datasets take a message out of the loss."""
 
 Message: TypeAlias = dict[str, Any]
 
 
-def is_chat(value: object) -> bool:
-    """Return whether a value is meant to be the messages of a chat."""
-    return isinstance(value, list) and any(isinstance(each, dict) and "role" in each for each in value)
+class NotForTraining(ValueError):
+    """A row is well-formed, but has a label or a weight with which it cannot be trained."""
 
 
 def parsed(value: Any) -> Any:
@@ -27,51 +47,100 @@ def parsed(value: Any) -> Any:
     return value
 
 
-def without_nulls(value: Any) -> Any:
-    """Remove the keys with null values, at any depth. A table gives each object the keys of all others."""
-    if isinstance(value, dict):
-        return {key: without_nulls(item) for key, item in value.items() if item is not None}
-    return [without_nulls(item) for item in value] if isinstance(value, list) else value
-
-
-def is_trained(message: Message) -> bool:
-    return message["role"] == ASSISTANT and message.get("weight", 1) == 1
-
-
-def read_messages(value: object, field: str) -> list[Message]:
-    """Return the messages in a row's field. Raises ValueError with the end of a sentence about the row."""
-    messages = [_message(each, number) for number, each in enumerate(objects(value, field), 1)]
-    if not any(is_trained(each) and (each["content"].strip() or CALLS in each) for each in messages):
-        raise ValueError(f'has no answer: no message of the role "{ASSISTANT}" has content and weight')
-    return messages
-
-
 def objects(value: object, field: str) -> list[dict[str, Any]]:
-    """Return the list of objects in a field. Raises ValueError like ``read_messages``."""
+    """Return the list of objects in a field."""
     items = parsed(value)
     if isinstance(items, list) and all(isinstance(parsed(each), dict) for each in items):
         return list(map(parsed, items))
     raise ValueError(f'has no list of objects in "{field}" but {json.dumps(value, default=str)[:80]}')
 
 
-def _message(saved: Message, number: int) -> Message:
+def is_trained(message: Message) -> bool:
+    return message["role"] == ASSISTANT and message.get("weight", 1) == 1
+
+
+def read_message(saved: Message, number: int) -> Message:
+    """Return a message with a role and a string as its content. It may have reasoning, calls, a weight and own keys."""
     message = {key: item for key, item in saved.items() if item is not None}
-    if "role" not in message and "from" in message:
-        raise ValueError('is in the format of ShareGPT: give each message a "role" and a "content"')
-    given = message.get("role")
-    if (role := str(given).strip().lower()) not in ROLES:
-        raise ValueError(f"has the role {given!r} in its message {number}, and not system, user, {ASSISTANT} or tool")
-    if message.get("weight", 1) not in (0, 1):
-        raise ValueError(f"has the weight {message['weight']!r} in its message {number}, and not 0 or 1")
-    if calls := objects(message.pop(CALLS, None) or [], CALLS):
+    if "content" not in message and "value" in message:
+        message["content"] = message.pop("value")
+    speaker = _read_role(message, number)
+    _read_weight(message, number)
+    calls = objects(message.pop(CALLS, None) or [], CALLS)
+    if speaker == "function_call":
+        calls += _calls(message.pop("content", None))
+    _read_reasoning(message, number)
+    if isinstance(message.get("content"), list):
+        calls += _read_parts(message, number)
+    if calls:
         message = {"content": ""} | message | {CALLS: calls}
-    content = message.get("content")
-    if isinstance(content, list) and all(map(_is_text_part, content)):
-        content = "".join(part["text"] for part in content)
-    if not isinstance(content, str):
-        raise ValueError(f'has no string in "content" of its message {number}')
-    return message | {"role": role, "content": content.encode(errors="replace").decode()}
+    message["content"] = _string(message.get("content"), "content", number)
+    return message
 
 
-def _is_text_part(part: object) -> bool:
-    return isinstance(part, dict) and part.get("type") == "text" and isinstance(part.get("text"), str)
+def _string(value: object, key: str, number: int) -> str:
+    if not isinstance(value, str):
+        raise ValueError(f'has no string in "{key}" of its message {number}')
+    return value.encode(errors="replace").decode()  # JSON can escape half of a surrogate pair
+
+
+def _read_role(message: Message, number: int) -> str:
+    """Set the role, and return the name that the row has for it."""
+    is_sharegpt = "role" not in message
+    given = message.pop("from", None) if is_sharegpt else message["role"]
+    speaker = str(given).strip().lower()
+    role = SPEAKERS.get(speaker, speaker)
+    if role not in ROLES:
+        raise ValueError(f"has the role {given!r} in its message {number}, and not system, user, {ASSISTANT} or tool")
+    message["role"] = COMMON_ROLES.get(role, role) if is_sharegpt else role
+    return speaker
+
+
+def _read_weight(message: Message, number: int) -> None:
+    weights = {key: message.pop(key) for key in WEIGHT_KEYS if key in message}
+    for key, weight in weights.items():
+        if weight not in (0, 1):
+            raise NotForTraining(f"has the {key} {weight!r} in its message {number}, and not 0 or 1")
+        if weight == 0:
+            message["weight"] = 0
+
+
+def _read_reasoning(message: Message, number: int) -> None:
+    given = {_string(message.pop(key), key, number) for key in REASONING_KEYS if key in message}
+    if len(given - {""}) > 1:
+        raise ValueError(f"has two different texts of reasoning in its message {number}")
+    if given:
+        message[REASONING] = max(given)
+
+
+def _read_parts(message: Message, number: int) -> list[dict[str, Any]]:
+    """Join the parts of the content, move reasoning to its key, and return the calls."""
+    texts = []
+    calls = []
+    for part in objects(message["content"], "content"):
+        kind = str(part.get("type"))
+        value = next((part[key] for key in ("text", "value", kind) if part.get(key) is not None), None)
+        if kind == "text":
+            texts.append(_string(value, "content", number))
+        elif kind in REASONING_KEYS:
+            message[REASONING] = message.get(REASONING, "") + _string(value, kind, number)
+        elif kind == "tool_call":
+            calls += _calls(value)
+        else:
+            raise ValueError(f"has a part of the type {kind!r} in its message {number}, and not text")
+    message["content"] = "".join(texts)
+    return calls
+
+
+def _calls(value: object) -> list[dict[str, Any]]:
+    """Return the calls in the JSON of one or of several."""
+    content = parsed(value)
+    return list(map(as_function, objects([content] if isinstance(content, dict) else content, CALLS)))
+
+
+def as_function(tool: dict[str, Any]) -> dict[str, Any]:
+    """Return a tool's definition, or a call, in the nested form of OpenAI's API."""
+    if "function" in tool:
+        return {"type": "function"} | tool
+    outer = {key: tool[key] for key in ("id", "type") if key in tool}
+    return {"type": "function"} | outer | {"function": {key: item for key, item in tool.items() if key not in outer}}

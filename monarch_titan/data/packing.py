@@ -11,7 +11,7 @@ next token *in its own document*, so a document of n tokens gives n - 1 position
 Positions count from the start of the document or of the sample, whichever is later, so they stay below ``seq_len``,
 the length of TorchTitan's RoPE cache, and attention masks find every document by its 0.
 
-A chat is not cut. If it does not fit, the sample ends with padding: a document of its own without labels.
+A chat's sequence is not cut. If it does not fit, the sample ends with padding: a document of its own without labels.
 
 Nothing is buffered between samples, so the whole state is a cursor. Its size does not depend on the data, and resuming
 tokenizes only one document again.
@@ -30,13 +30,13 @@ import functools
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import numpy
 import torch
 
-from monarch_titan.data.chats import IGNORED, Labelled, chat_tokenizer, label_chat
-from monarch_titan.data.documents import MAX_BROKEN_SHARE, MIN_DOCUMENTS, Chat, Document, Tokens, Unusable
+from monarch_titan.data.chats import IGNORED, LabelledChat, chat_tokenizer, label_chat
+from monarch_titan.data.documents import MAX_BROKEN_SHARE, MIN_DOCUMENTS, Chat, Tokens, Unusable
 from monarch_titan.data.earlier_readers import EarlierReaders
 from monarch_titan.data.indexed_corpus import IndexedCorpus
 from monarch_titan.data.long_documents import tokenize
@@ -47,6 +47,8 @@ from monarch_titan.errors import ConfigError
 
 MAX_EMPTY_EPOCHS = 100
 """Consecutive epochs in which a shard may get only unusable documents. In a small source, that happens by chance."""
+
+T = TypeVar("T")
 
 Sample: TypeAlias = tuple[dict[str, torch.Tensor], torch.Tensor]
 
@@ -68,11 +70,20 @@ class Reader:
     crash_marker: CrashMarker | None
     on_skip: Callable[[int, str], None]
     """Called with the position of an unusable document in epoch 0, and the reason."""
+    on_warning: Callable[[str, str], None]
+    """Called with a warning about a row that is trained, and the place of that row."""
 
 
-def _pack(pieces: list[Labelled], padding: int) -> Sample:
+class Piece(NamedTuple):
+    """Input ids and the label of each, int64."""
+
+    inputs: numpy.ndarray
+    labels: numpy.ndarray
+
+
+def _pack(pieces: list[Piece], padding: int) -> Sample:
     """Build one sample from pieces of documents."""
-    pieces = [*pieces, Labelled(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
+    pieces = [*pieces, Piece(numpy.zeros(padding, numpy.int64), numpy.full(padding, IGNORED, numpy.int64))]
     return {
         "input": torch.from_numpy(numpy.concatenate([piece.inputs for piece in pieces])),
         "positions": torch.from_numpy(numpy.concatenate([numpy.arange(len(piece.inputs)) for piece in pieces])),
@@ -139,9 +150,10 @@ class PackedSource:
             if not takes_turns or (number % reader.num_shards == reader.shard and not earlier.has_read(number)):
                 yield sample
 
-    def _pack_documents(self, documents: Iterator[numpy.ndarray | Labelled]) -> Iterator[Sample]:
-        pieces: list[Labelled] = []
-        missing, is_chat = self._seq_len, False
+    def _pack_documents(self, documents: Iterator[numpy.ndarray | LabelledChat]) -> Iterator[Sample]:
+        pieces: list[Piece] = []
+        missing = self._seq_len
+        is_chat = False
 
         def sample() -> Sample:
             nonlocal pieces, missing
@@ -150,14 +162,22 @@ class PackedSource:
             return packed
 
         for document in documents:
-            is_chat, start = isinstance(document, Labelled), 0
-            inputs, labels = document if isinstance(document, Labelled) else (document[:-1], document[1:])
-            if is_chat and len(inputs) > missing:
-                yield sample()
-            while take := min(len(inputs) - start, missing):
-                pieces.append(Labelled(inputs[start : start + take], labels[start : start + take]))
+            is_chat = isinstance(document, LabelledChat)
+            if isinstance(document, LabelledChat):
+                if len(document.inputs) > missing:
+                    yield sample()
+                pieces.append(Piece(document.inputs, document.labels))
+                self.cursor.token = document.done
+                missing -= len(document.inputs)
+                if not missing:
+                    yield sample()
+                continue
+            start = 0
+            while take := min(len(document) - 1 - start, missing):
+                pieces.append(Piece(document[start : start + take], document[start + 1 : start + 1 + take]))
                 self.cursor.token += take
-                start, missing = start + take, missing - take
+                start += take
+                missing -= take
                 if not missing:
                     yield sample()
         if pieces and (is_chat or self.pads_last_piece):
@@ -165,7 +185,7 @@ class PackedSource:
 
     def _unread_ids(
         self, reader: Reader, earlier: EarlierReaders, shard: int, num_shards: int
-    ) -> Iterator[numpy.ndarray | Labelled]:
+    ) -> Iterator[numpy.ndarray | LabelledChat]:
         """Yield the ids of each document from the cursor on, if there are at least two."""
         option, empty_epochs = self.corpus.options.option, 0
         while empty_epochs <= MAX_EMPTY_EPOCHS:
@@ -174,11 +194,12 @@ class PackedSource:
                     empty_epochs = 0
                     continue
                 used = self.cursor.token = max(used, self.cursor.token)
-                if isinstance(tokens := self._tokens(reader, key, document), Labelled):
-                    empty_epochs = 0
-                    yield from () if used else (tokens,)
+                if isinstance(document, Chat):
+                    for sequence in self._sequences(reader, key, document):
+                        empty_epochs = 0
+                        yield sequence
                     continue
-                for ids in tokens:
+                for ids in self._tokens(reader, key, document):
                     positions = max(0, len(ids) - 1)
                     if used < positions:
                         empty_epochs = 0
@@ -194,44 +215,67 @@ class PackedSource:
             "hold documents of two tokens or more", f"none in shard {shard} of {num_shards}"
         )
 
-    def _tokens(self, reader: Reader, key: int, document: Document) -> Tokens | Labelled:
-        """Return the ids of a document, or skip it. Raises ConfigError if too many documents are broken."""
-        tokens = self._tokenize(reader.crash_marker, key, document) if isinstance(document, str | Chat) else document
-        if not isinstance(tokens, Unusable):
-            self._usable += 1
-            return tokens
-        if self.cursor.epoch == 0:
-            reader.on_skip(self.cursor.document, str(tokens))
-            logger.warning(f"Skipped: {tokens}")
-        elif self._has_chats:  # the check before the start has accepted them, and a small source has many epochs
+    def _tokens(self, reader: Reader, key: int, document: str | Tokens | Unusable) -> Tokens:
+        """Return the ids of a document, or skip it."""
+        if isinstance(document, str):
+            document = self._unless_fatal(reader, key, functools.partial(self._tokenize, document))
+        if isinstance(document, Unusable):
+            self._skip(reader, document)
             return []
-        self._broken += tokens.broken
+        self._usable += 1
+        return document
+
+    def _sequences(self, reader: Reader, key: int, chat: Chat) -> Iterator[LabelledChat]:
+        """Yield the remaining sequences of a chat, each once the one before is packed."""
+        self._has_chats = True
+        while self.cursor.token < len(chat.messages):
+            sequence = self._unless_fatal(reader, key, functools.partial(self._label, chat))
+            if isinstance(sequence, Unusable):
+                self._skip(reader, sequence)
+                return
+            for warning in sequence.warnings:
+                reader.on_warning(warning, chat.where)
+            yield sequence
+        self._usable += 1
+
+    def _skip(self, reader: Reader, document: Unusable) -> None:
+        """Report a document. Raises ConfigError if too many are broken."""
+        if self.cursor.epoch == 0:
+            reader.on_skip(self.cursor.document, str(document))
+            logger.warning(f"Skipped: {document}")
+        elif self._has_chats:  # the check before the start has accepted them, and a small source has many epochs
+            return
+        self._broken += document.broken
         read = self._usable + self._broken
         if self._broken > MAX_BROKEN_SHARE * max(read, MIN_DOCUMENTS):
             rule = "hold documents of which at most a tenth are broken"
-            raise self.corpus.options.error(rule, f"{self._broken} of {read} read: {tokens}")
-        return []
+            raise self.corpus.options.error(rule, f"{self._broken} of {read} read: {document}")
 
-    def _tokenize(self, marker: CrashMarker | None, key: int, text: str | Chat) -> Tokens | Labelled | Unusable:
-        where = f"document {self.cursor.document} of {self.corpus.options.option}"
-        if marker is not None:
-            if key in marker.fatal_rows:
-                return Unusable(where, "has crashed its process twice")
-            marker.note(key)
-        tokens: Tokens | Labelled | Unusable
-        if isinstance(text, Chat):
-            tokens, self._has_chats = self._label(text), True
-        else:
-            try:
-                tokens = [tokenize(functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True), text)]
-            except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
-                tokens = Unusable(where, f"cannot be tokenized: {error!r}")
-        if marker is not None:
-            marker.note(-1)
-        return tokens
+    @property
+    def _where(self) -> str:
+        return f"document {self.cursor.document} of {self.corpus.options.option}"
 
-    def _label(self, chat: Chat) -> Labelled | Unusable:
+    def _unless_fatal(self, reader: Reader, key: int, work: Callable[[], T]) -> T | Unusable:
+        """Tokenize a document, with a record that survives a crash."""
+        if (marker := reader.crash_marker) is None:
+            return work()
+        if key in marker.fatal_rows:
+            return Unusable(self._where, "has crashed its process twice")
+        marker.note(key)
+        result = work()
+        marker.note(-1)
+        return result
+
+    def _tokenize(self, text: str) -> Tokens | Unusable:
         try:
-            return label_chat(chat, chat_tokenizer(self._tokenizer, self.corpus.options), self._seq_len)
+            return [tokenize(functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True), text)]
+        except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
+            return Unusable(self._where, f"cannot be tokenized: {error!r}")
+
+    def _label(self, chat: Chat) -> LabelledChat | Unusable:
+        options = self.corpus.options
+        try:
+            tokenizer = chat_tokenizer(self._tokenizer, options)
         except ConfigError:  # a stray chat among texts must not end the run
             return Unusable(chat.where, "is a chat, and the tokenizer has no chat template")
+        return label_chat(chat, tokenizer, self._seq_len, self.cursor.token, skips_incomplete=options.skips_incomplete)

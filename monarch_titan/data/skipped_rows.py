@@ -8,6 +8,8 @@ from pathlib import Path
 
 import torch
 
+from monarch_titan.data.documents import MAX_WARNINGS
+
 # Rows stored per worker between two calls of ``take``. Further rows are only counted.
 CAPACITY = 1000
 
@@ -20,14 +22,16 @@ class SkippedRows:
 
     Args:
         workers: number of dataloader workers. With 0, this process reads the data itself.
+        reasons: number of rows per worker that are stored with their reason.
     """
 
-    def __init__(self, workers: int) -> None:
+    def __init__(self, workers: int, reasons: int = REASONS) -> None:
+        self._with_reason = reasons
         processes = max(1, workers)
         self._counts = torch.zeros(processes, dtype=torch.int64)
         self._taken = torch.zeros(processes, dtype=torch.int64)
         self._rows = torch.zeros(processes, CAPACITY, dtype=torch.int64)
-        self._reasons = torch.zeros(processes, REASONS, REASON_BYTES, dtype=torch.uint8)
+        self._reasons = torch.zeros(processes, reasons, REASON_BYTES, dtype=torch.uint8)
         if workers:
             for tensor in (self._counts, self._taken, self._rows, self._reasons):
                 tensor.share_memory_()
@@ -40,9 +44,9 @@ class SkippedRows:
         waiting = count - int(self._taken[worker])
         if waiting < CAPACITY:
             self._rows[worker, count % CAPACITY] = row
-        if waiting < REASONS:
+        if waiting < self._with_reason:
             text = f"{row} {why}".encode(errors="replace")[:REASON_BYTES].ljust(REASON_BYTES)
-            self._reasons[worker, count % REASONS] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
+            self._reasons[worker, count % self._with_reason] = torch.frombuffer(bytearray(text), dtype=torch.uint8)
         self._counts[worker] = count + 1
 
     def should_report(self) -> bool:
@@ -56,12 +60,32 @@ class SkippedRows:
             waiting = range(int(self._taken[worker]), count)
             more += len(waiting[CAPACITY:])
             rows += [int(self._rows[worker, number % CAPACITY]) for number in waiting[:CAPACITY]]
-            for number in waiting[:REASONS]:
-                text = bytes(self._reasons[worker, number % REASONS].tolist()).decode(errors="replace")
+            for number in waiting[: self._with_reason]:
+                text = bytes(self._reasons[worker, number % self._with_reason].tolist()).decode(errors="replace")
                 row, _, why = text.rstrip().partition(" ")
                 self.reasons[int(row)] = why
             self._taken[worker] = count
         return rows, more
+
+
+class RowWarnings:
+    """The warnings of one dataloader's processes about rows that are trained, each with its first row."""
+
+    def __init__(self, workers: int) -> None:
+        self._shared = SkippedRows(workers, MAX_WARNINGS)
+        self._known: set[str] = set()
+
+    def add(self, worker: int, warning: str, where: str) -> None:
+        """Record a warning, unless this process has done so before."""
+        if warning not in self._known and len(self._known) < MAX_WARNINGS:
+            self._shared.add(worker, worker * MAX_WARNINGS + len(self._known), f"{where}\0{warning}")
+            self._known.add(warning)
+
+    def take(self) -> dict[str, str]:
+        """Return the warnings since the last call, each with the place of a row."""
+        self._shared.take()
+        texts = (text.partition("\0") for text in self._shared.reasons.values())
+        return {warning: where for where, _, warning in texts}
 
 
 class CrashMarker:

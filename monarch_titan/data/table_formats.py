@@ -8,37 +8,58 @@ import itertools
 from collections.abc import Generator, Iterator
 from typing import Any
 
+from monarch_titan.data.chat_rows import CHAT_FIELDS, MESSAGE_LISTS
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     Block,
     Document,
     ReadOptions,
     Unusable,
+    read_row,
     too_long,
-    valid_row,
 )
 from monarch_titan.data.files import File, first_bytes
-from monarch_titan.data.messages import TOOLS, without_nulls
+from monarch_titan.data.messages import parsed
 from monarch_titan.errors import reason_of
 
 
 def _columns(schema: Any, path: str, options: ReadOptions, ending: str) -> list[str]:
-    """Return the column of the text or of the chats, and that of their tools. Raises ConfigError."""
+    """Return the column of the text, or all that a chat may use. Raises ConfigError."""
     from pyarrow import types  # takes a quarter of a second, and the other formats do not need it
 
-    name = options.field_among(schema.names)
+    name = options.text_field
+    of_chats = [each for each in schema.names if each == name or each in CHAT_FIELDS]
+    if options.chat_field(schema.names):
+        return of_chats
     if name not in schema.names:
-        value = f"{path!r} with columns: {', '.join(schema.names) or 'none'} ({options.field_remedy(schema.names)})"
+        value = f"{path!r} with columns: {', '.join(schema.names) or 'none'} ({options.field_remedy})"
         raise options.error(f'hold a column "{name}" in every {ending} file', value)
     kind = schema.field(name).type
-    has_objects = (types.is_list(kind) or types.is_large_list(kind)) and types.is_struct(kind.value_type)
-    if options.chats and (has_objects or name != options.text_field):
-        return [name, *{TOOLS} & {*schema.names}]
+    item = kind.value_type if types.is_list(kind) or types.is_large_list(kind) else None
+    if options.chats and (_is_json(kind) or _is_json(item) or (item is not None and types.is_struct(item))):
+        return of_chats
     value = kind.value_type if types.is_dictionary(kind) else kind
     tests = types.is_string, types.is_large_string, types.is_string_view, types.is_binary, types.is_large_binary
     if not any(test(value) for test in tests):
         raise options.error(f'hold strings in the column "{name}" of every {ending} file', f"{path!r} with {kind}")
-    return [name]
+    return [name] if name == "text" else of_chats  # a string in another column may be the JSON of a chat
+
+
+def _is_json(kind: Any) -> bool:
+    return getattr(kind, "extension_name", None) == "arrow.json"
+
+
+def _as_in_json(value: Any, kind: Any) -> Any:
+    """Return a cell as JSON Lines would give it. A table gives each object the keys of all others, with nulls."""
+    if _is_json(kind):
+        return parsed(value)
+    if isinstance(value, dict):
+        return {key: _as_in_json(item, kind[key].type) for key, item in value.items() if item is not None}
+    if isinstance(value, list) and hasattr(kind, "item_type"):  # a map
+        return {key: _as_in_json(item, kind.item_type) for key, item in value}
+    if isinstance(value, list):
+        return [_as_in_json(item, getattr(kind, "value_type", None)) for item in value]
+    return value.decode() if isinstance(value, bytes) else value
 
 
 @contextlib.contextmanager
@@ -55,16 +76,19 @@ def _as_config_error(path: str, options: ReadOptions, name: str) -> Generator[No
         raise options.error(f"hold {name} data in every .{name.lower()} file", f"{path!r}: {reason}") from error
 
 
-def _document(table: Any, row: int, where: str, options: ReadOptions) -> Document:
-    """Return a row of a table that has only its ``_columns``."""
+def _document(table: Any, row: int, all_names: list[str], where: str, options: ReadOptions) -> Document:
+    """Return a row of a table that has only its ``_columns``, out of the file's ``all_names``."""
+    fields: dict[str, Any] = dict.fromkeys(all_names, ...)
     try:
-        text, tools, *_ = *(without_nulls(column[row].as_py()) for column in table.columns), None
-        text = text.decode() if isinstance(text, bytes) else text
+        for name, column in zip(table.column_names, table.columns, strict=True):
+            fields[name] = _as_in_json(column[row].as_py(), column.type)
     except UnicodeDecodeError:
         return Unusable(where, "is not utf-8")
-    if text and len(text) > LONGEST_DOCUMENT:
+    if any(isinstance(each, str) and len(each) > LONGEST_DOCUMENT for each in fields.values()):
         return too_long(where)
-    return valid_row(text, tools, where, table.column_names[0], options)
+    document = read_row(fields, where, options)
+    assert document is not None, "the columns are checked"
+    return document
 
 
 class Parquet:
@@ -78,8 +102,10 @@ class Parquet:
             schema, metadata = parquet.schema_arrow, parquet.metadata
         # pandas writes an empty table without the types of its columns.
         self._names = _columns(schema, file.path, options, ".parquet") if metadata.num_rows else []
-        self.holds_text = all(
-            name == options.text_field and not schema.field(name).type.num_fields for name in self._names
+        self._all_names = schema.names
+        fields = [schema.field(name) for name in self._names if name == options.text_field]
+        self.holds_text = not options.chat_field(self._names) and not any(
+            each.name in MESSAGE_LISTS or each.type.num_fields or _is_json(each.type) for each in fields
         )
         self.rows = [metadata.row_group(index).num_rows for index in range(metadata.num_row_groups)]
         """Number of rows in each group."""
@@ -110,7 +136,7 @@ class Parquet:
             where = f"{self._path!r} row {self._first[index] + row}"
             if isinstance(texts := column(), str):
                 return Unusable(where, f"is in a damaged row group: {texts}")
-            return _document(texts, row, where, self._options)
+            return _document(texts, row, self._all_names, where, self._options)
 
         return Block(self.rows[index], read)
 
@@ -140,6 +166,7 @@ class Arrow:
             has_footer = first_bytes(path, 6) == b"ARROW1"
             reader = ipc.open_file(file) if has_footer else ipc.open_stream(file)
             self._names = _columns(reader.schema, path, self._options, ".arrow")
+            self._all_names = reader.schema.names
             yield from map(reader.get_batch, range(reader.num_record_batches)) if has_footer else reader
 
     def block(self, index: int, line: int | None = None) -> Block | None:
@@ -157,7 +184,9 @@ class Arrow:
         if self._batch is None:
             return None
         texts, first, path = self._batch.select(self._names), self._first, self._file.path
-        return Block(len(texts), lambda row: _document(texts, row, f"{path!r} row {first + row}", self._options))
+        return Block(
+            len(texts), lambda row: _document(texts, row, self._all_names, f"{path!r} row {first + row}", self._options)
+        )
 
     def check(self) -> None:
         """Do nothing: opening the file has checked its schema."""

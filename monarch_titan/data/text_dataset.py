@@ -22,7 +22,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from monarch_titan.data.indexed_corpus import IndexedCorpus
 from monarch_titan.data.manifest import Layout
 from monarch_titan.data.packing import PackedSource, Reader, Sample, Tokenizer
-from monarch_titan.data.skipped_rows import CrashMarker, SkippedRows
+from monarch_titan.data.skipped_rows import CrashMarker, RowWarnings, SkippedRows
 from monarch_titan.data.sources import require_sources
 from monarch_titan.data.text_files import Corpus, Cursor
 
@@ -77,6 +77,7 @@ class LocalTextDataset(IterableDataset):
         self._shard, self.num_shards = shard, num_shards
         self._draws, self._resumed = 0, False
         self.left_out = SkippedRows(workers)
+        self.warnings = RowWarnings(workers)
         self.manifest = ""
         """Name of the data manifest that lists the files, if there is one."""
         self.crash_marker_folder: Path | None = None
@@ -130,7 +131,13 @@ class LocalTextDataset(IterableDataset):
         marker = None if folder is None else CrashMarker(folder / f"{shard}_{worker}")
         for number in self._weights:
             on_skip = functools.partial(self._skip, worker, number)
-            reader = Reader(shard=shard, num_shards=num_shards, crash_marker=marker, on_skip=on_skip)
+            reader = Reader(
+                shard=shard,
+                num_shards=num_shards,
+                crash_marker=marker,
+                on_skip=on_skip,
+                on_warning=functools.partial(self.warnings.add, worker),
+            )
             streams[number] = self._sources[number].samples(reader)
         try:
             while unfinished := [number for number in streams if not self._has_ended(number)]:

@@ -26,6 +26,7 @@ from monarch_titan.data.ambiguity import refusal
 from monarch_titan.data.content import UTF_8
 from monarch_titan.data.documents import TO_CHANGE_DATA, Block, Chat, DataFile, Document, ReadOptions, Unusable
 from monarch_titan.data.files import File, fingerprint
+from monarch_titan.data.json_array import JsonArray, is_json_array
 from monarch_titan.data.listing import list_files
 from monarch_titan.data.manifest import ListedSource, probe
 from monarch_titan.data.released_listing import released_files
@@ -54,7 +55,7 @@ class Cursor:
     """Lines of the file before the block."""
     document: int = 0
     token: int = 0
-    """Tokens of the document that were used as input."""
+    """Tokens of the document that were used as input. For a chat: its last messages that are trained."""
 
     @classmethod
     def of(cls, state: Mapping[str, Any]) -> Cursor:
@@ -113,7 +114,12 @@ class Corpus:
         """The error to raise unless a checkpoint shows which files are meant."""
         self._probes: dict[File, int] = {}
         if listed is not None:
-            self.options = dataclasses.replace(self.options, chats=listed.chats, reads_separator=listed.reads_separator)
+            self.options = dataclasses.replace(
+                self.options,
+                chats=listed.chats,
+                skips_incomplete=listed.skips_incomplete,
+                reads_separator=listed.reads_separator,
+            )
             self._use(listed.files(), listed.counts)
             self._probes = {
                 file: e.probe for file, e in zip(self.files, listed.entries, strict=True) if not file.is_whole_text
@@ -223,6 +229,8 @@ class Corpus:
             return TokenArray(file, self.options)
         if file.format == "text":
             return (text_formats.WholeText if file.is_whole_text else text_formats.CutText)(file, self.options)
+        if is_json_array(file):
+            return JsonArray(file, self.options)
         readers = {"jsonl": text_formats.JsonLines, "parquet": table_formats.Parquet, "arrow": table_formats.Arrow}
         return readers[file.format](file, self.options)
 
@@ -294,4 +302,4 @@ class Corpus:
         too_many = len(self._lost) > max(MAX_LOST_SHARE * len(self.files), MIN_LOST_FILES)
         if too_many or lost > max(MAX_LOST_SHARE * total, MIN_LOST_BYTES):
             value = f"{len(self._lost)} damaged files with {lost} of {total} bytes, such as {self.files[number].path!r}"
-            raise self.options.error("hold compressed files of which at most a tenth is unreadable", value)
+            raise self.options.error("hold files of which at most a tenth is unreadable", value)

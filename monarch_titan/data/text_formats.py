@@ -14,6 +14,7 @@ from monarch_titan.data.content import PART, UTF_8, Content, read_range
 from monarch_titan.data.documents import (
     LONGEST_DOCUMENT,
     Block,
+    DataFile,
     Document,
     ReadOptions,
     Unusable,
@@ -173,16 +174,22 @@ class JsonLines:
         return Block(len(rows) + bool(damage), read, len(lines))
 
     def check(self) -> None:
-        first, blocks = None, self.blocks or 3
-        for index in sorted({blocks * part // 3 for part in range(3)}):
-            if (block := self.block(index)) is None:
-                break
-            for start in (block.documents * part // 3 for part in range(3)):
-                for document in map(block.read, range(start, block.documents)[:CHECKED_LINES]):
-                    if not isinstance(document, Unusable):
-                        return
-                    first = first or document
-        if first is not None:
-            rule = f'hold JSON objects with a string field "{self._options.text_field}", one per line'
-            rule = "hold chats that can be trained" if first.is_chat else rule
-            raise self._options.error("hold readable files" if first.why == self._content.damage else rule, first)
+        require_usable_row(self, self._options, self._content)
+
+
+def require_usable_row(file: DataFile, options: ReadOptions, content: Content) -> None:
+    """Sample the rows of a JSON file, and raise ConfigError if all of these are unusable."""
+    first = None
+    blocks = file.blocks or 3
+    for index in sorted({blocks * part // 3 for part in range(3)}):
+        if (block := file.block(index)) is None:
+            break
+        for start in (block.documents * part // 3 for part in range(3)):
+            for document in map(block.read, range(start, block.documents)[:CHECKED_LINES]):
+                if not isinstance(document, Unusable) or (document.is_chat and not document.broken):
+                    return
+                first = first or document
+    if first is not None:
+        rule = f'hold JSON objects with a string field "{options.text_field}", one per line'
+        rule = "hold chats that can be trained" if first.is_chat else rule
+        raise options.error("hold readable files" if first.why == content.damage else rule, first)

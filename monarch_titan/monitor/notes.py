@@ -88,6 +88,8 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             new = [why for row, why in zip(event.rows, event.why, strict=False) if row not in run.skipped_rows]
             for why in new[: max(0, MAX_ROW_NOTES - run.rows_left_out)]:
                 yield "warning", f"skipped in the data: {why}"
+        case events.DataWarning() if not (run.started and any(event.reason in note for note in run.started.notes)):
+            yield "warning", f"chats: {event.reason}, as in {event.where}"
         case events.ReplicasDiffer():
             wrong = f"{'replica' if len(event.wrong) == 1 else 'replicas'} {', '.join(map(str, event.wrong))}"
             action = f"restarting {wrong}" if event.right else "cannot tell which is correct"

@@ -83,6 +83,9 @@ class Base:
     """Whose ids a Hugging Face tokenizer gives. ``torchtitan`` applies a saved truncation or padding, and begins each
     document with the ``bos_token``. Default: ``transformers``, or that of the run that continues."""
 
+    chat_template: str | None = None
+    """A Jinja file that replaces the tokenizer's chat templates, in training, in checkpoints and in the export."""
+
     find_boundaries: bool | None = None
     """End documents with the EOS token of ``config.json`` if the tokenizer names none, and read the EOS token that
     precedes the documents of a token file. Default: true, or that of the run that continues."""

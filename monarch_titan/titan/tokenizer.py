@@ -6,6 +6,7 @@ document with the ``bos_token``, whether or not the model ever saw one there.
 
 from __future__ import annotations
 
+import copy
 import importlib.util
 import os
 import re
@@ -16,10 +17,12 @@ from typing import Any
 
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-from monarch_titan.data.documents import ANSWER_MARK
-from monarch_titan.errors import ConfigError
+from monarch_titan.data.content import bom_encoding
+from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE
+from monarch_titan.data.messages import parsed
+from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
-from monarch_titan.titan.hf.hub import TOKENIZER_CONFIG
+from monarch_titan.titan.hf.hub import MORE_TEMPLATES, TEMPLATE_FILE, TOKENIZER_CONFIG
 from monarch_titan.titan.hf.hugging_face import configured_id, read_json, special_ids, token_text, tokenizer_settings
 from monarch_titan.titan.registry import BYTE_TOKENIZER
 
@@ -59,9 +62,13 @@ class TransformersTokenizer(CopiedTokenizer):
     @dataclass(kw_only=True, slots=True)
     class Config(CopiedTokenizer.Config):
         find_boundaries: bool = True
+        chat_template: str = ""
+        """A template that replaces those of the folder."""
 
     eos_token: Any
     has_chat_template = False
+    _with_tools: TransformersTokenizer | str | None = None
+    """The template ``tool_use`` or, from its first use, a copy of the tokenizer that has it."""
 
     def __init__(self, config: Config | None = None, *, tokenizer_path: str) -> None:
         super().__init__(config, tokenizer_path=tokenizer_path)
@@ -79,6 +86,19 @@ class TransformersTokenizer(CopiedTokenizer):
         self.opening: list[int] = encoded.ids[: own[0]] if own else encoded.ids
         """The ids that the tokenizer puts before a text."""
         self._closing: list[int] = encoded.ids[own[-1] + 1 :] if own else []
+        folder = Path(self.tokenizer_path)
+        files = {"default": folder / TEMPLATE_FILE, "tool_use": folder / MORE_TEMPLATES / "tool_use.jinja"}
+        if config is not None and config.chat_template:
+            self._replace_template(config.chat_template)
+        elif files["default"].is_file():
+            self.set_chat_template({name: each.read_text("utf-8") for name, each in files.items() if each.is_file()})
+
+    def _replace_template(self, template: str) -> None:
+        try:
+            self.set_chat_template(template)
+        except Exception as error:
+            value = f"one with an error in line {getattr(error, 'lineno', 1)}"
+            raise ConfigError.must(CHAT_TEMPLATE, "be a Jinja template", value, cause=reason_of(error)) from error
 
     def encode(self, text: str = "", *, add_bos: bool = True, add_eos: bool | None = None, **_: Any) -> list[int]:
         """Return the ids of a text.
@@ -100,9 +120,13 @@ class TransformersTokenizer(CopiedTokenizer):
         return ids, places, [place for id_, place in zip(ids, places, strict=True) if id_ in self._special]
 
     def set_chat_template(self, template: Any) -> None:
-        """Also take what TorchTitan cannot compile: a list of named templates, and the tag ``generation``."""
+        """Also take what TorchTitan cannot compile: named templates, and the tag ``generation``."""
+        self._with_tools = None
         if isinstance(template, list):
-            template = next((each["template"] for each in template if each["name"] == "default"), None)
+            template = {each["name"]: each["template"] for each in template}
+        if isinstance(template, dict):
+            self._with_tools = template.get("tool_use")
+            template = template.get("default")
         if template:
             marked = r"{%\1 if true %}{{ " + ANSWER_MARK + r" }}{% endif \2%}"
             super().set_chat_template(re.sub(r"\{%([-+]?)\s*(?:end)?generation\s*([-+]?)%\}", marked, template))
@@ -110,6 +134,12 @@ class TransformersTokenizer(CopiedTokenizer):
 
     def apply_chat_template(self, messages: Any, **options: Any) -> str:
         """Render a chat with the special tokens that templates name."""
+        if options.get("tools") and self._with_tools:
+            if isinstance(self._with_tools, str):
+                other = copy.copy(self)
+                other.set_chat_template(self._with_tools)
+                self._with_tools = other
+            return self._with_tools.apply_chat_template(messages, **options)
         named = {name: token_text(value) for name, value in self.settings.items() if name.endswith("_token")}
         tokens = {name: text for name, text in named.items() if isinstance(text, str)}
         return _Chat(super().apply_chat_template(messages, **tokens | options))
@@ -117,13 +147,35 @@ class TransformersTokenizer(CopiedTokenizer):
 
 def tokenizer_config(config: Any) -> Any:
     """Return the configuration of the tokenizer that a run uses. A user's own class stays."""
+    base = config.torchtitan
     if not is_stock(config):
         return config.tokenizer
-    base = config.torchtitan
-    copy = base.start.tokenizer_copy
+    folder = base.start.tokenizer_copy
     if base.tokenization == "torchtitan":
-        return CopiedTokenizer.Config(copy=copy) if copy else config.tokenizer
-    return TransformersTokenizer.Config(copy=copy, find_boundaries=base.find_boundaries is not False)
+        return CopiedTokenizer.Config(copy=folder) if folder else config.tokenizer
+    return TransformersTokenizer.Config(
+        copy=folder,
+        find_boundaries=base.find_boundaries is not False,
+        chat_template="" if folder else configured_template(config),  # the run's copy has it
+    )
+
+
+def configured_template(config: Any) -> str:
+    """Return the text of the file in ``torchtitan.chat_template``; empty if it is not set. Raises ConfigError."""
+    if not (name := config.torchtitan.chat_template):
+        return ""
+    if not is_stock(config) or config.torchtitan.tokenization == "torchtitan":
+        rule = 'go with a tokenizer\'s folder in hf_assets_path and torchtitan.tokenization = "transformers"'
+        raise ConfigError.must(CHAT_TEMPLATE, rule, repr(name))
+    try:
+        content = Path(name).expanduser().read_bytes()
+        text = content.decode(bom_encoding(content) or "utf-8").replace("\r\n", "\n")
+    except (OSError, ValueError) as error:
+        cause = getattr(error, "strerror", None) or reason_of(error)
+        raise ConfigError.must(CHAT_TEMPLATE, "be a text file that can be read", repr(name), cause=cause) from error
+    if "messages" not in text or isinstance(parsed(text), dict):
+        raise ConfigError.must(CHAT_TEMPLATE, "be a Jinja file that renders messages", repr(name))
+    return text
 
 
 def is_stock(config: Any) -> bool:

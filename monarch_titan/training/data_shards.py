@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from monarch_titan import upstream
-from monarch_titan.control.events import BatchesSkipped, RowsLeftOut
+from monarch_titan.control.events import BatchesSkipped, DataWarning, RowsLeftOut
 from monarch_titan.titan.contract import BuildShard
 from monarch_titan.titan.local_text import places_between
 from monarch_titan.titan.text_loader import LocalTextDataLoader
@@ -109,8 +109,10 @@ class Loaders:
             self._context.report(BatchesSkipped(replica=self._context.replica, reason=reason, places=places, **batches))
 
     def report_skipped_rows(self, *, at_end: bool = False) -> None:
-        """Report unusable rows of the data to the controller."""
+        """Report unusable rows of the data, and warnings about others, to the controller."""
         for texts in self._texts:
+            for reason, where in texts.warnings.take().items():
+                self._context.report(DataWarning(reason=reason, where=where))
             if not (at_end or texts.left_out.should_report()):
                 continue
             rows, more = texts.left_out.take()

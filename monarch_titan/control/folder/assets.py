@@ -26,11 +26,11 @@ def saved_assets(part: Path | None, kind: str) -> Path | None:
     return (part / ASSETS / kind).absolute()
 
 
-def copy_assets(files: Mapping[Path, Path], folder: Path) -> None:
+def copy_assets(files: Mapping[Path, Path | bytes], folder: Path) -> None:
     """Replace the run's copy. Raises OSError.
 
     Args:
-        files: path in the copy -> source, which may be in the old copy.
+        files: path in the copy -> its content or its source, which may be in the old copy.
     """
     partial = folder.with_name(f".{folder.name}.partial")
     shutil.rmtree(partial, ignore_errors=True)
@@ -38,7 +38,7 @@ def copy_assets(files: Mapping[Path, Path], folder: Path) -> None:
         for name, source in files.items():
             copy = partial / name
             copy.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(source, copy)
+            copy.write_bytes(source if isinstance(source, bytes) else source.read_bytes())
             sync_paths(copy)
         shutil.rmtree(folder, ignore_errors=True)
         if files:

@@ -123,6 +123,10 @@ def check_dispatch(options: TitanOptions, kinds: ModuleType) -> None:
 
 def check_vocabulary(options: TitanOptions) -> None:
     """Check that the tokenizer exists and fits the model's vocabulary. A project's own classes only get a note."""
+    from monarch_titan.titan.tokenizer import configured_template
+
+    if not options.config.torchtitan.start.tokenizer_copy:
+        configured_template(options.config)
     if _has_known_tokens(options.config):
         _require_fitting_tokenizer(options)
     elif builds_known(options.config.tokenizer):
@@ -175,6 +179,8 @@ def build_tokenizer(config: TrainerConfig) -> Any:
         raise ConfigError.must("hf_assets_path", rule, f'"{path}". Download it', cause=_download_command(path))
     try:
         return tokenizer_config(config).build(tokenizer_path=path)
+    except ConfigError:
+        raise
     except Exception as error:
         raise ConfigError.must("hf_assets_path", "hold a tokenizer", repr(path), cause=reason_of(error)) from error
 

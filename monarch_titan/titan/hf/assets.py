@@ -7,11 +7,14 @@ import os
 from pathlib import Path
 
 from monarch_titan.control.folder.assets import MODEL, TOKENIZER, copy_assets, saved_assets
+from monarch_titan.control.folder.checkpoint_files import CONFIG
+from monarch_titan.control.folder.checkpoints import read_config
 from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.data.documents import CHAT_TEMPLATE
 from monarch_titan.errors import ConfigError, reason_of
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.hf import hub
-from monarch_titan.titan.tokenizer import is_stock, reads_bytes
+from monarch_titan.titan.tokenizer import configured_template, is_stock, reads_bytes
 
 VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "tokenizer.model")
 
@@ -33,6 +36,11 @@ def _is_gone(config: TrainerConfig) -> bool:
     return not reads_bytes(config) and not os.path.exists(folder)
 
 
+def _has_template(part: Path | None, name: str) -> bool:
+    """Return whether a step was trained with this value of ``torchtitan.chat_template``. Another may be mistyped."""
+    return part is not None and read_config(part / CONFIG).get("torchtitan", {}).get("chat_template") == name
+
+
 def replace_lost_files(config: TrainerConfig, part: Path | None) -> list[str]:
     """Let ``hf_assets_path`` name a step's files, if its own are gone. Returns notes."""
     named = config.hf_assets_path
@@ -42,6 +50,10 @@ def replace_lost_files(config: TrainerConfig, part: Path | None) -> list[str]:
         config.hf_assets_path = str(saved)
         if named != str(stand_in):
             lost.append(f"hf_assets_path: {named!r} has no tokenizer")
+    template = config.torchtitan.chat_template
+    if saved is not None and template and not Path(template).expanduser().exists() and _has_template(part, template):
+        config.torchtitan = dataclasses.replace(config.torchtitan, chat_template=str(saved / hub.TEMPLATE_FILE))
+        lost.append(f"{CHAT_TEMPLATE}: {template!r} does not exist")
     return [f"{each}, so the run continues with the files in its checkpoint" for each in lost]
 
 
@@ -53,7 +65,10 @@ def use_copy(config: TrainerConfig, run: RunFolder) -> None:
     source = Path(config.hf_assets_path or "")
     try:
         found = {} if reads_bytes(config) else tokenizer_files(source)
-        files = {TOKENIZER / name: path for name, path in found.items()}
+        files: dict[Path, Path | bytes] = {TOKENIZER / name: path for name, path in found.items()}
+        if template := configured_template(config):
+            files = {name: path for name, path in files.items() if "chat_template" not in str(name)}
+            files[Path(TOKENIZER, hub.TEMPLATE_FILE)] = template.encode()
         if config.torchtitan.model:
             files[Path(MODEL, "config.json")] = hub.model_folder(config.torchtitan) / "config.json"
         copy_assets(files, run.assets)

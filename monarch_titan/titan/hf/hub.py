@@ -19,9 +19,12 @@ from monarch_titan.options.sections import Base
 
 OPTION = "torchtitan.model"
 
+TEMPLATE_FILE = "chat_template.jinja"
+MORE_TEMPLATES = "additional_chat_templates"
+
 TOKENIZER_FILES = (
     *("tokenizer.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt"),
-    *("chat_template.jinja", "chat_template.json", "additional_chat_templates/*.jinja"),
+    *(TEMPLATE_FILE, "chat_template.json", f"{MORE_TEMPLATES}/*.jinja"),
 )
 TOKENIZER_CONFIG, GENERATION_CONFIG = "tokenizer_config.json", "generation_config.json"
 INDEX = "model.safetensors.index.json"

@@ -7,12 +7,14 @@ may describe a model of a different size.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from monarch_titan.data.chats import answer_ends
 from monarch_titan.options.given import lookup
 from monarch_titan.titan.byte_tokenizer import NUM_BYTES, ByteTokenizer
-from monarch_titan.titan.hf.hub import GENERATION_CONFIG, TOKENIZER_CONFIG, TOKENIZER_FILES, copy_files
+from monarch_titan.titan.hf.hub import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG, TOKENIZER_FILES, copy_files
 from monarch_titan.titan.hf.transformers_config import try_describe
 
 BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
@@ -101,6 +103,8 @@ def save_tokenizer(
         library = library_of(tokenizer)
         settings = read_json(assets / TOKENIZER_CONFIG)
         copy_files(assets, folder, TOKENIZER_FILES)
+        if (assets / TEMPLATE_FILE).is_file() and "chat_template" in settings:  # some servers read only the settings
+            settings["chat_template"] = (assets / TEMPLATE_FILE).read_text(encoding="utf-8")
     if library is None:  # a custom tokenizer is defined by its files alone
         if settings:
             write_json(folder / TOKENIZER_CONFIG, settings)
@@ -148,23 +152,21 @@ def token_text(token: Any) -> Any:
     return token.get("content") if isinstance(token, dict) else token
 
 
-def save_generation_config(folder: Path, assets: Path, ids: dict[str, int | None]) -> None:
-    """Write a generation configuration that stops at EOS, keeping the user's settings."""
-    settings, end = read_json(assets / GENERATION_CONFIG), ids["eos_token_id"]
+def save_generation_config(folder: Path, assets: Path, ids: dict[str, int | None], ends: Sequence[int] = ()) -> None:
+    """Write a generation configuration that stops at EOS and at the ``ends`` of answers, with the user's settings."""
+    settings: dict[str, Any] = read_json(assets / GENERATION_CONFIG)
+    eos = ids["eos_token_id"]
     if not settings:
-        padding = end if ids["pad_token_id"] is None else ids["pad_token_id"]
-        ends = read_json(folder / "config.json").get("eos_token_id", end)
-        token_ids = ids | {"eos_token_id": ends, "pad_token_id": padding}
-        write_json(
-            folder / GENERATION_CONFIG, {name: number for name, number in token_ids.items() if number is not None}
-        )
-        return
+        padding = eos if ids["pad_token_id"] is None else ids["pad_token_id"]
+        configured = read_json(folder / "config.json").get("eos_token_id", eos)
+        token_ids = ids | {"eos_token_id": configured, "pad_token_id": padding}
+        settings = {name: number for name, number in token_ids.items() if number is not None}
     if ids["bos_token_id"] is None:
         settings.pop("bos_token_id", None)
     stops = settings.get("eos_token_id")
     stops = stops if isinstance(stops, list) else [] if stops is None else [stops]
-    if end is not None and end not in stops:
-        settings["eos_token_id"] = [*stops, end]
+    if missing := [each for each in dict.fromkeys([eos, *ends]) if each is not None and each not in stops]:
+        settings["eos_token_id"] = [*stops, *missing]
     write_json(folder / GENERATION_CONFIG, settings)
 
 
@@ -235,7 +237,7 @@ def complete(
         kept = {"eos_token_id": ends} if isinstance(ends, list) and ids["eos_token_id"] in ends else {}
         write_json(folder / "config.json", config | ids | kept | {"dtype": dtype, "torch_dtype": dtype})
     save_tokenizer(folder, tokenizer, assets_folder, ids, config.get("max_position_embeddings"), model.vocab_size)
-    save_generation_config(folder, assets_folder, ids)
+    save_generation_config(folder, assets_folder, ids, answer_ends(tokenizer))
     return bool(config)
 
 

@@ -40,7 +40,7 @@ class LocalTextDataLoader(ParallelAwareDataloader):
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
 
         text_field: str = "text"
-        """Field of JSON objects, or column of tables, that holds the text."""
+        """Field of JSON objects, or column of tables, that holds the text or the chat."""
 
         dtype: DType | None = None
         """Type of the ids in token files that have neither a header nor an index."""

@@ -74,6 +74,7 @@ NAMES = [
     "rdma_unusable",
     "fallback_used",
     "code_warning",
+    "data_warning",
     "jobs_awaited",
     "job_not_cancelled",
     "quorum",

@@ -3,25 +3,35 @@
 import dataclasses
 import itertools
 import json
+import shutil
 
 import pyarrow.parquet
 import pytest
 import transformers
+from torch.utils.data import DataLoader
 
-from monarch_titan.config.data import list_data
-from monarch_titan.config.loader import find, load_given
-from monarch_titan.data.chats import IGNORED, label_chat
+from monarch_titan import titan
+from monarch_titan.cli import main
+from monarch_titan.config.data import CHANGED_CHATS, list_data, local_sources
+from monarch_titan.control.folder.checkpoints import ResumePoint
+from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.data.chats import IGNORED, answer_ends, label_chat
 from monarch_titan.data.documents import Chat, ReadOptions, Unusable, parse_json_line
+from monarch_titan.data.inventory import take_inventory
+from monarch_titan.data.manifest import write_manifest
 from monarch_titan.data.packing import padding_of
 from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
+from monarch_titan.titan import installed
+from monarch_titan.titan.hf.assets import use_copy
+from monarch_titan.titan.hf.hugging_face import complete
+from monarch_titan.titan.local_text import MANIFEST
 from monarch_titan.titan.tokenizer import TransformersTokenizer
+from tests.support.chats import LAST_TURN, PLAIN, PROMPT, configured, listed, tokenizer, write_rows
 from tests.support.published import save_model, turns
 from tests.support.text_loaders import lists
 
-PROMPT = "{% if add_generation_prompt %}<turn>assistant:{% endif %}"
-PLAIN = "{% for m in messages %}<turn>{{ m.role }}:{{ m.content }}<end> {% endfor %}" + PROMPT
 MARKED = """{% for m in messages %}<turn>{{ m.role }}:{% if m.role == 'assistant' %}
     {% generation %}
 {{ m.content }}<end> {% endgeneration -%}
@@ -34,15 +44,8 @@ def model(tmp_path_factory):
     return save_model(tmp_path_factory.mktemp("model"), "llama_tied")
 
 
-def tokenizer(model, template=PLAIN):
-    built = TransformersTokenizer(tokenizer_path=str(model))
-    built.set_chat_template(template)
-    return built
-
-
 def write(path, chats):
-    path.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats), encoding="utf-8")
-    return str(path)
+    return write_rows(path, [{"messages": chat} for chat in chats])
 
 
 def call(**arguments):
@@ -51,13 +54,8 @@ def call(**arguments):
 
 def trained_text(built, messages, **fields):
     chat = parse_json_line(json.dumps({"messages": messages} | fields).encode(), "", ReadOptions())
-    _, labels = label_chat(chat, built, 200)
+    labels = label_chat(chat, built, 200).labels
     return built.tokenizer.decode(labels[labels != IGNORED].tolist(), skip_special_tokens=False)
-
-
-def listed(model, path, *options):
-    given = f"torchtitan.model={model}", f"dataloader.dataset_path={path}", "activation_checkpoint.mode=none"
-    return list_data(load_given(find(None, (*given, *options))).config)
 
 
 @pytest.mark.parametrize("template", [PLAIN, MARKED, [{"name": "default", "template": PLAIN}]])
@@ -65,22 +63,9 @@ def test_ids_and_masks_are_those_of_transformers(model, template):
     options = {"chat_template": MARKED, "return_dict": True, "return_assistant_tokens_mask": True}
     expected = transformers.AutoTokenizer.from_pretrained(model).apply_chat_template(CHAT, **options)
     ids, mask = expected["input_ids"], expected["assistant_masks"]
-    inputs, labels = label_chat(Chat("", CHAT), tokenizer(model, template), 200)
-    assert inputs.tolist() == ids[:-1]
-    assert labels.tolist() == [each if counts else IGNORED for each, counts in zip(ids, mask, strict=True)][1:]
-
-
-@pytest.mark.parametrize(
-    ("template", "answers"),
-    [
-        (PLAIN.replace("{{ m.c", "{{ 'hm' if loop.last and m.role == 'assistant' }}{{ m.c"), "<end>hmYes<end> "),
-        (PLAIN.replace("assistant:", "assistant:hm"), "<end>Yes<end>"),
-        (PLAIN.replace("{{ m.c", "{{ 'rules' if loop.revindex < 3 and m.role == 'user' }}{{ m.c"), "<end>Yes<end> "),
-    ],
-    ids=["reasoning in the last answer", "reasoning in the prompt", "rules in the last question"],
-)
-def test_template_that_renders_the_last_turn_differently_trains_only_answers(model, template, answers):
-    assert trained_text(tokenizer(model, template), CHAT) == CHAT[2]["content"] + answers
+    sequence = label_chat(Chat("", CHAT), tokenizer(model, template), 200)
+    assert sequence.inputs.tolist() == ids[:-1]
+    assert sequence.labels.tolist() == [each if counts else IGNORED for each, counts in zip(ids, mask, strict=True)][1:]
 
 
 def test_chats_are_packed_whole_and_continue_after_any_sample(model, tmp_path):
@@ -111,10 +96,10 @@ def test_tables_hold_the_same_chats(model, tmp_path, name):
     [
         (turns("Hi"), "has no answer"),
         (turns("Hi", None), 'has no string in "content" of its message 2'),
-        ([{"from": "gpt", "value": "Hi"}], "is in the format of ShareGPT"),
-        ([CHAT[1] | {"role": "human"}, CHAT[2]], "has the role 'human' in its message 1"),
+        (turns([{"type": "image"}], "Hi"), "has a part of the type 'image' in its message 1"),
+        ([CHAT[1] | {"role": "narrator"}, CHAT[2]], "has the role 'narrator' in its message 1"),
         ([CHAT[1], CHAT[2] | {"weight": 0.5}], "has the weight 0.5"),
-        ([CHAT[1], call(x=1)], "is refused by the chat template: it leaves out tool_calls"),
+        ([CHAT[1], call(x=1)], "has tool_calls in its message 2 that the chat template leaves out"),
         ("Hi", "has no list of objects"),
         (turns("Hi", "a" * 300), "is a chat of 307 tokens, longer than training.seq_len"),
     ],
@@ -150,7 +135,8 @@ def test_rows_as_other_tools_save_them(model, template):
     "calls",
     [
         "{{ m.content }}{% for c in m.tool_calls %}{{ c.function.name }}{{ c.function.arguments | tojson }}",
-        "{% for c in m.tool_calls if m.content is none %}{{ c.function.name + c.function.arguments }}",
+        "{{ m.content or '' }}{% for c in m.tool_calls if m.content is none %}"
+        "{{ c.function.name + c.function.arguments }}",
     ],
 )
 def test_tool_call_has_the_form_that_the_template_wants(model, calls, saved):
@@ -175,3 +161,107 @@ def test_texts_stay_texts_beside_a_stray_chat_and_other_messages(model, tmp_path
 def test_mistyped_field_is_not_replaced_by_the_messages(model, tmp_path):
     with pytest.raises(ConfigError, match='field "chosne"'):
         listed(model, write(tmp_path / "chats.jsonl", [CHAT]), "dataloader.text_field=chosne")
+
+
+def test_chat_of_several_sequences_resumes_after_any_of_them(model, tmp_path):
+    path = write(tmp_path / "chats.jsonl", [turns("1", f"a{n}", "2", f"b{n}", "3", f"c{n}") for n in range(4)])
+    built = tokenizer(model, LAST_TURN)
+
+    def dataset():
+        return LocalTextDataset(Corpus(path), built, seq_len=70)
+
+    samples = list(dataset())
+    trained = "".join(built.decode(labels[labels != IGNORED].tolist()) for _, labels in samples)
+    assert trained == "".join(f"()c{n}()b{n}()a{n}" for n in range(4))
+    for count, _ in enumerate(first := dataset(), 1):
+        resumed = dataset()
+        resumed.load_state_dict(first.state_dict())
+        assert lists(resumed) == lists(samples[count:])
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_unused_keys_are_named_where_they_first_occur(model, tmp_path, workers):
+    rows = [{"messages": CHAT} for _ in range(9)]
+    rows[5] = rows[8] = {"messages": [CHAT[1] | {"name": "Ann", "mood": "calm"}, CHAT[2]], "context": "A text"}
+    path = write_rows(tmp_path / "chats.jsonl", rows)
+    built = tokenizer(model, PLAIN.replace("{{ m.role }}", "{{ m.role }}{{ m.name }}"))
+    dataset = LocalTextDataset(Corpus(path), built, seq_len=200, workers=workers)
+    list(DataLoader(dataset, num_workers=workers))
+    unused = ['the key "context" of a row is not used', 'the key "mood" of a message is not used']
+    assert dataset.warnings.take() == dict.fromkeys(unused, f"{path!r} line 6")
+    assert dataset.warnings.take() == {}
+    assert f"chats: {path}: {unused[0]}: in 2 of the first 9 rows, as {path!r} line 6" in listed(model, path).lines
+
+
+def test_run_of_the_last_release_resumes_and_says_once_what_has_changed(model, tmp_path):
+    """Its template leaves out the reasoning of every row, for which a new run is refused."""
+    path = write(tmp_path / "chats.jsonl", [[CHAT[1], CHAT[2] | {"thinking": "Hm"}]])
+    config = configured(model, path, f"dump_folder={tmp_path}")
+    with pytest.raises(ConfigError, match="has reasoning in its message 2 that the chat template leaves out"):
+        list_data(config)
+    (source,) = take_inventory(local_sources(config)[0][1]).manifest
+    manifest = write_manifest(tmp_path, [dataclasses.replace(source, skips_incomplete=False)])
+    point = ResumePoint(step=8, options={MANIFEST: manifest.name})
+    lines = list_data(config, point).lines
+    assert CHANGED_CHATS in lines and "0 of the first 1 rows are skipped" in lines[-1]
+    assert "rows are trained without reasoning that the chat template leaves out: in 1 of" in "".join(lines)
+    assert CHANGED_CHATS not in list_data(config, dataclasses.replace(point, start="later")).lines
+
+
+def test_rows_with_tools_get_the_template_for_tools(model, tmp_path):
+    reference = transformers.AutoTokenizer.from_pretrained(model)
+    reference.chat_template = {"default": PLAIN, "tool_use": "{{ tools | tojson }}" + PLAIN}
+    reference.save_pretrained(tmp_path)
+    built = TransformersTokenizer(tokenizer_path=str(tmp_path))
+    for tools in ([{"name": "f"}], None):
+        ids = reference.apply_chat_template(CHAT, tools=tools)["input_ids"]
+        assert label_chat(Chat("", CHAT, tools), built, 200).inputs.tolist() == ids[:-1]
+
+
+def test_validate_shows_the_trained_parts_of_a_sample(model, tmp_path, capsys):
+    path = write(tmp_path / "chats.jsonl", [turns("Hi", "Hello")])
+    assert main(["validate", "--model", str(model), "--data", path, f"dump_folder={tmp_path / 'run'}"]) == 0
+    assert 'line 1\n  context  "\u00bbHi\\n"\n  TRAINED  "\u00bbHello\\n"\n' in capsys.readouterr().out
+
+
+def test_template_file_reaches_the_export_which_stops_where_answers_end(model, tmp_path):
+    base = shutil.copytree(model, tmp_path / "base")
+    (base / "generation_config.json").write_text('{"eos_token_id": 256}', encoding="utf-8")
+    template = PLAIN.replace("<turn>", "#").replace("<end> ", "<turn>\n")
+    file = tmp_path / "own.jinja"
+    file.write_text(template, encoding="utf-8-sig", newline="\r\n")
+    config = configured(base, "unused", f"torchtitan.chat_template={file}")
+    use_copy(config, RunFolder(tmp_path))
+    file.unlink()
+    (export := tmp_path / "export").mkdir()
+    built = titan.build_tokenizer(config)
+    complete(export, installed.titan_options(config).model, built, config.torchtitan.start.tokenizer_copy)
+    assert transformers.AutoTokenizer.from_pretrained(export).chat_template == template
+    assert transformers.GenerationConfig.from_pretrained(export).eos_token_id == [256, built.token_to_id("<turn>")]
+
+
+@pytest.mark.parametrize(
+    ("ending", "ids"),
+    [("{% endfor %}{{ '<turn>' if m.tool_calls else '<end>' }}", [256, 257]), ("<turn>{% endfor %}", [])],
+    ids=["after all calls", "after each call"],
+)
+def test_token_that_ends_calls_stops_the_model_unless_more_calls_may_follow(model, ending, ids):
+    calls = "{% for m in messages %}{{ m.content }}{% for c in m.tool_calls %}{{ c.function.name }}"
+    assert answer_ends(tokenizer(model, calls + ending + "{% endfor %}")) == ids
+
+
+@pytest.mark.parametrize(
+    ("content", "rule"),
+    [
+        (None, "be a text file that can be read"),
+        ("", "be a Jinja file that renders messages"),
+        ('{"chat_template": "{{ messages }}"}', "be a Jinja file that renders messages"),
+        ("\n{% for m in messages %}", "be a Jinja template, got one with an error in line 2"),
+    ],
+)
+def test_wrong_template_file_is_refused(model, tmp_path, content, rule):
+    file = tmp_path / "own.jinja"
+    if content is not None:
+        file.write_text(content, encoding="utf-8")
+    with pytest.raises(ConfigError, match=f"^torchtitan.chat_template must {rule}"):
+        listed(model, write(tmp_path / "chats.jsonl", [CHAT]), f"torchtitan.chat_template={file}")

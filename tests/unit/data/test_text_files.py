@@ -281,7 +281,9 @@ def test_parquet_without_a_text_column_is_refused(tmp_path):
     assert_refused(
         str(tmp_path),
         'dataloader.dataset_path must hold a column "text" in every .parquet file, '
-        f"got '{tmp_path}/b.parquet' with columns: id, body (name the one with the text in dataloader.text_field).",
+        f"got '{tmp_path}/b.parquet' with columns: id, body "
+        '(call a question and its answer "prompt" and "completion", '
+        "or name a field with a whole document or chat in dataloader.text_field).",
     )
 
 

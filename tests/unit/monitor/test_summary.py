@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from monarch_titan.control.events import (
+    DataWarning,
     Event,
     FaultInjected,
     LighthouseFailed,
@@ -335,3 +336,10 @@ def test_dead_replica_that_is_not_wanted_has_left():
     assert summary.replicas[2].state is State.LEFT
     summary(Scaled(time=START + 7, from_replicas=2, to_replicas=3, reason="a test"))
     assert summary.replicas[2].state is State.STARTING
+
+
+def test_warning_about_rows_is_shown_unless_the_start_has_shown_it():
+    started = dataclasses.replace(STARTED, notes=['chats: a: the key "id" of a row is not used: in 2 of the first 9'])
+    warnings = [DataWarning(reason=f'the key "{key}" of a row is not used', where="line 2000") for key in ("id", "x")]
+    shown = [note.text for note in fold(started, *warnings).notes if "line 2000" in note.text]
+    assert shown == ['chats: the key "x" of a row is not used, as in line 2000']

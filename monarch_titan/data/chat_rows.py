@@ -1,0 +1,117 @@
+"""The shapes of rows that hold a chat: messages, ShareGPT, Alpaca, and prompt with completion."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from monarch_titan.data.messages import (
+    ASSISTANT,
+    CALLS,
+    Message,
+    NotForTraining,
+    is_trained,
+    objects,
+    parsed,
+    read_message,
+)
+
+MESSAGES = "messages"
+MESSAGE_LISTS = (MESSAGES, "conversations", "conversation")
+
+PAIRS = {"completion": "prompt", "output": "instruction"}
+"""The field of an answer -> that of its question."""
+
+CHAT_FIELDS = (*MESSAGE_LISTS, *PAIRS, *PAIRS.values(), "input", "history", "system", "tools", "label")
+"""All fields that ``read_chat`` may use, beside the one that it is given."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chat:
+    """A row with messages, which ``data.chats`` renders."""
+
+    where: str
+    messages: list[Message]
+    tools: list[Any] | None = None
+    unused: tuple[str, ...] = ()
+    """The row's other fields, unless they are empty."""
+
+
+def chat_field(fields: Collection[str]) -> str | None:
+    """Return the field with the answers, if a row with these fields has the shape of a chat."""
+    answers = (answer for answer, question in PAIRS.items() if question in fields)
+    return next((name for name in (*MESSAGE_LISTS, *answers) if name in fields), None)
+
+
+def is_message_list(value: object) -> bool:
+    """Return whether a value, or the JSON in it, is meant to be a list of messages."""
+    items = parsed(value) if isinstance(value, str) and value[:64].lstrip().startswith("[") else value
+    return isinstance(items, list) and any(_is_message(parsed(each)) for each in items)
+
+
+def _is_message(value: object) -> bool:
+    return isinstance(value, dict) and ("role" in value or {"from", "value"} <= value.keys())
+
+
+def is_chat(row: Mapping[str, Any]) -> bool:
+    """Return whether an object is a chat, and not settings that have one of its keys."""
+    field = chat_field(row)
+    return field is not None and (field in PAIRS or is_message_list(row[field]))
+
+
+def read_chat(row: Mapping[str, Any], field: str, where: str) -> Chat:
+    """Return the chat whose answers are in a field. Raises ValueError with the end of a sentence about the row."""
+    unread = {name: value for name, value in row.items() if value not in (None, "", [])}
+    unread.pop(field, None)
+    if isinstance(unread.get("label"), bool) and not unread.pop("label"):
+        raise NotForTraining('has "label": false, which marks an unwanted answer')
+    saved = _saved_messages(row[field], field, unread)
+    messages = [read_message(each, number) for number, each in enumerate(saved, 1)]
+    answers = [each for each in messages if each["role"] == ASSISTANT and (each["content"].strip() or CALLS in each)]
+    if not answers:
+        raise ValueError(f'has no answer: no message of the role "{ASSISTANT}" has content')
+    if not any(map(is_trained, answers)):
+        raise NotForTraining("has no answer with the weight 1")
+    if isinstance(unread.get("system"), str):
+        system = read_message({"role": "system", "content": unread.pop("system")}, 1)
+        if not system.items() <= messages[0].items():
+            messages.insert(0, system)
+    tools = objects(parsed(unread.pop("tools", None)) or [], "tools")
+    return Chat(where, messages, tools or None, tuple(unread))
+
+
+def _saved_messages(value: object, field: str, unread: dict[str, Any]) -> list[Message]:
+    """Return all messages, given the value of the field with the answers. Takes the fields it uses from ``unread``."""
+    if field in PAIRS and not isinstance(value, list):
+        question = _instruction(unread) if field == "output" else _prompt(unread)
+        is_serialized = field == "completion" and is_message_list(value)
+        return question + (objects(value, field) if is_serialized else [{"role": ASSISTANT, "content": value}])
+    messages = objects(value, field)
+    if messages and "prompt" in unread and field not in MESSAGE_LISTS:
+        lacks_question = field in PAIRS or read_message(messages[0], 1)["role"] == ASSISTANT
+        return _prompt(unread) + messages if lacks_question else messages
+    return messages
+
+
+def _prompt(unread: dict[str, Any]) -> list[Message]:
+    """Return the messages before a completion. Answers among them are not trained."""
+    if (prompt := unread.pop("prompt", None)) is None:
+        raise ValueError('has no question in "prompt"')
+    if is_message_list(prompt):
+        return [each | {"weight": 0} for each in objects(prompt, "prompt")]
+    return [{"role": "user", "content": prompt}]
+
+
+def _instruction(unread: dict[str, Any]) -> list[Message]:
+    """Return the messages before Alpaca's output: the history, and the instruction with its input."""
+    history = parsed(unread.pop("history", []))
+    if not (isinstance(history, list) and all(isinstance(turn, list) and len(turn) == 2 for turn in history)):
+        raise ValueError('has no list of pairs of a question and an answer in "history"')
+    texts = [unread.pop(name) for name in ("instruction", "input") if name in unread]
+    if not (texts and all(isinstance(each, str) for each in texts)):
+        raise ValueError('has no string in "instruction" or "input"')
+    messages = []
+    for question, answer in history:
+        messages += [{"role": "user", "content": question}, {"role": ASSISTANT, "content": answer}]
+    return [*messages, {"role": "user", "content": "\n\n".join(texts)}]

@@ -1,0 +1,130 @@
+"""The shapes of rows, and the files that hold them."""
+
+import copy
+import gzip
+import json
+
+import pyarrow.parquet
+import pytest
+
+from monarch_titan.data import json_array
+from monarch_titan.data.documents import ReadOptions
+from monarch_titan.data.inventory import take_inventory
+from monarch_titan.data.sources import configured
+from monarch_titan.data.text_files import Corpus, Cursor
+from tests.support.chats import write_rows
+from tests.support.published import turns
+
+QUESTION, ANSWER = turns("Q", "A")
+FUNCTION = {"name": "f", "arguments": {"x": 1}}
+CALL = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": FUNCTION}]}
+SPEECHES = {"human": "Q", "function_call": json.dumps(FUNCTION), "observation": "O", "gpt": "A"}
+PARTS = [{"type": "reasoning", "value": "R"}, {"type": "tool_call", "value": json.dumps(FUNCTION)}]
+
+ROWS = {
+    "messages": ({"system": "S", "messages": turns("Q", "A"), "label": True}, turns("Q", "A", system="S")),
+    "same system twice": ({"system": "S", "messages": turns("Q", "A", system="S")}, turns("Q", "A", system="S")),
+    "JSON text": ({"messages": json.dumps(turns("Q", "A"))}, turns("Q", "A")),
+    "parts": (
+        {"messages": turns([{"type": "text", "value": "Q"}], PARTS)},
+        [QUESTION, CALL | {"reasoning_content": "R"}],
+    ),
+    "weights": (
+        {"messages": [QUESTION, ANSWER | {"train": False}, ANSWER | {"loss_weight": 0.0}, ANSWER | {"weight": 1}]},
+        [QUESTION, ANSWER | {"weight": 0}, ANSWER | {"weight": 0}, ANSWER],
+    ),
+    "ShareGPT": (
+        {"conversations": [{"from": speaker, "value": text} for speaker, text in SPEECHES.items()]},
+        [QUESTION, CALL, {"role": "tool", "content": "O"}, ANSWER],
+    ),
+    "Alpaca": ({"instruction": "Q", "input": "", "output": "A"}, turns("Q", "A")),
+    "Alpaca with all": (
+        {"instruction": "Q", "input": "I", "output": "A", "system": "S", "history": [["1", "2"]]},
+        turns("1", "2", "Q\n\nI", "A", system="S"),
+    ),
+    "completion": ({"prompt": "Q", "completion": "A"}, turns("Q", "A")),
+    "completion as messages": (
+        {"prompt": turns("1", "2", "Q"), "completion": [ANSWER]},
+        [*(each | {"weight": 0} for each in turns("1", "2", "Q")), ANSWER],
+    ),
+}
+
+
+def read(path, **options):
+    return [document for _, document in Corpus(str(path), **options).read(Cursor())]
+
+
+def saved(folder, rows):
+    """Yield files of each format with these rows."""
+    yield write_rows(folder / "rows.jsonl", rows)
+    (folder / "rows.json").write_text(json.dumps(rows, indent=1), encoding="utf-8-sig")
+    yield folder / "rows.json"
+    pyarrow.parquet.write_table(pyarrow.Table.from_struct_array(pyarrow.array(rows)), folder / "rows.parquet")
+    yield folder / "rows.parquet"
+
+
+@pytest.mark.parametrize("field", ["text", "messages"])
+@pytest.mark.parametrize("shape", ROWS)
+def test_each_shape_gives_its_messages_from_each_format(tmp_path, shape, field):
+    row, messages = ROWS[shape]
+    for path in saved(tmp_path, [row | {"id": 1}]):
+        (chat,) = read(path, text_field=field)
+        assert (chat.messages, chat.unused) == (messages, ("id",)), path
+
+
+def test_file_may_mix_shapes(tmp_path):
+    rows, messages = zip(*(ROWS[each] for each in ("messages", "ShareGPT", "Alpaca", "completion")), strict=True)
+    for path in saved(tmp_path, rows):
+        assert tuple(chat.messages for chat in read(path)) == messages
+
+
+@pytest.mark.parametrize("field", ["completion", "chosen"])
+def test_named_field_of_answers_gets_its_prompt(tmp_path, field):
+    for path in saved(tmp_path, [{"prompt": "Q", field: [ANSWER]}]):
+        assert read(path, text_field=field)[0].messages == turns("Q", "A")
+
+
+def test_unwanted_answer_is_skipped_without_counting_as_broken(tmp_path):
+    for path in saved(tmp_path, [{"prompt": "Q", "completion": "A", "label": False}]):
+        (row,) = read(path)
+        assert '"label": false' in row.why and not row.broken
+
+
+@pytest.mark.parametrize("field", ["text", "output"])
+def test_chat_that_is_read_as_plain_text_gets_a_note(tmp_path, field):
+    for path in saved(tmp_path, [{"instruction": "Q", "output": "A", "text": "Q A"}]):
+        lines = take_inventory(configured(str(path), [], ReadOptions(text_field=field))).lines
+        assert f'only the field "{field}" is read' in lines[-1]
+
+
+def test_json_type_of_arrow_is_decoded_at_any_depth(tmp_path):
+    def as_json(values):
+        return pyarrow.array(map(json.dumps, values)).cast(pyarrow.json_())
+
+    schema = {"town": {"default": None}}
+    tools = pyarrow.StructArray.from_arrays([pyarrow.array(["f"]), as_json([schema])], ["name", "parameters"])
+    lists = {"messages": as_json(turns("Q", "A")), "tools": tools}
+    table = pyarrow.table({name: pyarrow.ListArray.from_arrays([0, len(each)], each) for name, each in lists.items()})
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    (chat,) = read(tmp_path / "rows.parquet", text_field="messages")
+    assert (chat.messages, chat.tools) == (turns("Q", "A"), [{"name": "f", "parameters": schema}])
+
+
+@pytest.mark.parametrize("name", ["rows.json", "rows.json.gz"])
+def test_json_array_is_read_in_blocks_and_resumes_at_any_row(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(json_array, "JSON_BLOCK", 64)
+    texts = ['\u00e9"}],' * count for count in (1, 2, 40, 1, 1, 3)]
+    content = json.dumps([{"text": text} for text in texts], indent=1, ensure_ascii=False).encode()
+    path = tmp_path / name
+    path.write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+    (source,) = take_inventory(configured(str(path), [], ReadOptions())).manifest
+    corpus = Corpus(str(path), listed=source)
+    assert read(path) == texts
+    for number, _ in enumerate(corpus.read(cursor := Cursor())):
+        assert [text for _, text in corpus.read(copy.copy(cursor))] == texts[number:]
+
+
+def test_truncated_json_array_is_named(tmp_path):
+    (tmp_path / "rows.json").write_text('[{"text": "a"}, {"te', encoding="utf-8")
+    text, rest = read(tmp_path / "rows.json")
+    assert text == "a" and "is not JSON after its row 1" in rest.why
