@@ -419,6 +419,24 @@ class Validation(Event):
 
 @_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
+class ValidationSkipped(Event):
+    """A replica's validation has no result; training continues."""
+
+    replica: int
+    step: int
+    error: str
+    """Why its data could not be read. Empty if the data has no token for this replica."""
+    is_share: bool = False
+    """Whether no other replica reads that data (``monarch.shard_validation``)."""
+
+    @property
+    def leaves_gap(self) -> bool:
+        """Whether the mean of the other replicas would lack a part of the data."""
+        return self.is_share and bool(self.error)
+
+
+@_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
 class Metrics(Event):
     """Custom metrics that a trainer logged on one rank."""
 

@@ -38,6 +38,9 @@ MISSED = "missed an outer step, so its steps in that window are dropped; it"
 
 REPEAT_TO_STOP = "; repeat to stop without saving"
 
+MAX_VALIDATION_NOTES = 3
+"""Different reasons for skipping a validation that get a line."""
+
 SLOW_CAUSES = {"user code": " in callbacks, logging or validation", "saving": " in copies or checkpoints"}
 
 OUTLIER_ACTIONS = {
@@ -90,6 +93,11 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
                 yield "warning", f"skipped in the data: {why}"
         case events.DataWarning() if not (run.started and any(event.reason in note for note in run.started.notes)):
             yield "warning", f"chats: {event.reason}, as in {event.where}"
+        case events.ValidationSkipped() if event.error or not event.is_share:
+            known = set(run.skipped_validations.values())
+            if event.error not in known and len(known) < MAX_VALIDATION_NOTES:
+                reason = f"cannot be read: {event.error}" if event.error else "has no token to predict"
+                yield "bad", f"replica {event.replica} skips the validation of step {event.step}, whose data {reason}"
         case events.ReplicasDiffer():
             wrong = f"{'replica' if len(event.wrong) == 1 else 'replicas'} {', '.join(map(str, event.wrong))}"
             action = f"restarting {wrong}" if event.right else "cannot tell which is correct"

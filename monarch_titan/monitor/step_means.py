@@ -47,6 +47,8 @@ class StepMeans:
         """Step -> replica -> value, tokens and event, in ascending order of the steps, from the newest mean on."""
         self._last: dict[int, int] = {}
         """Replica -> its newest step."""
+        self._excused: dict[int, set[int]] = {}
+        """Step -> the replicas that have no value for it."""
         self._repeated = False
         """Whether any replica has reported twice. By then every reporting replica should have reported once."""
         self._newest: tuple[int, float] | None = None
@@ -70,6 +72,12 @@ class StepMeans:
         self._reported.setdefault(step, {})[replica] = value, tokens, event
         if len(self._reported) > MAX_STEPS:
             del self._reported[next(iter(self._reported))]
+
+    def excuse(self, replica: int, step: int) -> None:
+        """Take the mean of a step without waiting for a replica."""
+        self._excused.setdefault(step, set()).add(replica)
+        if len(self._excused) > MAX_STEPS:
+            del self._excused[next(iter(self._excused))]
 
     def discard(self, outlier: OutlierFound, first_step: int) -> None:
         """Take an outlier's values from ``first_step`` on out of the means. A spike takes the whole means with it."""
@@ -96,7 +104,8 @@ class StepMeans:
         for step, values in reversed(self._reported.items()):
             if self._newest is not None and step < self._newest[0]:
                 break
-            awaited = [replica for replica, since in training.items() if since <= step]
+            excused = self._excused.get(step, ())
+            awaited = [replica for replica, since in training.items() if since <= step and replica not in excused]
             if awaited and all(replica in values for replica in awaited):
                 counted = {replica: each for replica, each in values.items() if replica in training}
                 self._forget_means_from(step)

@@ -13,7 +13,7 @@ from pathlib import Path
 from monarch_titan.control import events
 from monarch_titan.monitor.committed_tokens import CommittedTokens
 from monarch_titan.monitor.event_file import EventFile
-from monarch_titan.monitor.formats import loss_at, loss_text
+from monarch_titan.monitor.formats import loss_at, loss_text, plural
 from monarch_titan.monitor.gpu_hours import GpuHours
 from monarch_titan.monitor.host_states import HostStates
 from monarch_titan.monitor.hour_shares import Cause, HourShares
@@ -57,6 +57,9 @@ class RunSummary:
         """Replicas in the newest quorum."""
         self.losses = StepMeans(window=self.sync_steps)
         self.validations = StepMeans(window=self.sync_steps)
+        self.skipped_validations: dict[int, str] = {}
+        """Step -> error, for the validations that a replica had to skip. An empty share of the data does not count."""
+        self._has_empty_share = False
         self._trained_at_end: dict[int, int] | None = None
         self.resumed = 0
         """The step that the run continued from; 0 if it started from scratch."""
@@ -221,9 +224,12 @@ class RunSummary:
 
     @property
     def validation(self) -> str | None:
-        """``mean_validation`` as text."""
-        mean = self.mean_validation
-        return None if mean is None else f"validation loss {loss_text(mean[1])} at step {mean[0]}"
+        """``mean_validation`` as text, with the validations that were skipped."""
+        skipped = self.skipped_validations
+        if (mean := self.mean_validation) is not None:
+            text = f"validation loss {loss_text(mean[1])} at step {mean[0]}"
+            return f"{text} ({plural(len(skipped), 'validation')} skipped)" if skipped else text
+        return "nothing was validated" if skipped or (self._has_empty_share and self.finished) else None
 
     @property
     def tokens_per_second(self) -> float:
@@ -289,6 +295,8 @@ class RunSummary:
                 self._add_step(event)
             case events.Validation():
                 self.validations.add(event.replica, event.step, event.loss, event.loss_tokens)
+            case events.ValidationSkipped():
+                self._skip_validation(event)
             case events.OutlierFound() if event.action in DISCARDING:
                 self._discard(event)
             case events.DataEnded():
@@ -438,6 +446,14 @@ class RunSummary:
             replica.loss = None
         elif replica.state in SHARING and event.step >= replica.reports_from:
             self.losses.add(event.replica, event.step, event.loss, event.loss_tokens, event)
+
+    def _skip_validation(self, event: events.ValidationSkipped) -> None:
+        if not event.leaves_gap:
+            self.validations.excuse(event.replica, event.step)
+        if event.error or not event.is_share:
+            self.skipped_validations[event.step] = event.error
+        else:
+            self._has_empty_share = True
 
     def _discard(self, event: events.OutlierFound) -> None:
         for means in (self.losses, self.validations):

@@ -88,6 +88,10 @@ class Tracker:
                     self._write_means()
             case events.Validation():
                 self._add(VALIDATION, event, event.loss, event.loss_tokens)
+            case events.ValidationSkipped() if not event.leaves_gap:
+                metric = self._metric(VALIDATION)
+                metric.means.excuse(event.replica, event.step)
+                self._write_mean(VALIDATION, metric)
             case events.Metrics():
                 for name, value in event.values.items():
                     self._add(name, event, value)
@@ -124,12 +128,15 @@ class Tracker:
             self._writers = self._open()
         if self._heals(event.replica):
             return
-        if name not in self._metrics:
-            self._metrics[name] = _Metric(means=StepMeans(from_all=name in FROM_ALL, window=self._summary.sync_steps))
-        metric = self._metrics[name]
+        metric = self._metric(name)
         metric.means.add(event.replica, event.step, value, tokens, event if isinstance(event, events.Step) else None)
         metric.time = self._now
         self._write_mean(name, metric)
+
+    def _metric(self, name: str) -> _Metric:
+        if name not in self._metrics:
+            self._metrics[name] = _Metric(means=StepMeans(from_all=name in FROM_ALL, window=self._summary.sync_steps))
+        return self._metrics[name]
 
     def _write_means(self, last: bool = False) -> None:
         """Write each metric's newest mean. It may have waited for a replica that will not report its step."""

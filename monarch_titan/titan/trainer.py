@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import torch
+from torchtitan.components.loss import CrossEntropyLoss
 
 from monarch_titan import upstream
 from monarch_titan.options.overlay import derive
@@ -21,6 +22,7 @@ from monarch_titan.titan.contract import BuildShard, ModelExport
 from monarch_titan.titan.hf.export import Export
 from monarch_titan.titan.model_parts import local
 from monarch_titan.titan.optimizers import follow_schedules
+from monarch_titan.titan.registry import LOCAL_TEXT
 
 TITAN_STATES = ("model", "optimizer", "lr_scheduler", "dataloader", "train_state")
 """The keys of the states that TorchTitan itself gives its checkpointer, besides ``other_tensor_states``."""
@@ -140,6 +142,14 @@ class BaseAdapter:
     def count_loss_tokens(self, batch: Any) -> int:
         """Return the tokens of a language model's batch that count in the loss."""
 
+    @abstractmethod
+    def without_labels(self, batch: Any) -> Any:
+        """Return a copy of such a batch in which no token counts."""
+
+    @abstractmethod
+    def padded(self, batch: Any, runtime: dict[str, Any]) -> Any:
+        """Pad a short batch of text to the size in ``runtime``, the arguments that its dataloader was built with."""
+
     # The same in all versions, unless one overrides them -------------------------------------------------------------
 
     def _become_replica(self) -> None:
@@ -181,6 +191,12 @@ class BaseAdapter:
         """Return whether this is the first rank that knows the loss. In a pipeline, only the last stage knows it."""
         dims, rank = self.parallel_dims, torch.distributed.get_rank()
         return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
+
+    def loss_ignores_padding(self) -> bool:
+        """Return whether a validation may have positions without labels: its data is ours, or its loss is known."""
+        data = installed.titan_options(self.config).validation_data
+        loss = getattr(self.config.loss, "loss_fn", self.config.loss)  # a chunked loss wraps another
+        return (data is not None and data.name == LOCAL_TEXT) or isinstance(loss, CrossEntropyLoss.Config)
 
     def loss_share(self) -> torch.Tensor | None:
         """Return this rank's part of the replica's mean loss in the step in progress, as a new tensor."""

@@ -12,7 +12,7 @@ from monarch_titan import upstream
 from monarch_titan.control.events import Metrics, Step, Validation, WriteFailed
 from monarch_titan.float8.counters import counter
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.validation import ValidationTokens
+from monarch_titan.training.validation import Validations
 
 PATHS = ("all_gather", "reduce_scatter", "dispatch")
 """The FP8 communication paths within a replica."""
@@ -56,7 +56,7 @@ class StepReporter:
         context: ReplicaContext,
         window: Callable[[Any], tuple[int, float]],
         loss_tokens: Callable[[], Any] = lambda: None,
-        validated: ValidationTokens | None = None,
+        validated: Validations | None = None,
     ) -> None:
         self._logger, self._context, self._window, self._loss_tokens = logger, context, window, loss_tokens
         self._validated, self._write_failed = validated, False
@@ -72,7 +72,7 @@ class StepReporter:
         """
         self._forward(metrics, step)
         if (validation_loss := metrics.get("validation_metrics/loss")) is not None:
-            loss, tokens = float(validation_loss), self._validated.total if self._validated else 0
+            loss, tokens = float(validation_loss), self._validated.tokens if self._validated else 0
             self._context.report(Validation(replica=self._context.replica, step=step, loss=loss, loss_tokens=tokens))
             return
         if "time_metrics/end_to_end(s)" not in metrics:

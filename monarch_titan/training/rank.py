@@ -118,7 +118,7 @@ class Rank(titan.Adapter):
         sharers = self.manager if config.monarch.shard_validation else None
         validated = None
         if options.validates:
-            validated = divide_validation(self.validator, options, sharers, self.count_loss_tokens, self.device)
+            validated = divide_validation(self, options, sharers, self.context, self.device)
         self.callbacks = Callbacks(config.monarch, self.clock, self.trainer)
         metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:

@@ -1,47 +1,74 @@
-"""The data of a validation: its division among replicas, its common end on all ranks, and the count of its tokens."""
+"""The data of a validation: its division among replicas, its common end on all ranks, and the count of its tokens.
+
+The ranks of a replica pass through the model together. Before each pass they agree on whether any of them still has
+data, and whether any has failed to read it. A rank that has finished takes part with batches without labels.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import functools
+import itertools
+import logging
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from monarch_titan.control.events import ValidationSkipped
+from monarch_titan.errors import one_line
+from monarch_titan.runtime.user_code import is_users_function, names_in
 from monarch_titan.titan.contract import TitanOptions
+from monarch_titan.titan.text_loader import LocalTextDataLoader
+from monarch_titan.titan.trainer import BaseAdapter
+from monarch_titan.titan.warm_up import replaced
+from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_shards import LockstepConfig, WrappedConfig
 from monarch_titan.training.sync.quorum import ReplicaManager
+from monarch_titan.training.tensors import from_all_ranks, rank_count
+
+logger = logging.getLogger(__name__)
 
 
 def divide_validation(
-    validator: Any,
+    adapter: BaseAdapter,
     options: TitanOptions,
     manager: ReplicaManager | None,
-    count: Callable[[Any], int],
+    context: ReplicaContext | None,
     device: torch.device,
-) -> ValidationTokens | None:
-    """Wrap a validator's data. With ``manager``, each member of a quorum validates a share, whose tokens are counted.
-
-    Args:
-        count: returns the tokens of a batch that count in the loss.
-    """
+) -> Validations | None:
+    """Wrap a validator's data. With ``manager``, each member of a quorum validates a share, and counts its tokens."""
+    validator = adapter.validator
     if not hasattr(validator, "dl_config"):  # a user's validator that reads its data in its own way
         return None
-    sharded = manager is not None
-    if sharded:
+    is_share = manager is not None
+    if manager is not None:
         validator.dl_config = QuorumShardedConfig(validator.dl_config, manager)
-    if options.validation_steps == -1:
-        validator.dl_config = LockstepConfig(validator.dl_config, device)
-    if not (sharded and type(validator).__module__.startswith("torchtitan.components.")):
+    loop = _module_of_loop(validator)
+    if not loop.startswith("torchtitan."):
+        if options.validation_steps == -1:
+            validator.dl_config = LockstepConfig(validator.dl_config, device)
         return None
-    tokens, metrics = (
-        ValidationTokens(count, dist.get_world_size() // options.dp_ranks, device),
-        validator.metrics_processor,
-    )
-    validator.dl_config = CountedConfig(validator.dl_config, tokens)
-    metrics.log_validation = tokens.before(metrics.log_validation)
-    return tokens
+    validations = Validations(adapter, options, device, has_tokens=loop.startswith("torchtitan.components."))
+
+    def report(step: int, error: str) -> None:
+        if context is not None and adapter.reports_loss():
+            context.report(ValidationSkipped(replica=context.replica, step=step, error=error, is_share=is_share))
+
+    validator.validate = functools.partial(validations.run, validator.validate, report)
+    return validations if is_share else None
+
+
+def _module_of_loop(validator: Any) -> str:
+    """Return the module of the ``validate`` that reads the batches. A user's method may only call that of its base."""
+    for base in type(validator).__mro__:
+        if (method := vars(base).get("validate")) is None:
+            continue
+        names = names_in(method) if is_users_function(method) else ()
+        if "validate" not in names or "dl_config" in names:
+            return base.__module__
+    return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,54 +83,101 @@ class QuorumShardedConfig(WrappedConfig):
         return self.config.build(dp_world_size=dp_world_size * replicas, dp_rank=rank, **runtime)
 
 
-class ValidationTokens:
-    """Counts the tokens in a replica's validation loss, which TorchTitan's validator does not tell.
+class NotValidated(Exception):
+    """Ends a validation on all ranks before the same pass. Its text is the reader's error, or empty without data."""
+
+
+class Validations:
+    """Gives TorchTitan's validator the same number of batches on all ranks, and ends it if the data fails.
 
     Args:
-        copies: the number of ranks that read the same batches.
+        has_tokens: whether the validator takes a mean over the labels of its batches.
     """
 
-    def __init__(self, count: Callable[[Any], int], copies: int, device: torch.device) -> None:
-        self._count, self._copies, self._device = count, copies, device
-        self._own = 0
-        self.total = 0
-        """The replica's tokens in its last validation."""
+    def __init__(self, adapter: BaseAdapter, options: TitanOptions, device: torch.device, *, has_tokens: bool) -> None:
+        self._adapter = adapter
+        self._options = options
+        self._device = device
+        self._has_tokens = has_tokens
+        self._pads = has_tokens and adapter.loss_ignores_padding()
+        self._pass_batches = adapter.step_batches() // adapter.gradient_accumulation_steps if options.pp > 1 else 1
+        self.tokens = 0
+        """The replica's tokens in the loss of its last validation, which TorchTitan's validator does not tell."""
 
-    def counting(self, loader: Any) -> Iterator[Any]:
-        """Yield the batches of one validation."""
-        self._own = 0
-        for batch in loader:
-            self._own += self._count(batch)
-            yield batch
+    def run(self, validate: Callable[..., Any], report: Callable[[int, str], None], *given: Any, **named: Any) -> Any:
+        """Call the validator's method. If it gets no result, ``report`` the step and the error, and go on training."""
+        adapter = self._adapter
+        metrics = adapter.metrics_processor
+        window = {name: getattr(metrics, name) for name in ("ntokens_since_last_log", "time_last_log")}
+        modes = {module: module.training for model in adapter.trainer.model_parts for module in model.modules()}
+        try:
+            with replaced(adapter.validator, dl_config=_AgreedConfig(adapter.validator.dl_config, self)):
+                return validate(*given, **named)
+        except NotValidated as error:
+            vars(metrics).update(window)
+            for module, training in modes.items():
+                module.training = training
+            logger.warning("nothing was validated at step %d: %s", adapter.step, str(error) or "there is no data")
+            report(adapter.step, str(error))
+            return None
 
-    def before(self, log: Callable[..., None]) -> Callable[..., None]:
-        """Wrap TorchTitan's ``log_validation``, which all ranks call, so that ``total`` is known when it logs."""
+    def batches(self, config: Any, runtime: dict[str, Any]) -> Generator[Any]:
+        """Yield this rank's batches of one validation. Raises NotValidated. All ranks must iterate together."""
+        self.tokens = 0
+        own = self._read(config, runtime)
+        blank = None
+        for number in itertools.count(1):
+            batches, readers = self._next_pass(own)
+            has_ended = readers < (1 if self._pads else rank_count())
+            is_empty = not self.tokens if self._has_tokens else has_ended and number == 1
+            if is_empty and (has_ended or number == self._options.validation_steps):
+                raise NotValidated
+            if has_ended:
+                return
+            if self._pads and blank is None:
+                blank = self._adapter.without_labels(batches[0]) if batches else None
+                if readers < rank_count():  # a rank without any data does not know what a batch looks like
+                    blank = next(each for each in from_all_ranks(blank) if each is not None)
+            yield from batches
+            yield from itertools.repeat(blank, self._pass_batches - len(batches))
 
-        def add_and_log(*arguments: Any, **keywords: Any) -> None:
-            dist.all_reduce(tokens := torch.tensor(self._own, device=self._device))
-            self.total = int(tokens) // self._copies
-            log(*arguments, **keywords)
+    def _read(self, config: Any, runtime: dict[str, Any]) -> Iterator[Any]:
+        loader = config.build(**runtime)
+        try:
+            if self._pads and isinstance(loader, LocalTextDataLoader):
+                loader.texts.pad_last_pieces()
+            for batch in loader:
+                # Pipelines and compiled layers need batches of one size.
+                yield self._adapter.padded(batch, runtime) if self._pads else batch
+        finally:
+            getattr(loader, "close", lambda: None)()
 
-        return add_and_log
+    def _next_pass(self, own: Iterator[Any]) -> tuple[list[Any], int]:
+        """Return this rank's batches for a pass and the number of ranks that have any, and count their tokens."""
+        batches = []
+        failure = ""
+        try:
+            batches = list(itertools.islice(own, self._pass_batches))
+        except Exception as error:  # each library has its own errors for a network or a file that is gone
+            logger.exception("cannot read the validation data")
+            failure = one_line(error)
+        if not self._pads and len(batches) < self._pass_batches:
+            batches = []
+        tokens = sum(map(self._adapter.count_loss_tokens, batches)) if self._has_tokens else 0
+        sums = torch.tensor([bool(failure), bool(batches), tokens])
+        if rank_count() > 1:  # the validator waits for the device here anyway, when it copies the batch
+            dist.all_reduce(sums := sums.to(self._device))
+        failures, readers, tokens = sums.tolist()
+        if failures:
+            raise NotValidated(next(filter(None, from_all_ranks(failure))))
+        if self._pads or readers == rank_count():
+            self.tokens += tokens // (self._options.tp * self._options.cp * self._options.pp)
+        return batches, readers
 
 
 @dataclass(frozen=True, slots=True)
-class CountedConfig(WrappedConfig):
-    """A dataloader configuration whose batches are counted."""
+class _AgreedConfig(WrappedConfig):
+    validations: Validations
 
-    tokens: ValidationTokens
-
-    def build(self, **runtime: Any) -> _CountedBatches:
-        return _CountedBatches(self.config.build(**runtime), self.tokens)
-
-
-@dataclass(frozen=True, slots=True)
-class _CountedBatches:
-    batches: Any
-    tokens: ValidationTokens
-
-    def __iter__(self) -> Iterator[Any]:
-        return self.tokens.counting(self.batches)
-
-    def close(self) -> None:
-        self.batches.close()
+    def build(self, **runtime: Any) -> Generator[Any]:
+        return self.validations.batches(self.config, runtime)

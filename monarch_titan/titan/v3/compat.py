@@ -87,6 +87,33 @@ def take_microbatches(schedule: Any) -> None:
     schedule.step = step_microbatches
 
 
+def keep_expert_load(schedule: Any) -> None:
+    """Keep the experts' load while a pipeline schedule changes between validation and training.
+
+    At each change, torch 2.13 finds the stages' shapes with an extra pass, whose tokens the experts count.
+    """
+    from monarch_titan.titan.model_parts import local
+
+    if (initialize := getattr(schedule, "_initialize_pp_stages", None)) is None:
+        return
+    had_backward = schedule._has_backward
+
+    def initialize_stages(stages: list[Any], *given: Any, **named: Any) -> Any:
+        nonlocal had_backward
+        if had_backward == schedule._has_backward:
+            return initialize(stages, *given, **named)
+        had_backward = schedule._has_backward
+        buffers = (each for stage in stages for each in stage.submod.named_buffers())
+        loads = [local(buffer) for name, buffer in buffers if name.endswith("tokens_per_expert_E")]
+        values = [load.clone() for load in loads]
+        result = initialize(stages, *given, **named)
+        for load, value in zip(loads, values, strict=True):
+            load.copy_(value)
+        return result
+
+    schedule._initialize_pp_stages = initialize_stages
+
+
 def pass_attributes(trainer: Any) -> dict[str, Any]:
     """Return the attributes that a forward and backward pass needs, and that a trainer gets after its dataloader."""
     from torchtitan.distributed.utils import get_spmd_context

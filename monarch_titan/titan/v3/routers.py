@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 from torchtitan.models.common.moe import TokenChoiceTopKRouter
 
 from monarch_titan.options.overlay import derive
+from monarch_titan.titan.v3.padding import padding_in
 
 
 class _AddToLoss(torch.autograd.Function):
@@ -44,7 +45,13 @@ class BalancedRouter(TokenChoiceTopKRouter):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         weights, chosen, scores = super().forward(x_BLD, expert_bias_E)
         own, ids = (each.to_local() if isinstance(each, DTensor) else each for each in (scores, chosen))
-        shares = torch.zeros_like(own, dtype=torch.float32).scatter_(-1, ids, 1 / self.top_k).mean((0, 1))
+        routed = torch.zeros_like(own, dtype=torch.float32).scatter_(-1, ids, 1 / self.top_k)
+        if (padding := padding_in(self, ids)) is None:
+            shares = routed.mean((0, 1))
+        else:
+            # Both means are over the other tokens. Without padding, each factor is exactly 1.
+            factors = (1 - padding) / (1 - padding.mean()).clamp_min(1e-9)
+            shares = (routed * factors).mean((0, 1)) * factors
         term = self.token_weight * self.num_experts * (own * shares).sum()
         return _AddToLoss.apply(weights, term), chosen, scores
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable, Generator
 from datetime import timedelta
 from typing import Any
@@ -22,11 +23,13 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optimizer.utils import init_optim_state
 from torchtitan.distributed import ParallelDims
 from torchtitan.distributed.utils import set_pg_timeouts
+from torchtitan.hf_datasets.text_datasets import ChatDataLoader
 from torchtitan.models.common.moe import TokenChoiceTopKRouter
 
 from monarch_titan import upstream
 from monarch_titan.titan.checks.checkpoint_checks import recorded
 from monarch_titan.titan.compat import read_whole_mxfp4_tensors
+from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.hugging_face import find_experts
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
@@ -44,7 +47,7 @@ from monarch_titan.titan.trainer import (
     install_collectives,
     sharded_loader,
 )
-from monarch_titan.titan.v3 import compat, cpu
+from monarch_titan.titan.v3 import compat, cpu, padding
 from monarch_titan.titan.v3.muon_config import use_muon
 from monarch_titan.titan.v3.old_flags import accept_old_flags
 from monarch_titan.titan.v3.quantization import convert_model
@@ -53,6 +56,11 @@ from monarch_titan.titan.v3.titan_options import titan_options
 from monarch_titan.titan.warm_up import replaced, run_pass
 
 __all__ = ["Adapter", "Checkpointer", "Trainer", "add_lora", "canonical_fqn", "init_optim_state", "prepare"]
+
+PASS_METHODS = {"post_dataloading_process", "pp_forward_backward_step", "_forward_backward_body"}
+"""A user's version of these may change the tokens, or give the model's arguments to another model."""
+
+logger = logging.getLogger(__name__)
 
 
 class Checkpointer(CheckpointManager):
@@ -75,7 +83,8 @@ class Trainer(torchtitan.trainer.Trainer):
 
     def forward_backward_step(self, *arguments: Any, **keywords: Any) -> Any:
         adapter_of(self).loss_tokens = keywords.get("global_valid_tokens")
-        result = super().forward_backward_step(*arguments, **keywords)
+        with replaced(self, **adapter_of(self).padding_methods):
+            result = super().forward_backward_step(*arguments, **keywords)
         adapter_of(self).note_pass(result)
         return result
 
@@ -116,6 +125,7 @@ class Adapter(BaseAdapter):
             for_loading(adapter)
         if self.parallel_dims.pp_enabled:
             compat.take_microbatches(self.trainer.pp_schedule)
+            compat.keep_expert_load(self.trainer.pp_schedule)
 
     def _init_distributed(self, method: Callable[..., ParallelDims], *arguments: Any) -> ParallelDims:
         dims = method(*arguments)
@@ -144,6 +154,28 @@ class Adapter(BaseAdapter):
     def begin_passes(self) -> None:
         super().begin_passes()
         self._micro_batches = 0
+
+    @functools.cached_property
+    def padding_methods(self) -> dict[str, Any]:
+        """The trainer's methods during a pass, if its experts may get padding. The first use prepares the model."""
+        config = self.config
+        is_local = isinstance(config.dataloader, LocalTextDataLoader.Config)
+        may_have_chats = is_local and getattr(self.tokenizer, "has_chat_template", False)
+        if not (may_have_chats or isinstance(config.dataloader, ChatDataLoader.Config)):
+            return {}
+        if not any(getattr(block, "moe", None) for block in blocks_of(config.model_spec.model)):
+            return {}
+        inner = {*PASS_METHODS, "forward_backward_step"} if self.is_plain else PASS_METHODS
+        obstacles = [method for name, method in self.users_methods().items() if name in inner]
+        if config.debug.spmd_typechecking:
+            obstacles.append("debug.spmd_typechecking")
+        if obstacles:
+            logger.warning("with %s, the padding of chats counts in the experts' load", obstacles[0])
+            return {}
+        for model in self.model_parts:
+            padding.accept_mask(model)
+        process = functools.partial(padding.with_mask, self.trainer.post_dataloading_process, self.parallel_dims)
+        return {"post_dataloading_process": process}
 
     def note_pass(self, loss: object) -> None:
         """Count a backward pass. A user's method may return anything to the user's own step."""
@@ -180,6 +212,19 @@ class Adapter(BaseAdapter):
 
     def count_loss_tokens(self, batch: Any) -> int:
         return int((batch[1] != IGNORE_INDEX).sum())
+
+    def without_labels(self, batch: Any) -> Any:
+        return dict(batch[0]), torch.full_like(batch[1], IGNORE_INDEX)
+
+    def padded(self, batch: Any, runtime: dict[str, Any]) -> Any:
+        inputs, labels = batch
+        size = runtime["local_batch_size"]
+        if len(labels) >= size or any(getattr(each, "shape", None) != labels.shape for each in inputs.values()):
+            return batch
+        rows = torch.arange(size) % len(labels)  # equal tokens would all go to the same experts
+        all_labels = labels[rows]
+        all_labels[len(labels) :] = IGNORE_INDEX
+        return {name: each[rows] for name, each in inputs.items()}, all_labels
 
     def is_divergence(self, error: BaseException) -> bool:
         """Also recognize TorchTitan's error for the loss, which has no class of its own."""

@@ -7,6 +7,7 @@ under the names of 0.3. As in 0.3, ``step`` includes the step in progress, which
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import time
 from collections.abc import Generator, Iterable, Iterator
@@ -20,6 +21,8 @@ from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.checkpointer.base import DATALOADER, EMA, TRAIN_STATE
 from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan.components.data.loader import DataloaderExhaustedError
+from torchtitan.components.data.types import TokenizedTrainingMicrobatch
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.optim.utils import init_optim_state
 from torchtitan.components.validator import Validator
 from torchtitan.config.transform import LoRATransform
@@ -282,6 +285,27 @@ class Adapter(BaseAdapter):
 
     def count_loss_tokens(self, batch: Any) -> int:
         return int(batch.loss_token_counts.reshape(-1)[0])
+
+    def without_labels(self, batch: Any) -> Any:
+        blank = copy.copy(batch)
+        # A project's own batch may be frozen.
+        object.__setattr__(blank, "labels", torch.full_like(batch.labels, IGNORE_INDEX))
+        object.__setattr__(blank, "loss_token_counts", torch.zeros_like(batch.loss_token_counts))
+        return blank
+
+    def padded(self, batch: Any, runtime: dict[str, Any]) -> Any:
+        missing = runtime["num_tokens_per_microbatch"] - batch.labels.numel()
+        if missing <= 0 or type(batch) is not TokenizedTrainingMicrobatch or batch.model_kwargs:
+            return batch
+        added = torch.arange(missing)
+        tokens = batch.input[added % len(batch.input)]  # equal tokens would all go to the same experts
+        return replace(
+            batch,
+            input=torch.cat([batch.input, tokens]),
+            labels=torch.cat([batch.labels, batch.labels.new_full((missing,), IGNORE_INDEX)]),
+            positions=torch.cat([batch.positions, (added % runtime["max_context_length"]).to(batch.positions)]),
+            padding_mask=torch.cat([batch.padding_mask, batch.padding_mask.new_ones(missing)]),
+        )
 
     def other_tensor_states(self) -> dict[str, Any]:
         """Return the moving averages of the weights, if they are configured."""

@@ -56,6 +56,7 @@ NAMES = [
     "spare_failed",
     "step",
     "validation",
+    "validation_skipped",
     "metrics",
     "rows_left_out",
     "data_ended",

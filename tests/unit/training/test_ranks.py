@@ -2,16 +2,21 @@
 
 import functools
 import threading
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 import torch.distributed as dist
 
+from monarch_titan import titan
+from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.data_shards import LockstepBatches
 from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rule import Figures
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
+from monarch_titan.training.validation import NotValidated, Validations
 from tests.support.outer_steps import pseudo_gradient
 from tests.support.wires import Hub, together
 
@@ -30,11 +35,20 @@ def on_two_ranks(monkeypatch):
         thread.wire.all_gather(rows).wait()
         tensor.copy_(reductions[op](rows, 0))
 
+    objects = {}
+
+    def all_gather_object(values, value):
+        objects[thread.wire.rank] = value
+        all_reduce(torch.zeros(1))
+        values[:] = objects[0], objects[1]
+        all_reduce(torch.zeros(1))
+
     def as_rank(function, rank):
         thread.wire = hub.wire(rank)
         return function(rank)
 
     monkeypatch.setattr(dist, "all_reduce", all_reduce)
+    monkeypatch.setattr(dist, "all_gather_object", all_gather_object)
     monkeypatch.setattr(dist, "is_initialized", lambda: True)
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)
     monkeypatch.setattr(dist, "get_rank", lambda: thread.wire.rank)
@@ -51,6 +65,47 @@ def test_request_of_any_rank_is_that_of_the_replica(on_two_ranks):
 
 def test_data_ends_with_that_of_the_first_rank_to_run_out(on_two_ranks):
     assert on_two_ranks(lambda rank: list(LockstepBatches(range(2 + rank), CPU))) == [[0, 1]] * 2
+
+
+class TextAdapter(titan.Adapter):
+    def loss_ignores_padding(self):
+        return True
+
+
+def validated(path, rank):
+    """Return the labels of each of a rank's batches in a validation, and the replica's count of tokens."""
+    options: Any = SimpleNamespace(pp=1, tp=1, cp=1, validation_steps=-1)
+    validations = Validations(TextAdapter(SimpleNamespace(), is_plain=False), options, CPU, has_tokens=True)
+    loader = titan.LocalTextDataLoader.Config(dataset_path=str(path))
+    setattr(loader, "infinite" if hasattr(loader, "infinite") else "repeat", False)
+    sizes = {"seq_len": 8, "local_batch_size": 2, "max_context_length": 8, "num_tokens_per_microbatch": 16}
+    batches = validations.batches(loader, {"dp_world_size": 2, "dp_rank": rank, "tokenizer": ByteTokenizer(), **sizes})
+    return [(each.labels if hasattr(each, "labels") else each[1]).flatten() for each in batches], validations.tokens
+
+
+@pytest.mark.both_versions
+@pytest.mark.parametrize("lengths", [[3], [20], [2, 50], [15, 15], [40, 1, 9]], ids=str)
+def test_validation_has_each_token_once_in_equally_many_whole_batches(on_two_ranks, tmp_path, lengths):
+    texts = ["abc"[number] * length for number, length in enumerate(lengths)]
+    (tmp_path / "texts.jsonl").write_text("".join(f'{{"text": "{text}"}}\n' for text in texts))
+    (first, tokens), (second, _) = on_two_ranks(functools.partial(validated, tmp_path))
+    expected = [token for text in texts for token in ByteTokenizer().encode(text, add_bos=False, add_eos=True)]
+    labels = torch.stack(first + second)
+    assert labels.shape == (2 * len(first), 16)
+    assert sorted(labels[labels >= 0].tolist()) == sorted(expected)
+    assert tokens == len(expected)
+
+
+@pytest.mark.both_versions
+def test_validation_ends_on_all_ranks_if_one_cannot_read(on_two_ranks, tmp_path):
+    (tmp_path / "rank_0.txt").write_text("text " * 20)
+
+    def fails(rank):
+        with pytest.raises(NotValidated, match="rank_1"):
+            validated(tmp_path / f"rank_{rank}.txt", rank)
+        return True
+
+    assert on_two_ranks(fails) == [True, True]
 
 
 def test_figures_and_the_norm_of_the_update_cover_all_shards(on_two_ranks):
