@@ -28,6 +28,9 @@ from monarch_titan.training.data_shards import LockstepConfig, WrappedConfig
 from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import from_all_ranks, rank_count
 
+THROUGHPUT = ("ntokens_since_last_log", "time_last_log")
+"""Attributes of the metrics processor that a validation uses too, and that only a finished one sets right."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -108,7 +111,7 @@ class Validations:
         """Call the validator's method. If it gets no result, ``report`` the step and the error, and go on training."""
         adapter = self._adapter
         metrics = adapter.metrics_processor
-        window = {name: getattr(metrics, name) for name in ("ntokens_since_last_log", "time_last_log")}
+        window = {name: value for name, value in vars(metrics).items() if name in THROUGHPUT}
         modes = {module: module.training for model in adapter.trainer.model_parts for module in model.modules()}
         try:
             with replaced(adapter.validator, dl_config=_AgreedConfig(adapter.validator.dl_config, self)):
