@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from monarch_titan import versions
-from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.errors import ConfigError, RunFailed, message_of
 from monarch_titan.runtime.files import escape_unencodable
 
 PROGRAM = "monarch-titan"
@@ -33,7 +33,7 @@ GROUPS = {
 def fail(error: object, code: int) -> int:
     """Print an error in one line and return ``code``."""
     # TorchTitan's own messages may be several lines long.
-    print(f"{PROGRAM}: error: {' '.join(str(error).split())}", file=sys.stderr)
+    print(f"{PROGRAM}: error: {message_of(error)}", file=sys.stderr)
     return code
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import re
+import traceback
 from collections.abc import Iterable
 
 
@@ -25,6 +26,8 @@ class ConfigError(ValueError):
     @classmethod
     def must(cls, option: str, rule: str, got: object, *, cause: object = "", where: str = "") -> ConfigError:
         """Return the error ``option must rule, got value.`` A ``cause``, such as another error, ends the sentence."""
+        if isinstance(cause, BaseException):
+            cause = message_of(cause)
         end = f": {cause}" if cause else "."
         return cls(f"{option} must {rule}, got {got}{end}", option=option, related=options_in(rule), where=where)
 
@@ -58,15 +61,30 @@ def options_in(text: str) -> list[str]:
     return re.findall(r"\w+(?:\.\w+)+", text)
 
 
+def _type_and_place(error: BaseException) -> str:
+    """Describe an exception without a message by its type and the line that raised it."""
+    frames = list(traceback.walk_tb(error.__traceback__))
+    if not frames:
+        return type(error).__name__
+    frame, line = frames[-1]
+    file = frame.f_code.co_filename.rpartition("site-packages/")[2]
+    return f"{type(error).__name__} in {frame.f_code.co_name} ({file}:{line})"
+
+
+def message_of(error: BaseException) -> str:
+    """Return an exception's whole message in one line, or its type and place if it has no message."""
+    return " ".join(str(error).split()) or _type_and_place(error)
+
+
 def one_line(error: BaseException) -> str:
-    """Return the type of an exception and the first line of its message."""
+    """Return the type of an exception and the first line of its message, or its place if it has no message."""
     lines = str(error).strip().splitlines()
-    return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
+    return f"{type(error).__name__}: {lines[0]}" if lines else _type_and_place(error)
 
 
 def reason_of(error: BaseException) -> str:
-    """Return the first line of an exception's message, or its type if it has no message."""
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]
+    """Return the first line of an exception's message, or its type and place if it has no message."""
+    return (str(error).strip().splitlines() or [_type_and_place(error)])[0]
 
 
 def closest(name: str, names: Iterable[str], *, cutoff: float = 0.6) -> str:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from monarch_titan import upstream
+from monarch_titan.errors import message_of
 from monarch_titan.host.processes import HUNG, describe_exit, pid_namespace, watched
 from monarch_titan.runtime.timeouts import REPORT_SECONDS, STOP_SECONDS
 
@@ -98,7 +99,7 @@ class ProcessExits:
             if pid is not None and code in (None, -signal.SIGKILL) and await self._has_hung(pid, hosts):
                 code = HUNG
             # Monarch's messages end with the cause, whereas errors.one_line takes the first line.
-            last_line = (str(error).strip().splitlines() or [type(error).__name__])[-1].strip()
+            last_line = (str(error).strip().splitlines() or [message_of(error)])[-1].strip()
             raise ActorDied(last_line if code is None else describe_exit(code)) from error
         raise ActorDied((await self.exit_of(DeadProcess(pid=pid), hosts)).cause)
 

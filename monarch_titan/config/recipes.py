@@ -21,7 +21,7 @@ from monarch_titan.config import recipe_files
 from monarch_titan.config.recipe_files import Origin
 from monarch_titan.config.sources import line_numbers, with_new_names
 from monarch_titan.config.toml_text import as_toml
-from monarch_titan.errors import ConfigError, closest
+from monarch_titan.errors import ConfigError, closest, message_of
 from monarch_titan.options.given import lookup, with_source
 from monarch_titan.released import RENAMED
 
@@ -238,7 +238,7 @@ def _composition(name: str, choices: Mapping[str, str] = NO_CHOICES) -> Generato
             yield [f"{group}={quoted(option)}" for group, option in choices.items()]
     except (HydraException, OmegaConfBaseException, yaml.YAMLError, UnicodeDecodeError) as error:
         # Hydra hides an OmegaConf error behind one without a message.
-        message = " ".join((str(error) or str(error.__cause__)).split())
+        message = message_of(error if str(error) else error.__cause__ or error)
         raise ConfigError(f"the recipe {name} cannot be composed: {message.rstrip('.')}.") from error
 
 

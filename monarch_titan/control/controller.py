@@ -72,7 +72,7 @@ from monarch_titan.control.slow.stragglers import Stragglers
 from monarch_titan.control.spares import Spares
 from monarch_titan.control.suspect_hosts import SuspectHosts
 from monarch_titan.control.time_limit import move_or_save
-from monarch_titan.errors import RunFailed, one_line
+from monarch_titan.errors import RunFailed, message_of, one_line
 from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, finish_uncancelled
 
 T = TypeVar("T")
@@ -264,7 +264,7 @@ class Controller:
                     await broadcast(map(launched.replica.tell, self._launcher.missed_orders(launched.launch)))
                     failure = await self._wait_for_end(record, training, launched.hosts)
             except (LaunchError, HostsLost) as error:
-                failure = Failure(cause=str(error), hopeless=isinstance(error, LaunchError))
+                failure = Failure(cause=message_of(error), hopeless=isinstance(error, LaunchError))
             except Exception as error:
                 failure = Failure(cause=one_line(error))
             if self._released:

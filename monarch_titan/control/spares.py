@@ -10,7 +10,7 @@ from monarch_titan.control.causes import REPEATED, Kind, kind_of
 from monarch_titan.control.contracts import Allocation, Cluster, Failure, HostsLost, Launch, LaunchError, Replica
 from monarch_titan.control.events import Event, SpareFailed, SpareLeft
 from monarch_titan.control.recovery import Action, RecoveryPolicy
-from monarch_titan.errors import one_line
+from monarch_titan.errors import message_of, one_line
 from monarch_titan.runtime.tasks import ConditionSignal, cancel, finish_uncancelled
 from monarch_titan.runtime.timeouts import ASSIGN_SECONDS
 
@@ -146,7 +146,7 @@ class Spares:
         try:
             hosts = await self._cluster.allocate(f"spare{number}")
         except (LaunchError, HostsLost) as error:
-            return Failure(cause=str(error), hopeless=isinstance(error, LaunchError)), False
+            return Failure(cause=message_of(error), hopeless=isinstance(error, LaunchError)), False
         except Exception as error:
             return Failure(cause=one_line(error)), False
         try:

@@ -15,7 +15,7 @@ from opentelemetry.trace import Span, Status, StatusCode, set_span_in_context
 from opentelemetry.util.types import AttributeValue
 
 from monarch_titan.control import events
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.monitor.formats import first_line
 from monarch_titan.monitor.outliers import is_refused
 from monarch_titan.monitor.replica_summary import Failure
@@ -72,7 +72,8 @@ class Spans:
         except ValueError as error:
             rule = "have OTEL_* variables that its SDK accepts"
             raise ConfigError(
-                f"monarch.telemetry.opentelemetry must {rule}, got: {error}", option="monarch.telemetry.opentelemetry"
+                f"monarch.telemetry.opentelemetry must {rule}, got: {message_of(error)}",
+                option="monarch.telemetry.opentelemetry",
             ) from error
         self._tracer = self._provider.get_tracer("monarch_titan")
         self._summary = RunSummary()

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
-from monarch_titan.errors import ConfigError, UnknownOption, closest
+from monarch_titan.errors import ConfigError, UnknownOption, closest, message_of
 from monarch_titan.options.given import SourcedValue, with_source
 
 T = TypeVar("T")
@@ -111,7 +111,9 @@ def _rebuild(make: typing.Callable[..., T], values: dict[str, Any], given: Sourc
         return make(**values)
     except (ValueError, AssertionError) as error:
         section = f"{option}: " if option else ""
-        raise ConfigError(f"{section}{error}", option=option, where=" and ".join(given.sources())) from error
+        raise ConfigError(
+            f"{section}{message_of(error)}", option=option, where=" and ".join(given.sources())
+        ) from error
 
 
 def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:

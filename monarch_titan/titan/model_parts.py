@@ -24,7 +24,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from monarch_titan.errors import ConfigError, options_in
+from monarch_titan.errors import ConfigError, message_of, options_in
 from monarch_titan.titan.compat import transformers_unpatched
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.inspection import inspecting, may_work_in_trainer
@@ -98,7 +98,7 @@ def as_config_errors(rejection: str = "TorchTitan rejects this model on these ra
         except (AssertionError, NotImplementedError, ValueError) as error:
             if may_work_in_trainer(error):
                 raise
-            message = " ".join(str(error).split())
+            message = message_of(error)
             raise ConfigError(f"{rejection}: {message}", related=options_in(message)) from error
 
 
@@ -112,7 +112,9 @@ def import_overrides(config: TrainerConfig) -> None:
     except ImportError as error:
         if may_work_in_trainer(error):  # the module exists, and may need a GPU
             raise
-        raise ConfigError(f"override.imports cannot be imported here: {error}.", option="override.imports") from error
+        raise ConfigError(
+            f"override.imports cannot be imported here: {message_of(error)}.", option="override.imports"
+        ) from error
 
 
 # Parameters of a part -------------------------------------------------------------------------------------------------

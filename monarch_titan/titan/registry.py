@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import Any
 
-from monarch_titan.errors import ConfigError, did_you_mean, one_line
+from monarch_titan.errors import ConfigError, did_you_mean, message_of, one_line
 from monarch_titan.options.given import SourcedValue, leaves, lookup
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm
 from monarch_titan.released import MOVED_CONFIGS
@@ -52,7 +52,7 @@ def find_module(module: str, prefixes: Iterable[str]) -> ModuleType:
                 reason = _other_version(error) or ", which is not installed"
                 raise ConfigError.about("torchtitan.module", f"{module} needs {error.name}{reason}.") from error
         except ImportError as error:
-            reason = f"{error}{_other_version(error)}"
+            reason = f"{message_of(error)}{_other_version(error)}"
             raise ConfigError.about("torchtitan.module", f"{module} cannot be imported: {reason}") from error
     import torchtitan.models
 
@@ -85,7 +85,7 @@ def call_function(
     try:
         return user_module(module).call(call) if can_be_repeated(module) else call()
     except (ImportError, NotImplementedError, ValueError) as error:
-        reason = f"{' '.join(str(error).split())}{_other_version(error)}"
+        reason = f"{message_of(error)}{_other_version(error)}"
         raise ConfigError.about("torchtitan.config", f"{name} cannot be used here: {reason}") from error
     except Exception as error:
         # A traceback helps only with a mistake in the user's own code.
@@ -94,7 +94,7 @@ def call_function(
         if not (isinstance(error, AttributeError) and _other_version(error)):
             raise
         raise ConfigError.about(
-            "torchtitan.config", f"{name} cannot be used here: {error}{_other_version(error)}"
+            "torchtitan.config", f"{name} cannot be used here: {message_of(error)}{_other_version(error)}"
         ) from error
 
 

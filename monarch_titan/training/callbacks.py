@@ -6,6 +6,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from monarch_titan.errors import one_line
 from monarch_titan.runtime.import_path import imported, path_of
 from monarch_titan.titan.trainer import ADAPTER
 from monarch_titan.training.clock import Clock
@@ -141,7 +142,7 @@ def call(callbacks: Mapping[str, Callback], method: str, *arguments: Any) -> Non
         try:
             getattr(callback, method)(*arguments)
         except Exception as error:
-            raise CallbackFailed(f"{path}.{method} raised {type(error).__name__}: {error}") from error
+            raise CallbackFailed(f"{path}.{method} raised {one_line(error)}") from error
 
 
 class Callbacks:

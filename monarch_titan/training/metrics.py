@@ -10,6 +10,7 @@ from typing import Any, SupportsFloat
 
 from monarch_titan import upstream
 from monarch_titan.control.events import Metrics, Step, Validation, WriteFailed
+from monarch_titan.errors import message_of
 from monarch_titan.float8.counters import counter
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.validation import Validations
@@ -107,7 +108,7 @@ class StepReporter:
             self._logger.log(metrics, step)
         except OSError as error:  # on a full disk, TensorBoard raises at every step
             if not self._write_failed:
-                reason = error.strerror or str(error)
+                reason = error.strerror or message_of(error)
                 self._context.report(WriteFailed(replica=self._context.replica, step=0, error=reason))
             self._write_failed = True
 

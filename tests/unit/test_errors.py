@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import monarch_titan
-from monarch_titan.errors import ConfigError, UnknownOption, one_line, reason_of
+from monarch_titan.errors import ConfigError, UnknownOption, message_of, one_line, reason_of
 from monarch_titan.options.given import OptionStatus, with_location
 
 ROWS = [
@@ -64,3 +64,16 @@ def test_a_message_that_begins_with_an_option_has_it_as_a_field():
         if start.match(ast.unparse(node.args[0]))
     ]
     assert not without, "use ConfigError.must or option=, or the message has no file and line"
+
+
+@pytest.mark.parametrize(
+    "describe", [one_line, reason_of, message_of, lambda error: str(ConfigError.must("a.b", "work", 1, cause=error))]
+)
+@pytest.mark.parametrize("message", ["", " \n"])
+def test_an_error_without_a_message_is_named_by_its_type_and_place(describe, message):
+    def fail():
+        raise AssertionError(message)
+
+    with pytest.raises(AssertionError) as raised:
+        fail()
+    assert describe(raised.value).endswith(f"AssertionError in fail ({__file__}:{fail.__code__.co_firstlineno + 1})")

@@ -19,7 +19,7 @@ from typing import Any
 import yaml
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.launch.contracts import HOST_NAME, CommandFailed, JobEnded, job_owner, with_image_python
 from monarch_titan.launch.schedulers.yaml_file import read_mapping, without_empty
 from monarch_titan.options.schedulers import Kubernetes as Options
@@ -114,7 +114,7 @@ class Kubernetes:
             permanent = 400 <= (error.status or 0) < 500 and error.status not in TEMPORARY_ERRORS
             raise (LaunchError if permanent and "exceeded quota" not in message else CommandFailed)(message) from error
         except ValueError as error:  # newer clients check a manifest themselves
-            raise LaunchError(f"Kubernetes' client refuses the Job: {' '.join(str(error).split())[:400]}") from error
+            raise LaunchError(f"Kubernetes' client refuses the Job: {message_of(error)[:400]}") from error
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
         # A node that has just died is still Ready, and is the emptiest.

@@ -13,7 +13,7 @@ from typing import Any
 import yaml
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.errors import ConfigError, one_line
+from monarch_titan.errors import ConfigError, message_of, one_line
 from monarch_titan.launch.contracts import CommandFailed, JobEnded, NoCapacity, with_image_python
 from monarch_titan.launch.schedulers.kubernetes import PERMANENT_REASONS, name_and_avoid_nodes
 from monarch_titan.launch.schedulers.yaml_file import read_mapping, without_empty
@@ -159,7 +159,7 @@ def check_task(options: Options) -> None:
     try:
         sky.Task.from_yaml_config(task)
     except ValueError as error:  # including its InvalidSkyPilotConfigError
-        reason = COLOURS.sub("", " ".join(str(error).split()))
+        reason = COLOURS.sub("", message_of(error))
         raise ConfigError.must("monarch.skypilot", "describe a valid task", repr(options.task), cause=reason) from error
 
 

@@ -61,10 +61,6 @@ def check_heads(options: TitanOptions) -> None:
             require(number % degree == 0, "parallelism.tensor_parallel_degree", rule, degree)
 
 
-def flat_message(error: Exception) -> str:
-    return " ".join(str(error).split())
-
-
 def check_expert_count(options: TitanOptions, kind: type) -> None:
     """Check a degree of expert parallelism above 1. ``kind`` is a class of modules that have ``num_experts``."""
     option = "parallelism.expert_parallel_degree"

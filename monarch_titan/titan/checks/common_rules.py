@@ -15,7 +15,7 @@ import torch
 
 from monarch_titan.bucket.objects import check_url
 from monarch_titan.control.folder.checkpoint_files import MODELS
-from monarch_titan.errors import ConfigError, reason_of
+from monarch_titan.errors import ConfigError, message_of, reason_of
 from monarch_titan.options.given import at_least, lookup, positive, require
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import owner
@@ -93,7 +93,9 @@ def check_optimizer_arguments(path: str, name: str, arguments: Mapping[str, Any]
         try:
             getattr(torch.optim, name)([torch.zeros(1, requires_grad=True)], **{option: value})
         except (TypeError, ValueError, RuntimeError) as error:
-            raise ConfigError.must(f"{path}.{option}", f"be valid for {name} ({error})", repr(value)) from error
+            raise ConfigError.must(
+                f"{path}.{option}", f"be valid for {name} ({message_of(error)})", repr(value)
+            ) from error
 
 
 def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
@@ -102,7 +104,9 @@ def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
         for converter in converters():
             converter.build()
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError.about("torchtitan.converters", f"this host cannot convert the model: {error}") from error
+        raise ConfigError.about(
+            "torchtitan.converters", f"this host cannot convert the model: {message_of(error)}"
+        ) from error
 
 
 def check_dispatch(options: TitanOptions, kinds: ModuleType) -> None:

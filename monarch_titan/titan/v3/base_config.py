@@ -10,7 +10,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.given import is_within
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.hf.architecture import Architecture
@@ -123,7 +123,9 @@ def _model(base: Base, **arguments: Any) -> Any:
         hint = nearest(base.flavor, _flavors(package))
         raise ConfigError.about("torchtitan.flavor", f"{base.module} has no {base.flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError.about("torchtitan.flavor", f"{base.module} {base.flavor} cannot be made: {error}") from error
+        raise ConfigError.about(
+            "torchtitan.flavor", f"{base.module} {base.flavor} cannot be made: {message_of(error)}"
+        ) from error
 
 
 def _published_config(base: Base) -> Any:
@@ -137,7 +139,7 @@ def _published_config(base: Base) -> Any:
     except ConfigError:
         raise
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {message_of(error)}") from error
     config = _default_config(spec, _registry(file.module))
     config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
     config.training.disable_cuda_graphs = True  # as on TorchTitan 0.4; they would rule out expert parallelism

@@ -9,7 +9,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from monarch_titan import upstream
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.given import require
 from monarch_titan.titan.checks.common_parallelism import (
     check_chunked_loss,
@@ -18,7 +18,6 @@ from monarch_titan.titan.checks.common_parallelism import (
     check_heads,
     check_on_cpu,
     check_stage_count,
-    flat_message,
     loss_chunks,
     module_configs,
     require_whole_backward,
@@ -132,7 +131,7 @@ def _check_pipeline_parallel(config: TrainerConfig, dims: ParallelDims) -> None:
         raise ConfigError(
             f'{path}.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({dims.pp}), '
             f"{spec.name} {spec.flavor} and training.local_batch_size ({config.training.local_batch_size}): "
-            f"{flat_message(error)}",
+            f"{message_of(error)}",
             option=f"{path}.pipeline_parallel_schedule",
             related=["training.local_batch_size"],
         ) from error

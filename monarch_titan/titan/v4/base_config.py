@@ -25,7 +25,7 @@ from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.models.common.activation import Sigmoid
 from torchtitan.trainer import Trainer
 
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.options.sections import Base
 from monarch_titan.titan.compat import FlavorParts
 from monarch_titan.titan.hf.architecture import Architecture
@@ -143,7 +143,7 @@ def _model(package: str, flavor: str, choices: dict[str, Any]) -> Any:
         hint = nearest(flavor, getattr(module, "MODEL_FLAVORS", ()))
         raise ConfigError.about("torchtitan.flavor", f"{name} has no {flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError.about("torchtitan.flavor", f"{name} {flavor} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.flavor", f"{name} {flavor} cannot be made: {message_of(error)}") from error
 
 
 def _as_in_0_3(module: str, preset: Preset, choices: dict[str, Any]) -> Any:
@@ -184,7 +184,7 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     except ConfigError:
         raise
     except (ImportError, ValueError, NotImplementedError) as error:
-        raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {error}") from error
+        raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {message_of(error)}") from error
     config = _from_preset(Preset(), model)
     config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
     return config

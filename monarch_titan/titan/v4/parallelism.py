@@ -11,7 +11,7 @@ from torchtitan.models.common.moe.moe import RoutedExperts
 from torchtitan.models.common.moe.sharding import routed_expert_weight_placement
 
 from monarch_titan import upstream
-from monarch_titan.errors import ConfigError, options_in
+from monarch_titan.errors import ConfigError, message_of, options_in
 from monarch_titan.options.given import at_least, lookup, require
 from monarch_titan.titan.checks import common_parallelism as common
 from monarch_titan.titan.contract import TitanOptions, TrainerConfig, blocks_of
@@ -41,7 +41,7 @@ def check_parallelism(config: TrainerConfig) -> None:
         checked.__post_init__()
     except (AssertionError, NotImplementedError, ValueError) as error:
         raise ConfigError(
-            f"{view.model_name} cannot be trained this way: {common.flat_message(error)}",
+            f"{view.model_name} cannot be trained this way: {message_of(error)}",
             related=options_in(str(error)),
         ) from error
     if view.pp > 1:
@@ -119,7 +119,7 @@ def _check_pipeline_parallel(view: TitanOptions) -> None:
     except (AssertionError, OSError, ValueError) as error:
         raise ConfigError(
             f'parallelism.pipeline_parallel_schedule "{schedule}" does not fit pipeline_parallel_degree ({view.pp}), '
-            f"{view.model_name} and {MICROBATCHES} ({count}): {common.flat_message(error)}",
+            f"{view.model_name} and {MICROBATCHES} ({count}): {message_of(error)}",
             option="parallelism.pipeline_parallel_schedule",
             related=[MICROBATCHES],
         ) from error
