@@ -131,3 +131,31 @@ def root_cause(error: BaseException) -> BaseException:
     """
     cause, _ = next(iter(getattr(error, "failures", {}).values()), (error, None))
     return cause
+
+
+def draw_whole_tensors() -> None:
+    """Make ``torch.nn.init`` fill a DTensor like a plain tensor, in a process without an accelerator.
+
+    Torch 2.13 to 2.16 give each shard its own random numbers only on accelerators. On a CPU, ranks with the same seed
+    fill their shards with the same values. Now each rank draws the whole tensor and keeps its shard. So the generators
+    stay equal, which replicated tensors need, even if the shards differ in size.
+    """
+    import torch
+    from torch.distributed.tensor import DTensor
+
+    for operator in (torch.ops.aten.normal_.default, torch.ops.aten.uniform_.default):
+        DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_from_whole
+
+
+def _fill_from_whole(operator: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> torch.Tensor:
+    from torch.distributed.tensor import Replicate, distribute_tensor
+
+    tensor, *options = arguments
+    shard = tensor._local_tensor.detach()
+    if shard.shape == tensor.shape:
+        operator(shard, *options, **keywords)
+        return tensor
+    whole = operator(shard.new_empty(tensor.shape), *options, **keywords)
+    placements = [Replicate() if each.is_partial() else each for each in tensor.placements]
+    shard.copy_(distribute_tensor(whole, tensor.device_mesh, placements, src_data_rank=None).to_local())
+    return tensor

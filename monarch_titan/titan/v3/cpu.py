@@ -143,6 +143,7 @@ def adapt_to_device(config: Trainer.Config) -> None:
         return
     if device is None:
         config.training.mixed_precision_param = "float32"
+        upstream.draw_whole_tensors()
     compat.build_block_masks_with(block_mask)
     imports = config.override.imports
     config.override.imports = [*imports, *(name for name in OVERRIDES if name not in imports)]

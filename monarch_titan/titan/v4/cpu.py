@@ -124,6 +124,7 @@ def adapt_to_device(config: TrainerConfig) -> None:
         disable_cuda_graphs(config)
     if device is None:
         config.training.mixed_precision_param = "float32"
+        upstream.draw_whole_tensors()
     if device != "cuda":  # which includes ROCm
         compat.replace_kernels(
             block_mask=block_mask, flex=flex_attention, varlen=varlen_attention, experts=grouped_product

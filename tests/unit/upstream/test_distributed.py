@@ -12,8 +12,9 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, ShardPlacementResult
-from torch.distributed.tensor import Shard
+from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.experimental._context_parallel._attention import _create_cp_block_mask
+from torch.distributed.tensor.placement_types import _StridedShard
 
 from monarch_titan import upstream
 from monarch_titan.titan.v3 import compat
@@ -146,3 +147,36 @@ def test_failed_checkpoint_hides_its_cause(tmp_path):
     cause = upstream.root_cause(failure.value)
     assert cause.errno == errno.ENOTDIR and upstream.root_cause(cause) is cause
     assert failure.value.__cause__ is not cause, "CheckpointException has a __cause__ now: delete root_cause()."
+
+
+def drawn(rank, placements, fill, rows):
+    """Return a rank's shard after ``fill``, that of a plain tensor, and whether both leave the same random state."""
+    with compat.fake_world(rank, 4, "partial_dtensor"):
+        mesh = dist.init_device_mesh("cpu", (2, 2))
+        whole = torch.zeros(rows, 6)
+        sharded = distribute_tensor(whole.clone(), mesh, placements, src_data_rank=None)
+        states = []
+        for tensor in (sharded, whole):
+            torch.manual_seed(0)
+            fill(tensor)
+            states.append(torch.get_rng_state())
+        expected = distribute_tensor(whole, mesh, placements, src_data_rank=None)
+        return sharded.to_local(), expected.to_local(), torch.equal(*states)
+
+
+def test_torch_fills_all_shards_alike_on_a_cpu(monkeypatch):
+    monkeypatch.delitem(DTensor._op_dispatcher._custom_op_handlers, torch.ops.aten.normal_.default, raising=False)
+    shards = [drawn(rank, [Shard(0), Shard(0)], torch.nn.init.normal_, 8)[0] for rank in range(2)]
+    assert torch.equal(*shards), "shards get their own random numbers now: upstream.draw_whole_tensors can go."
+
+
+@pytest.mark.parametrize("fill", [torch.nn.init.normal_, torch.nn.init.kaiming_uniform_])
+@pytest.mark.parametrize("rows", [1, 7])
+@pytest.mark.parametrize(
+    "placements", [(Replicate(), Shard(0)), (Shard(0), Shard(1)), (_StridedShard(0, split_factor=2), Shard(0))]
+)
+def test_shards_are_parts_of_one_random_tensor(placements, rows, fill):
+    upstream.draw_whole_tensors()
+    for rank in range(4):
+        shard, expected, has_same_state = drawn(rank, placements, fill, rows)
+        assert torch.equal(shard, expected) and has_same_state
