@@ -32,7 +32,7 @@ class Lora:
 
     targets: list[str] = field(default_factory=list)
     """TorchTitan's names of the layers to adapt, such as ``wqkv`` and ``wo``. Default: all linear layers of the blocks,
-    except routers and routed experts."""
+    except routers, routed experts and layers that tensor parallelism replicates, such as DeepSeek's ``wkv_a``."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -54,6 +54,12 @@ def adapter_scales(model: Any) -> dict[str, float]:
     return {name: part.alpha / part.rank for name, part in lora if hasattr(part, "alpha") and getattr(part, "rank", 0)}
 
 
+def built_adapters(scales: Mapping[str, float]) -> dict[str, float]:
+    """Add the names of built modules to ``adapter_scales``. TorchTitan 0.3 builds ``wk`` and ``wv`` from one ``wkv``."""
+    shared = {name.removesuffix("wkv"): scale for name, scale in scales.items() if name.endswith(".wkv")}
+    return {parent + name: scale for parent, scale in shared.items() for name in ("wk", "wv")} | dict(scales)
+
+
 def own_parts(model: Any) -> tuple[list[str], dict[str, float]]:
     """Return what only a program can add to a model's configuration: modules of its own classes, and its adapters."""
     return list(_own_modules({name: (part, kind) for name, part, kind in _modules(model)})), adapter_scales(model)
@@ -131,7 +137,7 @@ def merge_adapters(
     """Return the tensors of a checkpoint with each LoRA adapter among them added to its weights, in float32.
 
     Args:
-        scales: the ``adapters`` of ``model_record``.
+        scales: the result of ``built_adapters``.
         model: on the meta device. It stores an update as it stores the weight, which it may split into several.
     """
     merged = dict(tensors)

@@ -48,7 +48,14 @@ from monarch_titan.titan.inspection import InspectionFailed, inspecting, is_know
 from monarch_titan.titan.local_text import SPECIAL_INPUTS
 from monarch_titan.titan.routing import record_routing, routing_matters
 from monarch_titan.titan.tokenizer import tokenizer_config
-from monarch_titan.titan.trained_model import RECORD, changed_fields, merge_adapters, model_record, own_parts
+from monarch_titan.titan.trained_model import (
+    RECORD,
+    built_adapters,
+    changed_fields,
+    merge_adapters,
+    model_record,
+    own_parts,
+)
 
 FILE_BYTES = 2 * 10**9
 
@@ -172,9 +179,8 @@ class Export:
         if not blocks_of(self.model):
             return ""
         tensors = _empty(_weights(self._reader().read_metadata()), "meta") if saved else self._on_meta().state_dict()
-        if unknown := [
-            name for name in tensors if name.endswith(DOWN) and name[: -len(DOWN)] not in self.record["adapters"]
-        ]:
+        scales = built_adapters(self.record["adapters"])
+        if unknown := [name for name in tensors if name.endswith(DOWN) and name[: -len(DOWN)] not in scales]:
             return f"the scale of the LoRA adapter {unknown[0]} is in neither the checkpoint nor its config.toml"
         dropped = next(self._dropped(_distinct_layers(tensors) if self.record["config"] else tensors), None)
         return f"transformers has no place for the trained tensor {dropped}" if dropped else ""
@@ -281,7 +287,8 @@ class Export:
 
     def _converter(self, stored: Mapping[str, TensorStorageMetadata]) -> Convert:
         """Return the function that turns some of a checkpoint's tensors into those of the export."""
-        dtype, scales = TORCH_DTYPE_MAP[self.dtype], self.record["adapters"]
+        dtype = TORCH_DTYPE_MAP[self.dtype]
+        scales = built_adapters(self.record["adapters"])
         model = self._on_meta() if scales else None
         unmerged = {name for name in stored if name.endswith((DOWN, UP)) and not scales}
         kept = {*self._dropped(_empty(stored, "meta")), *unmerged} if self.weights_only else set()

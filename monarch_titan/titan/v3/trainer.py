@@ -34,7 +34,7 @@ from monarch_titan.titan.hf.hugging_face import find_experts
 from monarch_titan.titan.hf.published_weights import use_published_weights
 from monarch_titan.titan.hf.safetensors_folder import for_loading
 from monarch_titan.titan.local_text import data_record, input_record
-from monarch_titan.titan.lora import model_to_train
+from monarch_titan.titan.lora import freeze_routing_biases, model_to_train
 from monarch_titan.titan.optimizers import ChangedOptions
 from monarch_titan.titan.single_rank import fsdp_if_needed
 from monarch_titan.titan.tokenizer import tokenizer_config
@@ -138,6 +138,8 @@ class Adapter(BaseAdapter):
 
     def _after_parallelize(self, model: torch.nn.Module) -> torch.nn.Module:
         config = self.config
+        if config.torchtitan.lora.rank:
+            freeze_routing_biases(model)
         install_collectives(model, config)
         upstream.keep_top_k(model, TokenChoiceTopKRouter)
         # TorchTitan calls no method between applying the user's overrides and building the dataloader.

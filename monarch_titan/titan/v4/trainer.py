@@ -27,6 +27,7 @@ from torchtitan.components.optim.utils import init_optim_state
 from torchtitan.components.validator import Validator
 from torchtitan.config.transform import LoRATransform
 from torchtitan.distributed.utils import set_pg_timeouts
+from torchtitan.models.common.moe import MoE
 from torchtitan.observability.sdc_replayer import SDCReplayMismatch
 
 from monarch_titan.errors import ConfigError
@@ -371,6 +372,8 @@ def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
 
 def add_lora(model: Any, rank: int, alpha: float, layers: list[str]) -> Any:
     """Return a model's configuration with adapters on some layers. The argument is changed."""
+    for _, moe, *_ in model.traverse(MoE.Config, recurse=True):
+        moe.freeze_expert_bias = True
     return LoRATransform(rank=rank, alpha=alpha, target_modules=layers).transform(model)
 
 

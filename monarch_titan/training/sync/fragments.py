@@ -342,20 +342,28 @@ def split(parameters: list[tuple[str, torch.Tensor]], num_fragments: int) -> lis
     return fragments
 
 
+MEAN_ROUNDING = 1e-5
+"""A bound for the relative error of a weighted mean of equal values in float32."""
+
+
 class FloatBuffers:
     """The persistent float buffers of a model, such as the router biases of a mixture of experts.
 
     Each outer step averages them over the contributing replicas, so that they do not drift apart. Non-persistent
-    buffers are computed tables, which are already equal in all replicas.
+    buffers are computed tables, which are already equal in all replicas. A frozen bias keeps its exact values, unless
+    the replicas have loaded different ones.
     """
 
     def __init__(self, model_parts: Iterable[torch.nn.Module]) -> None:
         self._buffers: list[torch.Tensor] = []
+        self._is_frozen: list[bool] = []
         for model in model_parts:
             persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
-            self._buffers += [
-                local(buffer) for buffer in model.buffers() if id(buffer) in persistent and buffer.is_floating_point()
-            ]
+            frozen_layers = [each for each in model.modules() if getattr(each, "freeze_expert_bias", False)]
+            frozen = {id(buffer) for layer in frozen_layers for buffer in layer.buffers(recurse=False)}
+            buffers = [buffer for buffer in model.buffers() if id(buffer) in persistent and buffer.is_floating_point()]
+            self._buffers += map(local, buffers)
+            self._is_frozen += [id(buffer) in frozen for buffer in buffers]
         self.size = sum(buffer.numel() for buffer in self._buffers)
         """Number of float32 elements in the all-reduce buffer."""
         self._synced = [host_copy(buffer) for buffer in self._buffers]
@@ -369,8 +377,10 @@ class FloatBuffers:
         """Set the buffers to the mean, given the summed ``part``. Replicas that did not contribute added zeros."""
         if not self._buffers or weight.item() == 0:
             return
-        for view, buffer in self._views(part):
+        for (view, buffer), before, is_frozen in zip(self._views(part), self._synced, self._is_frozen, strict=True):
             buffer.copy_(view / weight)
+            if is_frozen and torch.allclose(host_copy(buffer), before, rtol=MEAN_ROUNDING, atol=0):
+                buffer.copy_(before)
         self._synced = [host_copy(buffer) for buffer in self._buffers]
 
     def restore(self) -> None:
