@@ -24,6 +24,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.runtime.user_code import users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import BuildShard, TitanOptions, TrainerConfig
+from monarch_titan.titan.hf.precision import keep_precision
 from monarch_titan.titan.trainer import TITAN_STATES
 from monarch_titan.training.assembly import Components, build_loop
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks
@@ -113,6 +114,7 @@ class Rank(titan.Adapter):
             construct()
             if self.place is not None and not self._opened:
                 CodeChecks(self.place.wait(), self.methods).refuse("__init__", NOT_BUILT)
+        keep_precision(self.checkpointer)
         options = self.options
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         sharers = self.manager if config.monarch.shard_validation else None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import logging
 import re
 import shutil
 import warnings
@@ -42,6 +43,7 @@ from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import complete, for_transformers, write_json
+from monarch_titan.titan.hf.precision import Precision
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
 from monarch_titan.titan.hf.transformers_config import try_describe
 from monarch_titan.titan.inspection import InspectionFailed, inspecting, is_known
@@ -56,6 +58,8 @@ from monarch_titan.titan.trained_model import (
     model_record,
     own_parts,
 )
+
+logger = logging.getLogger(__name__)
 
 FILE_BYTES = 2 * 10**9
 
@@ -285,9 +289,18 @@ class Export:
                 raise
             return self._renamed(known)
 
+    def _precision(self) -> Precision:
+        dtype = TORCH_DTYPE_MAP[self.dtype]
+        try:
+            with inspecting("buffers other than routing biases may be rounded, because building the model failed"):
+                return Precision(dtype, [] if dtype == torch.float32 else [self._on_meta()])
+        except InspectionFailed as failure:  # a project's model still gets its weights
+            logger.warning("%s", failure)
+            return Precision(dtype, [])
+
     def _converter(self, stored: Mapping[str, TensorStorageMetadata]) -> Convert:
         """Return the function that turns some of a checkpoint's tensors into those of the export."""
-        dtype = TORCH_DTYPE_MAP[self.dtype]
+        precision = self._precision()
         scales = built_adapters(self.record["adapters"])
         model = self._on_meta() if scales else None
         unmerged = {name for name in stored if name.endswith((DOWN, UP)) and not scales}
@@ -295,7 +308,7 @@ class Export:
 
         def convert(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
             merged = tensors if model is None else merge_adapters(tensors, scales, model)
-            cast = {name: tensor.to(dtype) if tensor.is_floating_point() else tensor for name, tensor in merged.items()}
+            cast = {name: precision.cast(name, tensor) for name, tensor in merged.items()}
             result = self._renamed({name: tensor for name, tensor in cast.items() if name not in kept})
             result |= {name: tensor for name, tensor in cast.items() if name in kept}
             return {name: tensor.contiguous() for name, tensor in result.items()}

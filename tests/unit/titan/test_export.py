@@ -83,7 +83,8 @@ def test_weights_are_those_that_the_adapter_gives_for_all_at_once(tmp_path, make
     adapter = spec.state_dict_adapter(spec.model, None)
     find_experts(adapter)
     found, files = write(tmp_path, state, adapter, spec.model, "bfloat16", ranks=2)
-    given = {name: tensor.bfloat16() for name, tensor in state.items()}
+    exact = ("expert_bias_E", "router.gate.weight") if make is deepseek_v3_debugmodel else ()
+    given = {name: tensor if name.endswith(exact) else tensor.bfloat16() for name, tensor in state.items()}
     assert_same(found, for_transformers(adapter).to_hf(given))
     assert len(files) > 1
 

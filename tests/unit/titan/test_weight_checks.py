@@ -9,14 +9,16 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 from safetensors.torch import load_file, save_file
+from torchtitan.components.checkpointer import CheckpointManager, ModelWrapper
 
 from monarch_titan import titan
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, to_toml
 from monarch_titan.control.folder.checkpoint_files import write_options
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan import installed
+from monarch_titan.titan import compat, installed
 from monarch_titan.titan.hf.export import Export, is_exportable
+from monarch_titan.titan.hf.precision import keep_precision
 from monarch_titan.titan.hf.transformers_config import moe_of
 from monarch_titan.titan.trained_model import model_record
 from tests.support.initial_weights import configured
@@ -115,6 +117,9 @@ def exported(config, folder, stock=None):
     model = titan.CheckpointFormat(meta).model.build().eval()
     for name, parameter in model.named_parameters():
         parameter.data.normal_(mean=float("norm" in name), std=0.1)
+    for name, buffer in model.named_buffers():
+        if "expert_bias" in name:
+            buffer.uniform_(6.8, 7.1)
     dcp.save(model.state_dict(), checkpoint_id=(step := folder / "step-1"), no_dist=True)
     write_options(step, titan.CheckpointFormat(meta).extra_records() | model_record(titan.CheckpointFormat(meta).model))
     return model, Export.of(titan.MetaModel(stock or config).config, step, folder / "export")
@@ -134,6 +139,71 @@ def test_adapters_are_added_to_the_weights_although_config_toml_does_not_know_th
     assert not export.obstacle() and is_exportable(with_lora(configured(source)))
     tolerance = 1e-4 if name.startswith(("llama", "qwen3")) and "moe" not in name else 5e-2  # experts use bfloat16
     assert (reference_logits(written(export)) - titan_logits(model)).abs().max() < tolerance
+
+
+@pytest.mark.parametrize("name", ["llama_tied", "qwen3", "qwen3_mixed", "deepseek", "deepseek_yarn", "gpt_oss"])
+def test_default_targets_of_lora_are_exported_for_each_family(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(torch.Tensor, "bfloat16", lambda tensor: tensor)  # as experts would round
+    config = configured(save_model(tmp_path / "model", name), "torchtitan.lora.rank=4")
+    assert is_exportable(config)
+    model, export = exported(config, tmp_path)
+    assert all(each.requires_grad == (".lora_" in key) for key, each in model.named_parameters())
+    assert not export.obstacle()
+    assert (reference_logits(written(export)) - titan_logits(model)).abs().max() < 1e-3
+
+
+def test_adapters_of_separate_keys_and_values_are_exported(tmp_path):
+    config = configured(save_model(tmp_path / "model", "llama_scaled"), "torchtitan.lora.rank=4")
+    if titan.version() == "v3":  # 0.4 always fuses them
+        from torchtitan.models.common.attention import QKVLinear
+
+        fused = layer(config).attention.qkv_linear.wqkv
+        layer(config).attention.qkv_linear = QKVLinear.Config(
+            head_dim=32, wq=replace(fused, out_features=128), wkv=replace(fused, out_features=64)
+        )
+    assert is_exportable(config)
+    model, export = exported(config, tmp_path)
+    assert not export.obstacle()
+    assert (reference_logits(written(export)) - titan_logits(model)).abs().max() < 1e-4
+
+
+@pytest.mark.parametrize("target", ["wkv_a", "wq_a"])
+def test_target_that_torchtitan_cannot_adapt_is_refused(tmp_path, target):
+    options = ("torchtitan.lora.rank=4", f"torchtitan.lora.targets=[wo,{target}]")
+    with pytest.raises(ConfigError, match=rf"targets must .* can adapt, got '{target}': .* wkv_b, wo, wq_b\.$"):
+        titan.check_lora(configured(save_model(tmp_path, "deepseek_yarn"), *options))
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+@pytest.mark.parametrize("name", ["llama_tied", "qwen3_moe", "deepseek", "gpt_oss"])
+def test_export_rounds_only_what_transformers_would(tmp_path, name, dtype):
+    _, export = exported(configured(save_model(tmp_path / "model", name)), tmp_path)
+    folders = [written(replace(export, dtype=each, folder=tmp_path / each)) for each in ("float32", dtype)]
+    expected, found = (
+        transformers.AutoModelForCausalLM.from_pretrained(each, dtype=dtype).state_dict() for each in folders
+    )
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    stored = load_file(next(folders[1].glob("*.safetensors")))
+    assert all(stored[key].dtype == expected[key].dtype for key in stored.keys() & expected.keys())
+
+
+def test_final_model_of_torchtitans_checkpointer_keeps_its_buffers(tmp_path):
+    model = torch.nn.BatchNorm1d(4)
+    model.running_mean.uniform_()
+    saved = {}
+    checkpointer = CheckpointManager.__new__(CheckpointManager)
+    vars(checkpointer).update(
+        states={"model": ModelWrapper(model)},
+        folder=str(tmp_path),
+        export_dtype=torch.bfloat16,
+        last_save_model_only=True,
+        last_save_in_hf=False,
+        dcp_save=lambda state, **_: saved.update(state),
+        close=lambda: None,
+    )
+    keep_precision(checkpointer)
+    compat.save_model(checkpointer, 1)
+    assert saved["weight"].dtype == torch.bfloat16 and torch.equal(saved["running_mean"], model.running_mean)
 
 
 def with_own_block(config, *, extra=False):

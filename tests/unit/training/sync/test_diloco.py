@@ -786,6 +786,18 @@ def test_committed_buffers_share_no_memory_with_the_model_or_a_loaded_state():
     assert router.bias.unique() == 2.0
 
 
+def test_frozen_bias_is_not_rounded_by_the_mean_but_follows_other_values():
+    router = Router(0.0)
+    router.freeze_expert_bias = True
+    first = router.bias.copy_(torch.linspace(6.82, 7.06, 6).view(2, 3)).flatten().clone()
+    buffers = FloatBuffers([router])
+    for weight in torch.linspace(0.1, 0.9, 9):
+        buffers.read(first * weight + first * 0.3, weight + 0.3)
+        assert torch.equal(router.bias.flatten(), first)
+    buffers.read(first + 1e-3, torch.tensor(1.0))
+    assert torch.equal(router.bias.flatten(), first + 1e-3)
+
+
 def test_healed_replica_compares_equal():
     pair = with_buffers(1.0, 3.0)
     outer_step(pair, [1.0, 1.0])
