@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import difflib
 import re
+import sys
 import traceback
 from collections.abc import Iterable
+from types import FrameType
 
 
 class ConfigError(ValueError):
@@ -61,12 +63,17 @@ def options_in(text: str) -> list[str]:
     return re.findall(r"\w+(?:\.\w+)+", text)
 
 
+def _is_standard_library(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] in sys.stdlib_module_names
+
+
 def _type_and_place(error: BaseException) -> str:
-    """Describe an exception without a message by its type and the line that raised it."""
+    """Describe an exception without a message by its type and its last line outside the standard library."""
     frames = list(traceback.walk_tb(error.__traceback__))
     if not frames:
         return type(error).__name__
-    frame, line = frames[-1]
+    outside = [(frame, line) for frame, line in frames if not _is_standard_library(frame)]
+    frame, line = (outside or frames)[-1]
     file = frame.f_code.co_filename.rpartition("site-packages/")[2]
     return f"{type(error).__name__} in {frame.f_code.co_name} ({file}:{line})"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, message_of
 from monarch_titan.released import VERSION
 
 NAME = "monarch-titan"
@@ -140,4 +140,4 @@ def explain(error: Exception) -> str | None:
     if getattr(error, "name", None) == "triton":  # only an extra, because torch's GPU builds include it
         return "TorchTitan needs triton, which torch's CPU build does not include: pip install triton"
     wrong = untried()
-    return f"{type(error).__name__}: {error}. {repair(wrong)}" if wrong else None
+    return f"{type(error).__name__}: {message_of(error)}. {repair(wrong)}" if wrong else None

@@ -30,6 +30,7 @@ from typing import NoReturn, cast
 from setproctitle import getproctitle
 
 from monarch_titan import upstream
+from monarch_titan.errors import message_of
 from monarch_titan.host.forkserver import MODULE_VARIABLE, READY, ForkServerError
 from monarch_titan.host.processes import end_with_parent
 from monarch_titan.runtime import sigterm
@@ -244,7 +245,7 @@ def preload(modules: Sequence[str]) -> None:
         try:
             importlib.import_module(name)
         except ImportError as error:
-            raise ForkServerError(f"import of {name} failed: {error}") from error
+            raise ForkServerError(f"import of {name} failed: {message_of(error)}") from error
     if obstacle := _obstacle_to_forks():
         raise ForkServerError(f"importing {', '.join(modules)} {obstacle}")
     gc.collect()

@@ -55,7 +55,7 @@ def adapter_scales(model: Any) -> dict[str, float]:
 
 
 def built_adapters(scales: Mapping[str, float]) -> dict[str, float]:
-    """Add the names of built modules to ``adapter_scales``. TorchTitan 0.3 builds ``wk`` and ``wv`` from one ``wkv``."""
+    """Add the names of built modules to ``adapter_scales``. TorchTitan 0.3 builds ``wk`` and ``wv`` from ``wkv``."""
     shared = {name.removesuffix("wkv"): scale for name, scale in scales.items() if name.endswith(".wkv")}
     return {parent + name: scale for parent, scale in shared.items() for name in ("wk", "wv")} | dict(scales)
 

@@ -152,10 +152,11 @@ def _fill_from_whole(operator: Any, arguments: tuple[Any, ...], keywords: dict[s
 
     tensor, *options = arguments
     shard = tensor._local_tensor.detach()
-    if shard.shape == tensor.shape:
+    if tensor.device_mesh.size() == 1:
         operator(shard, *options, **keywords)
         return tensor
-    whole = operator(shard.new_empty(tensor.shape), *options, **keywords)
+    whole = shard.new_empty_strided(tensor.shape, tensor.stride())  # a view with gaps gets other numbers
+    operator(whole, *options, **keywords)
     placements = [Replicate() if each.is_partial() else each for each in tensor.placements]
     shard.copy_(distribute_tensor(whole, tensor.device_mesh, placements, src_data_rank=None).to_local())
     return tensor

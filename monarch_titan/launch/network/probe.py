@@ -12,6 +12,7 @@ import time
 from collections.abc import Generator
 from typing import Any, NamedTuple
 
+from monarch_titan.errors import message_of
 from monarch_titan.runtime.tasks import run_in_thread, start
 from monarch_titan.runtime.timeouts import LINK_ANSWER_SECONDS, LINK_SECONDS
 from monarch_titan.store.connection import Connection
@@ -89,7 +90,7 @@ def measure(peer: Probe, *, timed: bool) -> Link:
         streams = [start(lambda: _download(peer)) for _ in range(STREAMS if timed else 0)]
         return Link(local_address=address, latency=min(trips), rate=sum(stream.result() for stream in streams))
     except OSError as error:
-        return Link(error=error.strerror or str(error))
+        return Link(error=error.strerror or message_of(error))
 
 
 def _round_trip(connection: socket.socket) -> float:

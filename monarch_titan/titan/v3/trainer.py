@@ -120,7 +120,7 @@ class Adapter(BaseAdapter):
             self.recorded_options |= data_record(self.dataloader.texts)
         self.recorded_options |= input_record(config, self.dataloader, self.tokenizer)
         self.changed_options = ChangedOptions(self.optimizers.optimizers, self.recorded_options["optimizer"])
-        if isinstance(self.checkpointer, Checkpointer):
+        if isinstance(self.checkpointer, CheckpointManager):
             find_experts(adapter := getattr(self.checkpointer, "sd_adapter", None))
             for_loading(adapter)
         if self.parallel_dims.pp_enabled:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 
 import pytest
 
@@ -144,7 +145,7 @@ def test_failure_after_healing_is_at_the_step_of_the_peers():
     ("error", "cause"),
     [
         (ValueError("\n  no such host\n  at line 3"), "ValueError: no such host"),
-        (TimeoutError(), "TimeoutError"),
+        (TimeoutError(), r"TimeoutError in run \(.*controller\.py:\d+\)"),
     ],
 )
 def test_exception_of_a_replica_is_a_failure_told_in_one_line(error, cause):
@@ -153,7 +154,8 @@ def test_exception_of_a_replica_is_a_failure_told_in_one_line(error, cause):
         await settle()
 
     run = train(scenario)
-    assert [event.cause for event in run.events(ReplicaFailed)] == [cause]
+    (failed,) = run.events(ReplicaFailed)
+    assert re.fullmatch(cause, failed.cause)
     assert run.actions(1) == [START, RESPAWN]
 
 
