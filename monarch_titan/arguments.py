@@ -33,7 +33,8 @@ GROUPS = {
 def fail(error: object, code: int) -> int:
     """Print an error in one line and return ``code``."""
     # TorchTitan's own messages may be several lines long.
-    print(f"{PROGRAM}: error: {message_of(error)}", file=sys.stderr)
+    message = message_of(error) if isinstance(error, BaseException) else " ".join(str(error).split())
+    print(f"{PROGRAM}: error: {message}", file=sys.stderr)
     return code
 
 

@@ -143,8 +143,9 @@ def draw_whole_tensors() -> None:
     import torch
     from torch.distributed.tensor import DTensor
 
+    handlers: Any = DTensor._op_dispatcher._custom_op_handlers
     for operator in (torch.ops.aten.normal_.default, torch.ops.aten.uniform_.default):
-        DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_from_whole
+        handlers[operator] = _fill_from_whole
 
 
 def _fill_from_whole(operator: Any, arguments: tuple[Any, ...], keywords: dict[str, Any]) -> torch.Tensor:
