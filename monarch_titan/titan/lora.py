@@ -5,9 +5,8 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-import spmd_types
 import torch
-from torchtitan.models.common.decoder_sharding import dense_param_placement
+from torchtitan.models.common.decoder_sharding import dense_param_placement, spmd
 from torchtitan.models.common.linear import Linear
 from torchtitan.models.common.moe import MoE
 
@@ -48,7 +47,7 @@ def _takes_adapter(linear: Any) -> bool:
     if linear.sharding_config is None or getattr(linear, "num_linears", 1) > 1:
         return True
     sharding = linear.sharding_config.state_shardings.get("weight")
-    return sharding is None or sharding in [dense_param_placement(tp=spmd_types.S(dim)) for dim in (0, 1)]
+    return sharding is None or sharding in [dense_param_placement(tp=spmd.S(dim)) for dim in (0, 1)]
 
 
 def model_to_train(config: TrainerConfig) -> Any:

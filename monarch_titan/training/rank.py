@@ -24,7 +24,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.runtime.user_code import users_methods
 from monarch_titan.titan import installed
 from monarch_titan.titan.contract import BuildShard, TitanOptions, TrainerConfig
-from monarch_titan.titan.hf.precision import keep_precision
+from monarch_titan.titan.precision import keep_precision
 from monarch_titan.titan.trainer import TITAN_STATES
 from monarch_titan.training.assembly import Components, build_loop
 from monarch_titan.training.callbacks import CallbackLogger, Callbacks

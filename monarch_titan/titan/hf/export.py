@@ -43,11 +43,11 @@ from monarch_titan.titan.contract import blocks_of
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS, is_backend
 from monarch_titan.titan.hf.hub import INDEX
 from monarch_titan.titan.hf.hugging_face import complete, for_transformers, write_json
-from monarch_titan.titan.hf.precision import Precision
 from monarch_titan.titan.hf.safetensors_folder import DOWN, UP
 from monarch_titan.titan.hf.transformers_config import try_describe
 from monarch_titan.titan.inspection import InspectionFailed, inspecting, is_known
 from monarch_titan.titan.local_text import SPECIAL_INPUTS
+from monarch_titan.titan.precision import Precision
 from monarch_titan.titan.routing import record_routing, routing_matters
 from monarch_titan.titan.tokenizer import tokenizer_config
 from monarch_titan.titan.trained_model import (
