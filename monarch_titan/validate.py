@@ -209,7 +209,7 @@ def _check_and_measure(
     """Check the configuration, add lines to ``data`` and ``notes``, and return its estimate and its error."""
     from monarch_titan.config.checks import check
     from monarch_titan.config.data import list_data
-    from monarch_titan.config.vocabulary import require_same_vocabulary
+    from monarch_titan.config.vocabulary import require_same_vocabulary, template_notes
     from monarch_titan.estimate.job import measure
     from monarch_titan.estimate.throughput import local_gpu
     from monarch_titan.titan.hf.export import is_exportable
@@ -219,7 +219,7 @@ def _check_and_measure(
         with located(rows, source):
             check(config, files=False)
             require_packable(config)
-            notes += require_same_vocabulary(config, previous)
+            notes += require_same_vocabulary(config, previous) + template_notes(config, previous)
             listed = list_data(config, previous)
             data += [*listed.lines, *listed.sample.splitlines()]
             is_exportable(config, notes, previous)

@@ -20,9 +20,10 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf import hub
 from monarch_titan.titan.hf.assets import replace_lost_files, tokenizer_files
+from monarch_titan.titan.hf.hugging_face import tokenizer_settings
 from monarch_titan.titan.hf.vocabulary import Vocabulary
 from monarch_titan.titan.registry import BYTE_TOKENIZER
-from monarch_titan.titan.tokenizer import vocabulary_source
+from monarch_titan.titan.tokenizer import configured_template, vocabulary_source
 
 if TYPE_CHECKING:
     from monarch_titan.training.trainer import MonarchTrainer
@@ -45,7 +46,24 @@ class _Trained:
 def use_trained_tokenizer(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
     """Combine ``replace_lost_files`` and ``require_same_vocabulary``. Returns notes. Raises ConfigError."""
     notes = replace_lost_files(config, previous.part)
-    return notes + require_same_vocabulary(config, previous)
+    return notes + require_same_vocabulary(config, previous) + template_notes(config, previous)
+
+
+def template_notes(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
+    """Return a note if the chat template is not that of the checkpoint. Raises ConfigError."""
+    saved = saved_assets(previous.part, TOKENIZER)
+    if saved is None or not (before := _template(saved)):
+        return []
+    if before == (configured_template(config) or _template(Path(vocabulary_source(config)))):
+        return []
+    return [f"the chat template has changed since step {previous.step}; chats and the export get the new one"]
+
+
+def _template(folder: Path) -> object:
+    with contextlib.suppress(OSError, ValueError):
+        file = folder / hub.TEMPLATE_FILE
+        return file.read_text(encoding="utf-8") if file.is_file() else tokenizer_settings(folder).get("chat_template")
+    return None
 
 
 def require_same_vocabulary(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:

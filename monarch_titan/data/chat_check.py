@@ -71,7 +71,8 @@ class ChatCheck:
     def require_usable(self) -> None:
         """Raise ConfigError if too many rows would be skipped."""
         broken = [each for each in self._skipped if each.broken]
-        if len(broken) <= MAX_BROKEN_SHARE * CHECKED_ROWS and 2 * len(self._skipped) <= self._rows:
+        unfit = sum(not each.is_unwanted for each in self._skipped)
+        if len(broken) <= MAX_BROKEN_SHARE * CHECKED_ROWS and max(1, unfit) <= self._rows - len(self._skipped):
             return
         example = max(broken, [each for each in self._skipped if not each.broken], key=len)[0]
         remedy = f" ({CHAT_TEMPLATE} can name another)" if "chat template" in example.why else ""

@@ -42,6 +42,18 @@ def with_separate_reasoning(chat: Chat) -> Chat:
     return _changed(chat, separated)
 
 
+def with_inline_reasoning(chat: Chat, space: str) -> Chat:
+    """Begin each answer with its reasoning, between tags that are set off by this white space."""
+
+    def inlined(message: Message) -> Message:
+        if not message.get(REASONING):
+            return message
+        content = f"<think>{space}{message[REASONING]}{space}</think>{space}{space}{message['content']}"
+        return {key: value for key, value in message.items() if key != REASONING} | {"content": content}
+
+    return _changed(chat, inlined)
+
+
 def with_function(tool: dict[str, Any], change: Callable[[dict[str, Any]], dict[str, Any]]) -> dict[str, Any]:
     """Change the object with the name in a tool's definition or in a call, whether or not it is nested."""
     return tool | {"function": change(tool["function"])} if isinstance(tool.get("function"), dict) else change(tool)

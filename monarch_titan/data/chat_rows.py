@@ -36,6 +36,8 @@ class Chat:
     tools: list[Any] | None = None
     unused: tuple[str, ...] = ()
     """The row's other fields, unless they are empty."""
+    has_system_column: bool = False
+    """Whether the first message is the row's field ``system``."""
 
 
 def chat_field(fields: Collection[str]) -> str | None:
@@ -51,13 +53,12 @@ def is_message_list(value: object) -> bool:
 
 
 def _is_message(value: object) -> bool:
-    return isinstance(value, dict) and ("role" in value or {"from", "value"} <= value.keys())
+    return isinstance(value, dict) and any(keys <= value.keys() for keys in ({"role", "content"}, {"from", "value"}))
 
 
 def is_chat(row: Mapping[str, Any]) -> bool:
     """Return whether an object is a chat, and not settings that have one of its keys."""
-    field = chat_field(row)
-    return field is not None and (field in PAIRS or is_message_list(row[field]))
+    return any(is_message_list(row.get(field)) for field in MESSAGE_LISTS)
 
 
 def read_chat(row: Mapping[str, Any], field: str, where: str) -> Chat:
@@ -75,22 +76,29 @@ def read_chat(row: Mapping[str, Any], field: str, where: str) -> Chat:
         raise NotForTraining("has no answer with the weight 1")
     if isinstance(unread.get("system"), str):
         system = read_message({"role": "system", "content": unread.pop("system")}, 1)
-        if not system.items() <= messages[0].items():
-            messages.insert(0, system)
+        messages = _with_system(system, messages)
     tools = objects(parsed(unread.pop("tools", None)) or [], "tools")
-    return Chat(where, messages, tools or None, tuple(unread))
+    return Chat(where, messages, tools or None, tuple(unread), has_system_column=len(messages) > len(saved))
+
+
+def _with_system(system: Message, messages: list[Message]) -> list[Message]:
+    """Add a system message, or join it with the one that exists. Many templates take only one."""
+    first, *others = messages
+    if first["role"] != "system":
+        return [system, *messages]
+    if system["content"].strip() in first["content"]:
+        return messages
+    return [first | {"content": f"{system['content']}\n\n{first['content']}"}, *others]
 
 
 def _saved_messages(value: object, field: str, unread: dict[str, Any]) -> list[Message]:
     """Return all messages, given the value of the field with the answers. Takes the fields it uses from ``unread``."""
-    if field in PAIRS and not isinstance(value, list):
-        question = _instruction(unread) if field == "output" else _prompt(unread)
-        is_serialized = field == "completion" and is_message_list(value)
-        return question + (objects(value, field) if is_serialized else [{"role": ASSISTANT, "content": value}])
-    messages = objects(value, field)
-    if messages and "prompt" in unread and field not in MESSAGE_LISTS:
-        lacks_question = field in PAIRS or read_message(messages[0], 1)["role"] == ASSISTANT
-        return _prompt(unread) + messages if lacks_question else messages
+    is_list = isinstance(value, list) or (field != "output" and is_message_list(value))
+    messages = objects(value, field) if is_list or field not in PAIRS else [{"role": ASSISTANT, "content": value}]
+    if field in PAIRS and (PAIRS[field] in unread or not is_list):
+        return (_instruction(unread) if field == "output" else _prompt(unread)) + messages
+    if messages and "prompt" in unread and read_message(messages[0], 1)["role"] == ASSISTANT:
+        return messages if field in MESSAGE_LISTS else _prompt(unread) + messages
     return messages
 
 

@@ -11,8 +11,10 @@ answers as possible. The next ends with the answer before those, and so on.
 from __future__ import annotations
 
 import bisect
+import contextlib
 import functools
 import itertools
+import re
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -21,7 +23,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy
 
 from monarch_titan.data.chat_answers import Unfit, earlier_answers, last_turn
-from monarch_titan.data.chat_forms import forms, with_separate_reasoning
+from monarch_titan.data.chat_forms import forms, with_inline_reasoning, with_separate_reasoning
 from monarch_titan.data.chat_marks import NO_MESSAGE, PREFIX, MarkedChat, Span, Text, unmarked, unmarked_spans
 from monarch_titan.data.chat_rows import Chat
 from monarch_titan.data.documents import ANSWER_MARK, CHAT_TEMPLATE, MAX_WARNINGS, ReadOptions, Unusable
@@ -120,7 +122,18 @@ def label_chat(
     except Unfit as error:
         return Unusable(where, str(error), broken=False)
     except Exception as error:  # noqa: BLE001 (a template can raise anything, which affects only this chat)
+        if chat.has_system_column and not skips_incomplete:
+            return _without_system_column(chat, tokenizer, seq_len, done)
         return Unusable(where, f"is refused by the chat template: {reason_of(error)}")
+
+
+def _without_system_column(chat: Chat, tokenizer: ChatTokenizer, seq_len: int, done: int) -> LabelledChat | Unusable:
+    """Train a row as version 0.3.0 has, for a template that refuses a system message."""
+    rest = Chat(chat.where, chat.messages[1:], chat.tools, (*chat.unused, "system"))
+    sequence = label_chat(rest, tokenizer, seq_len, done, skips_incomplete=False)
+    if isinstance(sequence, LabelledChat) and sequence.done == len(rest.messages):
+        return replace(sequence, done=len(chat.messages))
+    return sequence
 
 
 def answer_ends(tokenizer: object) -> list[int]:
@@ -189,11 +202,9 @@ class _Renderer:
         """Return the first form's rendering that loses no text, or else the best. Raises if there is none."""
         if len(chat.messages) > self._seq_len + 1:
             raise _TooLong(f"at least {len(chat.messages) - 1}", self._seq_len)
-        if (separated := with_separate_reasoning(chat)) != chat and self._knows_reasoning():
-            chat = separated
         renderings = []
         errors = []
-        for form in forms(chat):
+        for form in forms(self._with_reasoning_in_place(chat)):
             try:
                 rendering = self._checked(form)
             except _TooLong:
@@ -208,8 +219,18 @@ class _Renderer:
             raise next((each for each in errors if isinstance(each, Unfit)), errors[0])
         return min(renderings, key=lambda each: len(each.lost))
 
-    def _knows_reasoning(self) -> bool:
-        return PREFIX in self._render(Chat("", [QUESTION, ANSWER | {REASONING: PREFIX}]))
+    def _with_reasoning_in_place(self, chat: Chat) -> Chat:
+        """Put reasoning under its key if the template reads that, or between tags if its prompt opens them."""
+        separated = with_separate_reasoning(chat)
+        if not any(REASONING in each for each in separated.messages):
+            return chat
+        probe = Chat("", [QUESTION, ANSWER | {REASONING: PREFIX}])
+        with contextlib.suppress(Exception):  # a template may refuse the probe, and still take the chat
+            if PREFIX in self._render(probe):
+                return separated
+            if opening := re.search(r"<think>(\s*)\Z", self._render(probe, 1, with_prompt=True)):
+                return with_inline_reasoning(chat, opening[1])
+        return chat
 
     def _render(self, chat: Chat, count: int | None = None, with_prompt: bool = False, **variables: Any) -> str:
         messages = [
@@ -238,16 +259,23 @@ class _Renderer:
         self._require_room(unmarked(text))
         answers = earlier_answers(render, marked, text, earlier) | {last: (turn.begin, len(turn.text))}
 
-        lost = list(_lost_texts(marked, text, answers, count))
+        missing = _missing_texts(marked, text, answers, count)
+        lost = [each for each in missing if each.message in answers or not _is_reasoning(each, chat)]
         if not lost and unmarked(whole) != plain:
             raise Unfit("has a text that the chat template rewrites, so that its answers cannot be found")
-        blocks = _generation_blocks(self._render(marked.chat, count, **{ANSWER_MARK: BLOCK_MARK}), text)
+        blocks = _generation_blocks(
+            self._render(marked.chat, count, with_prompt=False, **{ANSWER_MARK: BLOCK_MARK}), text
+        )
         trained = sorted({each for span in answers.values() for each in _overlapping(blocks, span) or [span]})
         if others := {each for begin, end in trained for each in marked.messages_in(text[begin:end])} - answers.keys():
             what = "tools" if min(others) == NO_MESSAGE else f"a message {min(others) + 1}"
             raise Unfit(f"has {what} that the chat template renders within an answer")
 
         warnings = list(self._unused_keys(chat, plain))
+        if any(_is_reasoning(each, chat) and not is_trained(chat.messages[each.message]) for each in missing):
+            warnings.append(
+                "the chat template leaves out the reasoning, or the text beside a call, of an untrained answer"
+            )
         if count < len(chat.messages):
             warnings.append("the messages after a row's last trained answer are not used")
         if turn.prefill:
@@ -285,21 +313,20 @@ class _Renderer:
                 yield _unused_key(key, "a message")
 
 
-def _lost_texts(marked: MarkedChat, text: str, answers: Mapping[int, Span], count: int) -> Iterator[Text]:
-    """Yield the texts of the first ``count`` messages that a rendering lacks. An answer's must be in its span."""
+def _missing_texts(marked: MarkedChat, text: str, answers: Mapping[int, Span], count: int) -> list[Text]:
+    """Return the texts of the first ``count`` messages that a rendering lacks. An answer's must be in its span."""
     rendered = set()
     for place in marked.places(text):
         begin, end = answers.get(place.message, (0, len(text)))
         if begin <= place.begin and place.end <= end:
             rendered.add(place.number)
-    for number, each in enumerate(marked.texts):
-        if number in rendered or each.message >= count:
-            continue
-        message = marked.chat.messages[each.message]
-        # Templates drop an earlier answer's reasoning in use as well. For gpt-oss, that includes text beside a call.
-        is_reasoning = each.kind == "reasoning" or (each.kind == "content" and CALLS in message)
-        if not is_reasoning or message["role"] != ASSISTANT or each.message in answers:
-            yield each
+    return [each for number, each in enumerate(marked.texts) if number not in rendered and each.message < count]
+
+
+def _is_reasoning(text: Text, chat: Chat) -> bool:
+    """Return whether templates may drop a text from earlier turns. For gpt-oss, text beside a call is reasoning too."""
+    message = chat.messages[text.message]
+    return message["role"] == ASSISTANT and (text.kind == "reasoning" or (text.kind == "content" and CALLS in message))
 
 
 def _generation_blocks(with_marks: str, text: str) -> list[Span]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from monarch_titan.data.chat_rows import MESSAGES, Chat, chat_field, is_message_list, read_chat
+from monarch_titan.data.chat_rows import MESSAGE_LISTS, MESSAGES, Chat, chat_field, is_message_list, read_chat
 from monarch_titan.data.content import UTF_8, bom_encoding
 from monarch_titan.data.messages import NotForTraining
 from monarch_titan.errors import ConfigError
@@ -44,6 +44,11 @@ class Unusable:
     broken: bool = True
     """Whether the document is malformed rather than empty. Many datasets contain empty documents."""
     is_chat: bool = False
+
+    @property
+    def is_unwanted(self) -> bool:
+        """Whether it is a chat that its own label or weights exclude."""
+        return self.is_chat and not self.broken
 
     def __str__(self) -> str:
         return f"{self.where} {self.why}"
@@ -172,7 +177,7 @@ def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | 
         field = answers
     elif field not in row:
         return None
-    elif not (options.chats and _holds_messages(row[field], field)):
+    elif not (options.chats and _holds_messages(row[field], options)):
         return valid_text(row[field], where, field)
     try:
         return read_chat(row, field, where)
@@ -182,13 +187,15 @@ def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | 
 
 def _answer_field(row: Mapping[str, Any], options: ReadOptions) -> str | None:
     """Prefer the fields that have a value. A table gives each row the fields of all shapes in it."""
-    return options.chat_field([name for name, value in row.items() if value]) or options.chat_field(row)
+    filled = [name for name, value in row.items() if (is_message_list(value) if name in MESSAGE_LISTS else value)]
+    return options.chat_field(filled) or options.chat_field(row)
 
 
-def _holds_messages(value: object, field: str) -> bool:
+def _holds_messages(value: object, options: ReadOptions) -> bool:
     if isinstance(value, list):
         return any(isinstance(each, dict) for each in value) or is_message_list(value)
-    return field != "text" and is_message_list(value)
+    # In a source that version 0.3.0 has begun, JSON text in this field is plain text, and positions count its tokens.
+    return options.skips_incomplete and options.text_field != "text" and is_message_list(value)
 
 
 def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | Chat | Unusable:

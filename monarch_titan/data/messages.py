@@ -36,7 +36,7 @@ Message: TypeAlias = dict[str, Any]
 
 
 class NotForTraining(ValueError):
-    """A row is well-formed, but has a label or a weight with which it cannot be trained."""
+    """A row is well-formed, but its label or its weights exclude it."""
 
 
 def parsed(value: Any) -> Any:
@@ -67,6 +67,7 @@ def read_message(saved: Message, number: int) -> Message:
     speaker = _read_role(message, number)
     _read_weight(message, number)
     calls = objects(message.pop(CALLS, None) or [], CALLS)
+    calls += _calls(message.pop("function_call", None) or [])
     if speaker == "function_call":
         calls += _calls(message.pop("content", None))
     _read_reasoning(message, number)
@@ -96,17 +97,24 @@ def _read_role(message: Message, number: int) -> str:
     return speaker
 
 
+def _weights(message: Message) -> dict[str, Any]:
+    """Return the weights of a message or a part. A float in ``loss`` is a measurement."""
+    given = {key: message[key] for key in WEIGHT_KEYS if message.get(key) is not None}
+    return {key: weight for key, weight in given.items() if not (key == "loss" and isinstance(weight, float))}
+
+
 def _read_weight(message: Message, number: int) -> None:
-    weights = {key: message.pop(key) for key in WEIGHT_KEYS if key in message}
-    for key, weight in weights.items():
+    for key, weight in _weights(message).items():
+        del message[key]
         if weight not in (0, 1):
-            raise NotForTraining(f"has the {key} {weight!r} in its message {number}, and not 0 or 1")
+            raise ValueError(f"has the {key} {weight!r} in its message {number}, and not 0 or 1")
         if weight == 0:
             message["weight"] = 0
 
 
 def _read_reasoning(message: Message, number: int) -> None:
-    given = {_string(message.pop(key), key, number) for key in REASONING_KEYS if key in message}
+    keys = [key for key in REASONING_KEYS if not isinstance(message.get(key, False), bool)]  # a flag is no text
+    given = {_string(message.pop(key), key, number) for key in keys}
     if len(given - {""}) > 1:
         raise ValueError(f"has two different texts of reasoning in its message {number}")
     if given:
@@ -118,6 +126,8 @@ def _read_parts(message: Message, number: int) -> list[dict[str, Any]]:
     texts = []
     calls = []
     for part in objects(message["content"], "content"):
+        if is_trained(message) and any(weight != 1 for weight in _weights(part).values()):
+            raise NotForTraining(f"has a weight for a part of its message {number}, which can only be trained whole")
         kind = str(part.get("type"))
         value = next((part[key] for key in ("text", "value", kind) if part.get(key) is not None), None)
         if kind == "text":

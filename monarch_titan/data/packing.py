@@ -43,7 +43,7 @@ from monarch_titan.data.long_documents import tokenize
 from monarch_titan.data.manifest import Layout
 from monarch_titan.data.skipped_rows import CrashMarker
 from monarch_titan.data.text_files import Corpus, Cursor
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, one_line
 
 MAX_EMPTY_EPOCHS = 100
 """Consecutive epochs in which a shard may get only unusable documents. In a small source, that happens by chance."""
@@ -270,7 +270,7 @@ class PackedSource:
         try:
             return [tokenize(functools.partial(self._tokenizer.encode, add_bos=True, add_eos=True), text)]
         except Exception as error:  # noqa: BLE001 (any tokenizer error affects only this document)
-            return Unusable(self._where, f"cannot be tokenized: {error!r}")
+            return Unusable(self._where, f"cannot be tokenized: {one_line(error)}")
 
     def _label(self, chat: Chat) -> LabelledChat | Unusable:
         options = self.corpus.options

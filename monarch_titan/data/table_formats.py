@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import functools
 import itertools
 from collections.abc import Generator, Iterator
@@ -49,12 +50,16 @@ def _is_json(kind: Any) -> bool:
     return getattr(kind, "extension_name", None) == "arrow.json"
 
 
-def _as_in_json(value: Any, kind: Any) -> Any:
+def _as_in_json(value: Any, kind: Any, name: str = "") -> Any:
     """Return a cell as JSON Lines would give it. A table gives each object the keys of all others, with nulls."""
     if _is_json(kind):
-        return parsed(value)
+        content = parsed(value)
+        # datasets stores a text that happens to be JSON, such as 42, without quotes.
+        return value if name == "content" and not isinstance(content, str | list | None) else content
+    if isinstance(value, datetime.datetime):  # pyarrow has converted a string that looked like one
+        return value.isoformat().removesuffix("T00:00:00")
     if isinstance(value, dict):
-        return {key: _as_in_json(item, kind[key].type) for key, item in value.items() if item is not None}
+        return {key: _as_in_json(item, kind[key].type, key) for key, item in value.items() if item is not None}
     if isinstance(value, list) and hasattr(kind, "item_type"):  # a map
         return {key: _as_in_json(item, kind.item_type) for key, item in value}
     if isinstance(value, list):
@@ -79,11 +84,12 @@ def _as_config_error(path: str, options: ReadOptions, name: str) -> Generator[No
 def _document(table: Any, row: int, all_names: list[str], where: str, options: ReadOptions) -> Document:
     """Return a row of a table that has only its ``_columns``, out of the file's ``all_names``."""
     fields: dict[str, Any] = dict.fromkeys(all_names, ...)
-    try:
-        for name, column in zip(table.column_names, table.columns, strict=True):
+    for name, column in zip(table.column_names, table.columns, strict=True):
+        try:
             fields[name] = _as_in_json(column[row].as_py(), column.type)
-    except UnicodeDecodeError:
-        return Unusable(where, "is not utf-8")
+        except UnicodeDecodeError:
+            if name == options.text_field or options.text_field not in fields:  # beside a text, it may be anything
+                return Unusable(where, "is not utf-8")
     if any(isinstance(each, str) and len(each) > LONGEST_DOCUMENT for each in fields.values()):
         return too_long(where)
     document = read_row(fields, where, options)

@@ -186,7 +186,7 @@ def require_usable_row(file: DataFile, options: ReadOptions, content: Content) -
             break
         for start in (block.documents * part // 3 for part in range(3)):
             for document in map(block.read, range(start, block.documents)[:CHECKED_LINES]):
-                if not isinstance(document, Unusable) or (document.is_chat and not document.broken):
+                if not isinstance(document, Unusable) or document.is_unwanted:
                     return
                 first = first or document
     if first is not None:

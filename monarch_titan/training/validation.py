@@ -108,7 +108,7 @@ class Validations:
         """The replica's tokens in the loss of its last validation, which TorchTitan's validator does not tell."""
 
     def run(self, validate: Callable[..., Any], report: Callable[[int, str], None], *given: Any, **named: Any) -> Any:
-        """Call the validator's method. If it gets no result, ``report`` the step and the error, and go on training."""
+        """Call the validator's method. If it gets no result, ``report`` the step and the error, and keep training."""
         adapter = self._adapter
         metrics = adapter.metrics_processor
         window = {name: value for name, value in vars(metrics).items() if name in THROUGHPUT}

@@ -4,6 +4,7 @@ import copy
 import gzip
 import json
 
+import pyarrow.json
 import pyarrow.parquet
 import pytest
 
@@ -16,6 +17,7 @@ from tests.support.chats import write_rows
 from tests.support.published import turns
 
 QUESTION, ANSWER = turns("Q", "A")
+MEASURED = ANSWER | {"loss": 0.37, "thinking": False}
 FUNCTION = {"name": "f", "arguments": {"x": 1}}
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": FUNCTION}]}
 SPEECHES = {"human": "Q", "function_call": json.dumps(FUNCTION), "observation": "O", "gpt": "A"}
@@ -24,6 +26,10 @@ PARTS = [{"type": "reasoning", "value": "R"}, {"type": "tool_call", "value": jso
 ROWS = {
     "messages": ({"system": "S", "messages": turns("Q", "A"), "label": True}, turns("Q", "A", system="S")),
     "same system twice": ({"system": "S", "messages": turns("Q", "A", system="S")}, turns("Q", "A", system="S")),
+    "two systems": ({"system": "T", "messages": turns("Q", "A", system="S")}, turns("Q", "A", system="T\n\nS")),
+    "older call": ({"messages": [QUESTION, {"role": "assistant", "function_call": FUNCTION}]}, [QUESTION, CALL]),
+    "metadata": ({"messages": [QUESTION, MEASURED]}, [QUESTION, MEASURED]),
+    "output as messages": ({"instruction": "Q", "output": [ANSWER]}, turns("Q", "A")),
     "JSON text": ({"messages": json.dumps(turns("Q", "A"))}, turns("Q", "A")),
     "parts": (
         {"messages": turns([{"type": "text", "value": "Q"}], PARTS)},
@@ -128,3 +134,31 @@ def test_truncated_json_array_is_named(tmp_path):
     (tmp_path / "rows.json").write_text('[{"text": "a"}, {"te', encoding="utf-8")
     text, rest = read(tmp_path / "rows.json")
     assert text == "a" and "is not JSON after its row 1" in rest.why
+
+
+def test_text_stays_text_whatever_it_resembles(tmp_path):
+    users = '[{"name": "Bob", "role": "admin"}]'
+    chat = json.dumps(turns("Q", "A"))
+    path = tmp_path / "rows.parquet"
+    pyarrow.parquet.write_table(pyarrow.table({"content": [users, chat], "label": [b"\xff", b"\xff"]}), path)
+    assert read(path, text_field="content")[0] == users
+    assert read(path, text_field="content", skips_incomplete=False) == [users, chat]
+
+
+def test_settings_and_ids_are_no_chats(tmp_path):
+    write_rows(tmp_path / "args.json", [{"instruction": "x", "output": "folder"}])
+    write_rows(tmp_path / "rows.jsonl", [{"conversation": "id-7", "prompt": "Q", "completion": "A"}])
+    assert [chat.messages for chat in read(tmp_path)] == [turns("Q", "A")]
+
+
+def test_date_that_pyarrow_has_converted_is_text_again(tmp_path):
+    messages = [QUESTION, CALL | {"tool_calls": [{"name": "f", "arguments": {"day": "2024-01-02"}}]}]
+    table = pyarrow.json.read_json(write_rows(tmp_path / "rows.jsonl", [{"messages": messages}]))
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    assert read(tmp_path / "rows.parquet")[0].messages == messages
+
+
+def test_answer_with_an_unwanted_part_is_skipped(tmp_path):
+    parts = [{"type": "text", "text": "Bad", "train": False}, {"type": "text", "text": "Good"}]
+    (row,) = read(write_rows(tmp_path / "rows.jsonl", [{"messages": turns("Q", parts)}]))
+    assert "has a weight for a part of its message 2" in row.why

@@ -193,3 +193,24 @@ def test_huge_chat_is_skipped_before_it_is_tokenized(model):
         result = label_chat(Chat("", turns("a" * 10**7, "A")), built, 4096)
     assert "longer than training.seq_len (4096)" in result.why
     assert sum(len(call.args[0]) for call in tokenize.call_args_list) < 20_000
+
+
+def test_reasoning_follows_a_prompt_that_opens_it(model):
+    chat = Chat("", [*turns("Q"), {"role": "assistant", "content": "A", "reasoning_content": "Hm"}])
+    ((prompt, answer),) = trained(chat, tokenizer(model, PLAIN.replace("assistant:", "assistant:<think>")))
+    assert prompt.endswith("<think>") and answer == "Hm</think>A<end> "
+
+
+def test_lost_reasoning_of_an_untrained_answer_gets_a_warning(model):
+    messages = turns("Q", "A", "R", "B")
+    messages[1] |= {"weight": 0, "reasoning_content": "Hm"}
+    (warning,) = label_chat(Chat("", messages), tokenizer(model), 200).warnings
+    assert "of an untrained answer" in warning
+
+
+def test_older_run_keeps_rows_whose_system_column_the_template_refuses(model):
+    built = tokenizer(model, "{{ raise_exception('No') if messages[0].role == 'system' }}" + PLAIN)
+    chat = read_chat({"system": "S", "messages": turns("Q", "A")}, "messages", "")
+    assert isinstance(label_chat(chat, built, 200), Unusable)
+    sequence = label_chat(chat, built, 200, skips_incomplete=False)
+    assert (sequence.done, sequence.warnings) == (3, ['the key "system" of a row is not used'])

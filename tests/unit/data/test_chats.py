@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 from monarch_titan import titan
 from monarch_titan.cli import main
 from monarch_titan.config.data import CHANGED_CHATS, list_data, local_sources
+from monarch_titan.config.vocabulary import template_notes
 from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.data.chats import IGNORED, answer_ends, label_chat
@@ -265,3 +266,17 @@ def test_wrong_template_file_is_refused(model, tmp_path, content, rule):
         file.write_text(content, encoding="utf-8")
     with pytest.raises(ConfigError, match=f"^torchtitan.chat_template must {rule}"):
         listed(model, write(tmp_path / "chats.jsonl", [CHAT]), f"torchtitan.chat_template={file}")
+
+
+def test_unwanted_rows_may_be_the_majority(model, tmp_path):
+    path = write_rows(tmp_path / "chats.jsonl", [{"messages": CHAT, "label": each} for each in (False, False, True)])
+    assert "2 of the first 3 rows are skipped" in listed(model, path).lines[-1]
+
+
+def test_template_that_has_changed_since_the_checkpoint_gets_a_note(model, tmp_path):
+    shutil.copytree(model, tmp_path / "assets" / "tokenizer")
+    point = ResumePoint(step=4, parts={0: tmp_path})
+    assert template_notes(configured(model, "unused"), point) == []
+    (tmp_path / "own.jinja").write_text(PLAIN, encoding="utf-8")
+    (note,) = template_notes(configured(model, "unused", f"torchtitan.chat_template={tmp_path / 'own.jinja'}"), point)
+    assert "has changed since step 4" in note
