@@ -134,7 +134,8 @@ def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
     """Turn ``--model`` and ``--data`` into overrides. With a model, the file or recipe is optional."""
     from monarch_titan.config.recipes import quoted
 
-    source, copies = "config" if hasattr(options, "config") else "name", hasattr(options, "file")
+    source = "config" if hasattr(options, "config") else "name"
+    copies = hasattr(options, "file")
     # argparse cannot tell which of the positional arguments is omitted.
     words = [getattr(options, source), getattr(options, "file", None), *options.overrides]
     words = [word for word in words if word is not None]

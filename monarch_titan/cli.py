@@ -265,7 +265,9 @@ def chaos(options: argparse.Namespace) -> int:
     from monarch_titan.control.events import Step
     from monarch_titan.monitor.chaos_verdict import Soak, print_verdict
 
-    soak, over, judged = Soak(), threading.Event(), True
+    soak = Soak()
+    over = threading.Event()
+    judged = True
 
     def end() -> None:
         over.set()
@@ -294,7 +296,8 @@ def chaos(options: argparse.Namespace) -> int:
             print(
                 f"{PROGRAM}: to repeat these faults: monarch.faults.seed={config.monarch.faults.seed}", file=sys.stderr
             )
-        titan_options.steps, titan_options.schedule_steps = CHAOS_STEPS, None
+        titan_options.steps = CHAOS_STEPS
+        titan_options.schedule_steps = None
         config.monarch.compare_replicas = "outer_step"
         config.monarch.faults.mtbf_seconds = options.mtbf
         try:

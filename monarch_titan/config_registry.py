@@ -30,8 +30,10 @@ def deepseek_v3_debug_diloco() -> MonarchTrainer.Config:
 
 def _debug(module: str) -> MonarchTrainer.Config:
     config = as_monarch(installed.base_configs().debug_config(module))
-    config.torchtitan.module, config.torchtitan.config = "monarch_titan", f"{module}_debug_diloco"
-    config.monarch.num_replicas, config.monarch.procs_per_host = 3, 2
+    config.torchtitan.module = "monarch_titan"
+    config.torchtitan.config = f"{module}_debug_diloco"
+    config.monarch.num_replicas = 3
+    config.monarch.procs_per_host = 2
     extend_collective_timeouts(config, lambda _: False)
     return config
 
@@ -48,9 +50,11 @@ class TitanRun:
 
     def __init__(self, config: MonarchTrainer.Config) -> None:
         self.config = config
-        base, module = config.torchtitan, titan_flags.flag("module")
+        base = config.torchtitan
+        module = titan_flags.flag("module")
         if module and not (base.module or base.model):  # a user's function, which the run's config.toml must name
-            base.module, base.config = module, titan_flags.flag("config")
+            base.module = module
+            base.config = titan_flags.flag("config")
 
     def train(self) -> None:
         """Train with the terminal view. On failure, exit with the same code as ``monarch-titan train``."""

@@ -23,7 +23,10 @@ class ConfigError(ValueError):
 
     def __init__(self, message: object = "", *, option: str = "", related: Iterable[str] = (), where: str = "") -> None:
         super().__init__(f"{where}: {message}" if where else message)
-        self.message, self.option, self.related, self.where = str(message), option, tuple(related), where
+        self.message = str(message)
+        self.option = option
+        self.related = tuple(related)
+        self.where = where
 
     @classmethod
     def must(cls, option: str, rule: str, got: object, *, cause: object = "", where: str = "") -> ConfigError:

@@ -41,7 +41,8 @@ FAILED = "this model cannot be exported"
 
 def export(options: argparse.Namespace) -> int:
     """Export a checkpoint for Hugging Face transformers."""
-    source, output = options.run_dir, options.output
+    source = options.run_dir
+    output = options.output
     if output is not None:
         _require_empty(output)
     if isinstance(source, Path) and not (STEP.fullmatch(source.name) or manifest_path(source, 0).is_file()):

@@ -53,7 +53,8 @@ def check_hosts(config: MonarchTrainer.Config, report: Path | None) -> int:
 
 def kubernetes_manifests(config: MonarchTrainer.Config, *, storage: bool = False) -> str:
     """Return the manifests of a run whose controller also runs in Kubernetes, or of its volume. Raises ConfigError."""
-    options, metrics = config.monarch.kubernetes, config.monarch.telemetry.prometheus
+    options = config.monarch.kubernetes
+    metrics = config.monarch.telemetry.prometheus
     if storage:
         require(bool(options.pvc), "monarch.kubernetes.pvc", "name the claim", options.pvc)
         require(bool(options.storage), "monarch.kubernetes.storage", "be a size such as 2Ti", options.storage)

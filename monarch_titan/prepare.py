@@ -239,7 +239,8 @@ def _write_config(text: str, path: Path) -> None:
 
 
 def _run_started(config: MonarchTrainer.Config, saved: SavedRun, lines: list[str], *, exportable: bool) -> RunStarted:
-    options, ranks = installed.titan_options(config), config.monarch.ranks_per_replica
+    options = installed.titan_options(config)
+    ranks = config.monarch.ranks_per_replica
     return RunStarted(
         dump_folder=str(saved.folder.path),
         num_replicas=config.monarch.num_replicas,

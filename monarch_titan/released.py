@@ -241,7 +241,8 @@ class _Alias:
     """An attribute that reads and writes another one."""
 
     def __init__(self, old_path: str, name: str) -> None:
-        self._old_path, self._name = old_path, name
+        self._old_path = old_path
+        self._name = name
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else getattr(instance, self._name)

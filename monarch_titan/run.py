@@ -37,7 +37,8 @@ __all__ = ["ConfigError", "Interrupted", "RunFailed", "build_controller", "run"]
 
 __getattr__ = moved_names(__name__)
 
-TIME_LIMIT, STOP_COMMAND = "the job's time limit", "monarch-titan stop"
+TIME_LIMIT = "the job's time limit"
+STOP_COMMAND = "monarch-titan stop"
 
 
 def run(
@@ -67,14 +68,17 @@ def _event_log(plan: RunPlan, summary: Callable[[Event], None]) -> Generator[Eve
     for observer in plan.observers:
         events.watch(observer)
     began = time.time()
-    status, reason = "failed", "internal error"
+    status = "failed"
+    reason = "internal error"
     try:
         for event in plan.first_events:
             events(event)
         yield events
-        status, reason = "succeeded", ""
+        status = "succeeded"
+        reason = ""
     except KeyboardInterrupt as stop:
-        status, reason = "interrupted", str(stop) or signal.SIGINT.name
+        status = "interrupted"
+        reason = str(stop) or signal.SIGINT.name
         raise
     except RunFailed as failure:
         reason = str(failure)
@@ -121,8 +125,11 @@ async def _run_controller(
     """Train to the end; raises RunFailed or Interrupted. ``on_abort`` is called if a signal stops the run at once."""
     from monarch_titan.actors.cluster import MonarchCluster
 
-    config, folder, checkpoint = plan.config, plan.folder, plan.checkpoint
-    monarch, checkpoints = config.monarch, installed.titan_options(config).checkpoints
+    config = plan.config
+    folder = plan.folder
+    checkpoint = plan.checkpoint
+    monarch = config.monarch
+    checkpoints = installed.titan_options(config).checkpoints
     async with MonarchCluster(config, folder, hosts, events, preload=monarch.fork_server is not False) as cluster:
         injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
@@ -165,7 +172,9 @@ def build_controller(
     cluster: Cluster, config: MonarchTrainer.Config, checkpoints: RunCheckpoints, log: Callable[[Event], None]
 ) -> Controller:
     """Return the controller of a run that starts from ``checkpoints.first``."""
-    monarch, options, first = config.monarch, installed.titan_options(config), checkpoints.first
+    monarch = config.monarch
+    options = installed.titan_options(config)
+    first = checkpoints.first
     # Several replicas that save nothing would repeat the whole run without being asked to.
     restarts = monarch.num_replicas == 1 or not options.load_only
     return Controller(

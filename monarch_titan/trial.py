@@ -30,10 +30,13 @@ class _StepEvents:
     """Takes the place of TorchTitan's logger."""
 
     def __init__(self, path: Path, tokens: int) -> None:
-        self._file, self._tokens, self._last = path.open("w", encoding="utf-8"), tokens, time.perf_counter()
+        self._file = path.open("w", encoding="utf-8")
+        self._tokens = tokens
+        self._last = time.perf_counter()
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
-        since, self._last = self._last, time.perf_counter()
+        since = self._last
+        self._last = time.perf_counter()
         loss = float(metrics["loss_metrics/global_avg_loss"])
         event = Step(replica=0, step=step, loss=loss, tokens=self._tokens, seconds=self._last - since)
         print(to_json(event), file=self._file, flush=True)
@@ -43,7 +46,8 @@ class _StepEvents:
 
 
 def _train_alone(config: MonarchTrainer.Config) -> None:
-    options, folder = installed.titan_options(config), Path(config.dump_folder)
+    options = installed.titan_options(config)
+    folder = Path(config.dump_folder)
     installed.trainer().prepare(config)
     trainer = plain_trainer(config)
     if os.environ["RANK"] == "0":

@@ -84,14 +84,17 @@ class Validation:
 
 def validate_options(given: SourcedValue) -> Validation:
     """Validate the options key by key. Unlike ``load``, this continues after the first error."""
-    dialect, rows, errors = dialect_of(given), [], []
+    dialect = dialect_of(given)
+    rows = []
+    errors = []
     loaded: Loaded | None = None
     native = given
     try:
         if legacy.is_legacy(given):
             dialect = "TorchTitan 0.1 and 0.2"
             translation = legacy.translate(given)
-            native, rows = translation.native, translation.rows
+            native = translation.native
+            rows = translation.rows
         else:
             rows = applied_rows(given)
         loaded = load_given(given)
@@ -117,7 +120,8 @@ def validate_options(given: SourcedValue) -> Validation:
         estimate, failure = _check_and_measure(config, previous, rows, given.source, data, notes)
         host_error = "" if errors or failure else _host_error(config, previous)
     for each in [failure, *_further_errors([failure], given, rows)] if failure else ():
-        rows, errors = [_refused_by(row, each) for row in rows], errors + str(each).splitlines()
+        rows = [_refused_by(row, each) for row in rows]
+        errors = errors + str(each).splitlines()
     found = {"notes": notes, "data": data, "estimate": estimate, "host_error": host_error}
     return Validation(dialect=dialect, config=config, rows=rows, errors=errors, **found)
 
@@ -126,7 +130,9 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
     """Check again without each wrong key in turn. Return the errors that the missing keys cannot have caused."""
     from monarch_titan.config.checks import check
 
-    found, missing, last = [], set[str](), known
+    found = []
+    missing = set[str]()
+    last = known
     while True:
         for error in last:
             own = [row for row in rows if row.old and lookup(given, row.old) is not None]
@@ -135,7 +141,8 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
             if row is None or row.new in BASE:
                 return found
             meant = re.findall(r"did you mean ([\w.]+)\?", error.message)
-            given, missing = _without(given, row.old), missing | {row.old, row.new or row.old, *meant}
+            given = _without(given, row.old)
+            missing = missing | {row.old, row.new or row.old, *meant}
         try:
             with located(rows, given.source):
                 check(load_given(given).config)

@@ -104,7 +104,8 @@ def torchtitan() -> int:
 
     Raises ConfigError if TorchTitan cannot run on the installed torch.
     """
-    titan, torch = _installed("torchtitan"), _installed("torch")
+    titan = _installed("torchtitan")
+    torch = _installed("torch")
     if titan is None or Version(titan).release < (0, 4):
         return 3
     if torch is not None and Version(torch).release < (2, 15):

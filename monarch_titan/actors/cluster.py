@@ -69,7 +69,10 @@ class MonarchCluster:
         *,
         preload: bool,
     ) -> None:
-        self._config, self._folder, self._launcher, self._log = config, folder, launcher, log
+        self._config = config
+        self._folder = folder
+        self._launcher = launcher
+        self._log = log
         self._program = Program.running()
         self._pickled = pack(config, self._program)
         self._modules = PRELOADED if preload else ()

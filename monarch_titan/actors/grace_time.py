@@ -29,7 +29,8 @@ class GraceTime:
     """
 
     def __init__(self, folders: Sequence[Path], longest: float) -> None:
-        self._folders, self._longest = folders, longest
+        self._folders = folders
+        self._longest = longest
         self._keepers: set[asyncio.Task[object]] = set()
         self._step = 0
         self._step_to_save: asyncio.Future[int] | None = None

@@ -32,7 +32,8 @@ class _Heartbeats:
     _newest: Heartbeat
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._arrived = trainer, asyncio.Event()
+        self._trainer = trainer
+        self._arrived = asyncio.Event()
 
     async def receive(self) -> None:
         """Receive heartbeats until Monarch reports that the rank has died."""
@@ -123,7 +124,8 @@ async def _monitor_rank(
             in_long_phase.add(rank)
         else:
             in_long_phase.discard(rank)
-        was_late, late = late, heartbeat.late and not in_long_phase
+        was_late = late
+        late = heartbeat.late and not in_long_phase
         if longest := heartbeat.longest or 0.0:
             on_trained()
         if late and not was_late:

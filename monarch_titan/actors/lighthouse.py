@@ -32,7 +32,8 @@ class LighthouseProcess:
 
     def __init__(self, command: Any, exits: ProcessExits, hosts: MeshAllocation | None = None) -> None:
         """Spawn the process with a bootstrap command, on the first of ``hosts`` or beside the controller."""
-        self._exits, self._hosts = exits, hosts
+        self._exits = exits
+        self._hosts = hosts
         host = this_host() if hosts is None else hosts.hosts.slice(**dict.fromkeys(hosts.hosts.extent.labels, 0))
         self._proc = host.spawn_procs(name="lighthouse", bootstrap_command=command)
         self._actor: Any = self._proc.spawn("lighthouse", LighthouseActor)

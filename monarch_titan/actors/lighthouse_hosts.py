@@ -88,7 +88,8 @@ class HostedLighthouse:
         return await first_result(must_move(), current.process.run())
 
     async def stop(self) -> None:
-        current, self._current = self._current, None
+        current = self._current
+        self._current = None
         self._changes.notify()
         if current is not None:
             await current.process.stop()

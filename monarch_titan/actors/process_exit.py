@@ -122,7 +122,8 @@ class ProcessExits:
 
     async def _exit_code(self, process: DeadProcess, hosts: MeshAllocation | None) -> int | None:
         """Ask the parent of the process, the only one to get its exit code, and fall back to Monarch's reports."""
-        code, pid = process.exit_code, process.pid
+        code = process.exit_code
+        pid = process.pid
         if code is None and pid is not None:
             if self._local is not None:
                 return await self._local.exit_code(pid)

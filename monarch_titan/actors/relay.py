@@ -35,7 +35,8 @@ class Relay:
     """
 
     def __init__(self, *, accepts: ssl.SSLContext | None = None, dials: ssl.SSLContext | None = None) -> None:
-        self._accepts, self._dials = accepts, dials
+        self._accepts = accepts
+        self._dials = dials
         self._target: tuple[str, int] | None = None
         self._routed = asyncio.Event()
         self._clients: set[asyncio.Event] = set()
@@ -106,10 +107,12 @@ def through_guard(url: str, connect: Callable[[str], T]) -> T:
     The relay on this side lasts as long as the client.
     """
     parts = urlsplit(url)
-    host, port = str(parts.hostname), parts.port or 0
+    host = str(parts.hostname)
+    port = parts.port or 0
     if host == os.environ[ADDRESS]:
         return connect(f"http://{upstream.LOOPBACK}:{port}")
-    relay, loop = Relay(dials=run_tls(server=False)), _loop()
+    relay = Relay(dials=run_tls(server=False))
+    loop = _loop()
     relay.route((host, port))
     near = asyncio.run_coroutine_threadsafe(relay.listen(upstream.LOOPBACK), loop).result()
     close = functools.partial(loop.call_soon_threadsafe, relay.close)

@@ -64,7 +64,10 @@ class ReplicaActor(Actor):
     """
 
     def __init__(self, mesh: ProcMesh, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
-        self.mesh, self.setup, self.launch, self.port = mesh, setup, launch, port
+        self.mesh = mesh
+        self.setup = setup
+        self.launch = launch
+        self.port = port
         self.trainers: Any = None
         self.pids: dict[int, int] = {}
         self.hosts: list[str] = []
@@ -133,9 +136,12 @@ class ReplicaActor(Actor):
     def _report_started(self) -> None:
         title = f"spare {self.setup.spare}" if self.launch is None else f"replica {self.launch.replica}"
         setproctitle(f"monarch-titan: {title}")
-        spare, launch, pids = self.setup.spare, self.launch, {"pids": self.pids, "actor_pid": os.getpid()}
+        spare = self.setup.spare
+        launch = self.launch
+        pids = {"pids": self.pids, "actor_pid": os.getpid()}
         if launch is not None:
-            replica, attempt = launch.replica, launch.attempt
+            replica = launch.replica
+            attempt = launch.attempt
             self.port.send(ReplicaStarted(replica=replica, attempt=attempt, spare=spare, hosts=self.hosts, **pids))
         elif spare is not None:
             self.port.send(SpareStarted(spare=spare, **pids))
@@ -187,7 +193,8 @@ class ReplicaActor(Actor):
 
     async def _diagnose(self, rank: int | None, error: Cause | None) -> RootCause:
         """Find the root cause: a dead process, else a frozen rank, else ``error``, the first exception of a rank."""
-        ranks, has_remote = list(self.pids), len(self.local_ranks) < len(self.pids)
+        ranks = list(self.pids)
+        has_remote = len(self.local_ranks) < len(self.pids)
         # When a process dies, the other ranks may be the first to fail, with a broken connection.
         if error is not None and not await self._process_dies(CAUSE_SECONDS):
             # A rank that timed out may have waited for a frozen rank of the same replica.

@@ -47,9 +47,13 @@ class ReplicaProcesses:
         is_outdated: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_outdated = is_outdated
-        self._lighthouse, self._on_order = lighthouse, on_order
+        self._lighthouse = lighthouse
+        self._on_order = on_order
         self._is_spare = False
-        self._hosts, self._procs_per_host, self._exits, self._stop_later = hosts, procs_per_host, exits, stop_later
+        self._hosts = hosts
+        self._procs_per_host = procs_per_host
+        self._exits = exits
+        self._stop_later = stop_later
         self._trainers: Any = None
         self._proc: Any = None
         self._actor: Any = None
@@ -57,7 +61,8 @@ class ReplicaProcesses:
 
     async def start(self, command: Any, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
         """Start the processes with a bootstrap command; ``launch`` is None for a spare. Training begins in ``run``."""
-        mesh, per_host = self._hosts.hosts, {"gpus": self._procs_per_host}
+        mesh = self._hosts.hosts
+        per_host = {"gpus": self._procs_per_host}
         name = f"spare{setup.spare}" if launch is None else f"replica{launch.replica}"
         self._is_spare = launch is None
         self._trainers = mesh.spawn_procs(per_host, name=f"trainers_{name}", bootstrap_command=command)
@@ -101,7 +106,8 @@ class ReplicaProcesses:
     async def _failure(self, root: RootCause) -> Failure:
         """Look up the exit code of a dead rank, and test the links if they can explain a failed start."""
         if isinstance(root.cause, str):
-            cause, may_be_link = root.cause, root.hung or COMMUNICATION_ERROR.search(root.cause)
+            cause = root.cause
+            may_be_link = root.hung or COMMUNICATION_ERROR.search(root.cause)
         else:
             code, cause = await self._exits.exit_of(root.cause, self._hosts)
             may_be_link = code in (HUNG, -signal.SIGABRT)  # NCCL's watchdog ends a process with SIGABRT
@@ -148,7 +154,8 @@ class ReplicaProcesses:
         The ReplicaActor stops in the background, because Monarch lets it wait a second for its dead trainers.
         """
         self._stopped.set()
-        lost, stopping = asyncio.create_task(self._hosts.lost()), asyncio.create_task(stop_mesh(self._trainers))
+        lost = asyncio.create_task(self._hosts.lost())
+        stopping = asyncio.create_task(stop_mesh(self._trainers))
         await asyncio.wait([lost, stopping], return_when=asyncio.FIRST_COMPLETED)
         if self._proc is not None and not lost.done():  # Monarch would wait in vain for a lost host
             self._stop_later(self._proc)

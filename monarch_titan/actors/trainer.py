@@ -93,7 +93,9 @@ class TrainerActor(Actor):
     """Runs a MonarchTrainer on a separate thread and answers the controller meanwhile."""
 
     def __init__(self, setup: Setup, launch: Launch | None, port: Port[Any]) -> None:
-        self.setup, self.launch, self.port = setup, launch, port
+        self.setup = setup
+        self.launch = launch
+        self.port = port
         self.port_lock = threading.Lock()  # a port raises "Already borrowed" while another thread sends through it
         self.rank = current_rank().rank
         self.lighthouse_attempt = 0 if launch is None else launch.lighthouse_attempt
@@ -191,7 +193,8 @@ class TrainerActor(Actor):
                 return
             from monarch_titan.training.context import ReplicaContext
 
-            launch, folder = self.launch, self.setup.folder(self.launch)
+            launch = self.launch
+            folder = self.setup.folder(self.launch)
             setproctitle(f"monarch-titan: replica {launch.replica} rank {self.rank}")
             self._redirect_output(folder)
             self.context = ReplicaContext.of(

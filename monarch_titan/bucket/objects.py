@@ -80,7 +80,8 @@ class Bucket:
         self, url: str, option: str = "checkpoint.folder", on_block: Callable[[], object] = lambda: None
     ) -> None:
         check_url(option, url)
-        self.url, self.option = url.rstrip("/"), option
+        self.url = url.rstrip("/")
+        self.option = option
         scheme, _, self._root = self.url.partition("://")
         if importlib.util.find_spec(PACKAGES[scheme]) is None:
             raise self.refusal(f"have its client {PACKAGES[scheme]}", f"pip install 'monarch-titan[{scheme}]'")
@@ -150,7 +151,8 @@ class Bucket:
 
     def put(self, path: Path, folder: str, file: File) -> bool:
         """Upload a file under its hash. Returns False, and leaves no object, if it has another content."""
-        size, digest = block_bytes(file.size), hashlib.sha256()
+        size = block_bytes(file.size)
+        digest = hashlib.sha256()
         target = self._bounded(self._files.open, f"{self._root}/{folder}/{file.sha256}", "wb", block_size=size)
         try:
             with path.open("rb") as source:
@@ -169,7 +171,9 @@ class Bucket:
 
     def get(self, path: Path, folder: str, file: File) -> bool:
         """Download a file durably. Returns False, and leaves no file, if the object is gone or has changed."""
-        name, partial, digest = f"{self._root}/{folder}/{file.sha256}", path.with_suffix(".partial"), hashlib.sha256()
+        name = f"{self._root}/{folder}/{file.sha256}"
+        partial = path.with_suffix(".partial")
+        digest = hashlib.sha256()
         with partial.open("wb") as target, contextlib.suppress(FileNotFoundError):
             for start in range(0, file.size, BLOCK_BYTES):
                 self._begin_block()

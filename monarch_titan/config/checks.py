@@ -114,7 +114,8 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
 def _check_skip_data(config: MonarchTrainer.Config) -> None:
     if not (skip := config.monarch.skip_data):
         return
-    option, options = "monarch.skip_data", installed.titan_options(config)
+    option = "monarch.skip_data"
+    options = installed.titan_options(config)
     require(len(skip) == 2 and min(skip) > 0, option, "be [step, steps to skip], both at least 1", skip)
     require(options.checkpoints, option, "be empty while checkpoints are off", skip)
     rule = f"begin with {installed.option_name('checkpoint.load_step')} ({options.load_step})"
@@ -134,7 +135,8 @@ def _check_client(scheduler: str) -> None:
 
 def _check_factory(path: str) -> None:
     """Check that the factory's module exists. Only a job's keeper imports it."""
-    module, rule = path.rpartition(".")[0], "be the import path of a function make(name, hosts), such as my_jobs.make"
+    module = path.rpartition(".")[0]
+    rule = "be the import path of a function make(name, hosts), such as my_jobs.make"
     try:
         found = importlib.util.find_spec(module.partition(".")[0]) is not None
     except ValueError:
@@ -168,8 +170,10 @@ def _check_devices(config: MonarchTrainer.Config) -> None:
         installed.parallelism().check_without_accelerator(config)
     if (visible := local_devices()) is None:
         return
-    monarch, devices = config.monarch, len(visible.names)
-    procs, spares = monarch.procs_per_host, f" and monarch.spares {monarch.spares}" if monarch.spares else ""
+    monarch = config.monarch
+    devices = len(visible.names)
+    procs = monarch.procs_per_host
+    spares = f" and monarch.spares {monarch.spares}" if monarch.spares else ""
     rule = f"be at most {devices}, the GPUs of this host"
     require(procs <= devices, "monarch.procs_per_host", rule, procs)
     max_replicas = devices // procs - monarch.spares
@@ -218,7 +222,8 @@ def _check_monarch(config: MonarchTrainer.Config) -> None:
 
 
 def _check_copies(monarch: Monarch) -> None:
-    recovery, path = monarch.recovery, "monarch.recovery"
+    recovery = monarch.recovery
+    path = "monarch.recovery"
     if recovery.copy_interval is not None:
         at_least(0, recovery, path, "copy_interval")
     at_least(0, recovery, path, "copies")
@@ -250,7 +255,8 @@ def _check_recovery(recovery: RecoveryPolicy) -> None:
 
 
 def _check_outer_optimizer(section: FaultTolerance) -> None:
-    path, outer = "fault_tolerance.outer_optimizer", section.outer_optimizer
+    path = "fault_tolerance.outer_optimizer"
+    outer = section.outer_optimizer
     require(
         section.semi_sync_method == "diloco",
         f"{path}.optimizer",
@@ -268,7 +274,8 @@ def _check_outer_optimizer(section: FaultTolerance) -> None:
 
 def _check_callbacks(monarch: Monarch) -> None:
     for index, path in enumerate(monarch.callbacks):
-        option_path, rule = f"monarch.callbacks.{index}", "name a class derived from monarch_titan.Callback"
+        option_path = f"monarch.callbacks.{index}"
+        rule = "name a class derived from monarch_titan.Callback"
         is_object = isinstance(path, str) and path.startswith("<")  # as config.toml names one
         require(not is_object, option_path, "come from the program that has made it: continue with that program", path)
         try:
@@ -283,7 +290,8 @@ def _check_callbacks(monarch: Monarch) -> None:
                 raise ConfigError.must(option_path, rule, path_of(path), cause=one_line(error)) from error
         if isinstance(path, callbacks.Callback):
             continue
-        options, arguments = callbacks.options(monarch, path_of(path)), inspect.signature(callback)
+        options = callbacks.options(monarch, path_of(path))
+        arguments = inspect.signature(callback)
         try:
             arguments.bind(**options)
         except TypeError as error:
@@ -295,7 +303,9 @@ def _check_callbacks(monarch: Monarch) -> None:
 
 
 def _check_faults(config: MonarchTrainer.Config) -> None:
-    monarch, faults, path = config.monarch, config.monarch.faults, "monarch.faults"
+    monarch = config.monarch
+    faults = config.monarch.faults
+    path = "monarch.faults"
     at_least(0, faults, path, "mtbf_seconds")
     rule = f"be a list of {', '.join(KINDS)}"
     require(bool(faults.kinds) and set(faults.kinds) <= set(KINDS), f"{path}.kinds", rule, faults.kinds)
@@ -312,8 +322,11 @@ def _check_faults(config: MonarchTrainer.Config) -> None:
 
 
 def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
-    section, replicas, max_replicas = config.fault_tolerance, config.monarch.num_replicas, config.monarch.data_shards
-    path, method = "fault_tolerance", config.fault_tolerance.semi_sync_method
+    section = config.fault_tolerance
+    replicas = config.monarch.num_replicas
+    max_replicas = config.monarch.data_shards
+    path = "fault_tolerance"
+    method = config.fault_tolerance.semi_sync_method
     rule = f"be true when monarch.num_replicas is greater than 1 (it is {replicas})"
     require(section.enable or replicas == 1, f"{path}.enable", rule, section.enable)
     rule = f"be true when monarch.max_replicas is greater than 1 (it is {max_replicas})"
@@ -322,7 +335,8 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
     positive(section, path, "process_group_timeout_ms")
     rule = f'be 1 with {path}.semi_sync_method "{method}", because only "diloco" has fragments'
     require(section.num_fragments == 1 or method == "diloco", f"{path}.num_fragments", rule, section.num_fragments)
-    alpha, outer = section.fragment_update_alpha, section.outer_optimizer
+    alpha = section.fragment_update_alpha
+    outer = section.outer_optimizer
     require(0 <= alpha < 1, f"{path}.fragment_update_alpha", "be at least 0 and below 1", alpha)
     rule = f'be 0 with {path}.semi_sync_method "{method}", because only "diloco" mixes'
     require(alpha == 0 or method == "diloco", f"{path}.fragment_update_alpha", rule, alpha)
@@ -344,7 +358,8 @@ def _check_fault_tolerance(config: MonarchTrainer.Config) -> None:
 
 
 def _check_delay(section: FaultTolerance) -> None:
-    delay, interval = section.fragment_sync_delay, section.interval
+    delay = section.fragment_sync_delay
+    interval = section.interval
     path = "fault_tolerance.fragment_sync_delay"
     rule = f'be 0 with fault_tolerance.semi_sync_method "{section.semi_sync_method}", because only "diloco" can delay'
     require(delay == 0 or section.semi_sync_method == "diloco", path, rule, delay)
@@ -379,7 +394,8 @@ def _float8_paths(config: MonarchTrainer.Config) -> list[str]:
 
 
 def _check_regions(config: MonarchTrainer.Config) -> None:
-    section, path = config.fault_tolerance, "fault_tolerance"
+    section = config.fault_tolerance
+    path = "fault_tolerance"
     at_least(0, section, path, "replicas_per_region")
     if section.replicas_per_region:
         rule = f"be true with {path}.replicas_per_region ({section.replicas_per_region})"

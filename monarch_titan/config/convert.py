@@ -123,12 +123,14 @@ class _Converter:
         above.clear()
 
     def _write(self, row: OptionStatus, item: Item | None, remark: str) -> None:
-        path, value = row.new, row.value
+        path = row.new
+        value = row.value
         if value == {} and any(other.new.startswith(f"{path}.") for rows in self._rows.values() for other in rows):
             return  # an empty table that gets keys from another
         if listed := re.fullmatch(r"(.+)\.\d+", path):  # one item of a list, such as betas: write the whole list
             path = listed[1]
-            value, item = lookup(self._native, path).plain(), None
+            value = lookup(self._native, path).plain()
+            item = None
         section, key = _split(path)
         if item is not None and _unchanged(item, value):
             self._sections[section].add(key, item.as_string(), remark)

@@ -151,7 +151,8 @@ def _loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
     # A sync delay leaves trained batches uncommitted. Within a window, replicas return to the global parameters.
     for part in (part for part in parts if not read_manifest(part, 0).within_window):
         counts = list(map(max, counts, _values(saved, part, TRAINED).get(TRAINED, counts)))
-    positions, merged = ledger(saved.folder.all_checkpoints(), point).of(range(len(counts))), {}
+    positions = ledger(saved.folder.all_checkpoints(), point).of(range(len(counts)))
+    merged = {}
     for shard, count in enumerate(counts):
         if count:
             merged |= _whole_shard([positions[shard][rank][count] for rank in range(point.saved_ranks)], point)

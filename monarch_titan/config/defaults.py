@@ -70,7 +70,8 @@ def _adjust_sections(config: MonarchTrainer.Config, sources: Mapping[str, str]) 
             return bool(causes)
         return lookup(config, path) == _default(path) and bool(causes) and sources.get(path) not in causes
 
-    recovery, fault_tolerance = config.monarch.recovery, config.fault_tolerance
+    recovery = config.monarch.recovery
+    fault_tolerance = config.fault_tolerance
     if adjustable("monarch.recovery.respawns") and recovery.max_failures > 0:
         recovery.respawns = min(recovery.respawns, recovery.max_failures)
     if adjustable("monarch.recovery.max_backoff_seconds"):
@@ -79,7 +80,8 @@ def _adjust_sections(config: MonarchTrainer.Config, sources: Mapping[str, str]) 
         recovery.stall_timeout_seconds = max(recovery.stall_timeout_seconds, recovery.hang_timeout_seconds)
     if adjustable(NESTEROV) and fault_tolerance.outer_optimizer.momentum == 0:
         fault_tolerance.outer_optimizer.nesterov = False
-    fragments, delay = fault_tolerance.num_fragments, fault_tolerance.fragment_sync_delay
+    fragments = fault_tolerance.num_fragments
+    delay = fault_tolerance.fragment_sync_delay
     if adjustable(SYNC_STEPS) and fault_tolerance.semi_sync_method == "diloco" and fragments > 0:
         interval = max(-(-fault_tolerance.sync_steps // fragments), delay + 1)  # steps between two fragments
         fault_tolerance.sync_steps = interval * fragments
@@ -97,7 +99,8 @@ def _default(path: str) -> Any:
 
 def extend_collective_timeouts(config: MonarchTrainer.Config, is_set: Callable[[str], bool]) -> None:
     """Make the collectives inside a replica outlast the waits of a single rank, unless their timeouts are set."""
-    options, exchange = installed.titan_options(config), config.fault_tolerance.process_group_timeout_ms / 1000
+    options = installed.titan_options(config)
+    exchange = config.fault_tolerance.process_group_timeout_ms / 1000
     longest = min(max(config.monarch.recovery.stall_timeout_seconds, exchange), DAY)
     for option, name in COLLECTIVE_TIMEOUTS.items():
         if not is_set(option) and getattr(options, name) <= longest:

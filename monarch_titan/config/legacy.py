@@ -93,7 +93,8 @@ class _Translator:
 
     def _final_rows(self) -> Iterator[OptionStatus]:
         """Yield the rows, with a key as not applied if other keys have replaced all its values."""
-        paths, reasons = self._settings.paths, self._settings.reasons
+        paths = self._settings.paths
+        reasons = self._settings.reasons
         for row in self._rows:
             if not row.new or row.new in paths[row.old]:
                 yield row
@@ -177,7 +178,8 @@ class _Translator:
         """
         settings = self._settings
         for path in settings.below(key) if isinstance(item.value, list) else ():
-            value, listed = settings.items[path], lookup(item, path.removeprefix(f"{key}."), item)
+            value = settings.items[path]
+            listed = lookup(item, path.removeprefix(f"{key}."), item)
             if value.layer > listed.layer and value.plain() != listed.plain():
                 self._refuse(settings.keys[path], value, f"be set in the list {key} (from {item.where})")
             settings.drop(path, f"{key} overrides it")
@@ -306,7 +308,8 @@ class _Translator:
 
     def _default_quantized_path(self, item: SourcedValue) -> None:
         """Default the path of quantized weights to the tokenizer's folder. TorchTitan 0.3 requires a path."""
-        assets, path = self._items.get("model.hf_assets_path"), "checkpoint.initial_load_path"
+        assets = self._items.get("model.hf_assets_path")
+        path = "checkpoint.initial_load_path"
         if item.plain() and assets is not None and path not in self._items:
             absolute = dataclasses.replace(assets, value=legacy_options.absolute(assets.plain()))
             self._apply("model.hf_assets_path", path, absolute)
@@ -325,7 +328,8 @@ class _Translator:
 
     def _check_group_size(self, item: SourcedValue) -> None:
         """Check that ``fault_tolerance.group_size`` is the number of replicas. It is often mistaken for their size."""
-        key, replicas = "fault_tolerance.group_size", self._plain("monarch.num_replicas", 1)
+        key = "fault_tolerance.group_size"
+        replicas = self._plain("monarch.num_replicas", 1)
         if type(item.plain()) is int and item.plain() in (0, replicas):
             return self._not_applied(key, item, f"it is derived: the number of replica groups, {replicas}")
         rule = f"be the number of replica groups, monarch.num_replicas ({replicas}), and can be left out"

@@ -103,7 +103,8 @@ def absolute(path: Any) -> Any:
 
 ADAMW = "optimizer.param_groups.0"
 LINEAR = "torchtitan.converters.float8_linear"
-MODE, METHOD = "activation_checkpoint.mode", "fault_tolerance.semi_sync_method"
+MODE = "activation_checkpoint.mode"
+METHOD = "fault_tolerance.semi_sync_method"
 CONDITION_DEFAULTS = {MODE: "selective", "model.name": "llama3", "validation.enable": False}
 """Legacy defaults of options that others depend on. ``legacy.py`` derives the ones of ``[fault_tolerance]``."""
 

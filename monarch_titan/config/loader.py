@@ -91,7 +91,8 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
     from monarch_titan.config import recipes
 
     choices, rest = recipes.split(overrides)
-    tree, source = recipes.compose(path.name, choices), f"recipe {path.name}"
+    tree = recipes.compose(path.name, choices)
+    source = f"recipe {path.name}"
     given = with_overrides(with_source(tree, source), rest)
     if "compile" not in tree or not _continues_uncompiled(given):
         return given
@@ -124,7 +125,8 @@ def load_given(given: SourcedValue) -> Loaded:
         translation = legacy.translate(given)
         check_sections(translation.native)
         translation.raise_refused()
-        given, rows = translation.native, translation.rows
+        given = translation.native
+        rows = translation.rows
     else:
         rows = applied_rows(given)
     given = _with_local_validation(_expand_home(given))

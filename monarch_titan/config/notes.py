@@ -54,10 +54,12 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
 
 def loss_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note for each setting that raised the loss in ``make bench-loss``."""
-    section, options = config.fault_tolerance, installed.titan_options(config)
+    section = config.fault_tolerance
+    options = installed.titan_options(config)
     if not section.enable or section.semi_sync_method == "none" or config.monarch.data_shards == 1:
         return []
-    outer, windows = section.outer_optimizer, (options.schedule_steps or options.steps) / max(1, section.sync_steps)
+    outer = section.outer_optimizer
+    windows = (options.schedule_steps or options.steps) / max(1, section.sync_steps)
     remedies = {}
     if section.semi_sync_method == "local_sgd":
         remedies['semi_sync_method = "local_sgd"'] = 'use "diloco"'
@@ -108,7 +110,9 @@ def validation_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def fine_tuning_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if LoRA would freeze random weights, and one if TorchTitan's own loader reads chats."""
-    base, loader, lines = config.torchtitan, installed.titan_options(config).data.loader, []
+    base = config.torchtitan
+    loader = installed.titan_options(config).data.loader
+    lines = []
     if base.lora.rank and not (titan.initial_weights(config) or (base.model and not base.train_from_scratch)):
         lines.append("torchtitan.lora.rank: the frozen weights are random; name a trained model in torchtitan.model")
     if any(
@@ -134,7 +138,8 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
     from monarch_titan.estimate import overheads
     from monarch_titan.estimate.rates import Rates
 
-    section, options = config.fault_tolerance, installed.titan_options(config)
+    section = config.fault_tolerance
+    options = installed.titan_options(config)
     if not (section.enable and config.monarch.num_replicas > 1 and options.may_use_gpus and options.is_language_model):
         return []
     if options.offloads or section.replicas_per_region or overheads.exchange(config, 0).backend != "gloo":
@@ -143,7 +148,8 @@ def gloo_notes(config: MonarchTrainer.Config) -> list[str]:
         parameters, _ = titan.parameter_counts(installed.meta_model(config).whole)
     except (ConfigError, AssertionError, ValueError):  # the checks report it
         return []
-    exchange, rates = overheads.exchange(config, parameters // config.monarch.ranks_per_replica), Rates()
+    exchange = overheads.exchange(config, parameters // config.monarch.ranks_per_replica)
+    rates = Rates()
     steps = 1 if section.semi_sync_method == "none" else section.sync_steps
     seconds = exchange.transfer_seconds(rates.gloo, rates)
     remedy = "torch 2.16 can use NCCL" if upstream.nccl_abort_may_exit() else 'process_group = "nccl" is faster'
@@ -166,8 +172,10 @@ def no_checkpoint_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def checkpoint_delay_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if checkpoints are delayed to the next outer step after each ``checkpoint.interval``."""
-    section, options = config.fault_tolerance, installed.titan_options(config)
-    outer, interval = section.interval, options.checkpoint_interval
+    section = config.fault_tolerance
+    options = installed.titan_options(config)
+    outer = section.interval
+    interval = options.checkpoint_interval
     if not (options.checkpoints and section.enable) or interval % outer == 0:
         return []
     due = (step for step in itertools.count(outer, outer) if step // interval > (step - outer) // interval)
@@ -177,7 +185,8 @@ def checkpoint_delay_notes(config: MonarchTrainer.Config) -> list[str]:
 
 def oversubscription_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if a CPU run has many more ranks than this host has cores."""
-    monarch, cores = config.monarch, len(os.sched_getaffinity(0))
+    monarch = config.monarch
+    cores = len(os.sched_getaffinity(0))
     ranks = (monarch.num_replicas + monarch.spares) * monarch.ranks_per_replica
     if monarch.scheduler != "local" or ranks <= RANKS_PER_CORE * cores or upstream.accelerator() is not None:
         return []
@@ -204,7 +213,8 @@ def download_notes(config: MonarchTrainer.Config) -> list[str]:
     The ``datasets`` library shards by file only if the number of readers divides the number of files.
     """
     options = installed.titan_options(config)
-    files, readers = DATASET_FILES.get(options.data.name), config.monarch.data_shards * options.dp_ranks
+    files = DATASET_FILES.get(options.data.name)
+    readers = config.monarch.data_shards * options.dp_ranks
     if files is None or files % readers == 0:
         return []
     fitting = [shards for shards in range(1, 1025) if files % (options.dp_ranks * shards) == 0]

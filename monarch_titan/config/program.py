@@ -99,7 +99,8 @@ def _choose_fault_tolerance(config: MonarchTrainer.Config, by_program: set[str],
 
 
 def _ranks_fit(config: MonarchTrainer.Config) -> bool:
-    ranks, needed = config.monarch.ranks_per_replica, needed_ranks(config)
+    ranks = config.monarch.ranks_per_replica
+    needed = needed_ranks(config)
     return ranks % needed == 0 if installed.titan_options(config).dp_shard == -1 else ranks == needed
 
 

@@ -41,13 +41,15 @@ if TYPE_CHECKING:
 Setting = tuple[str, Any, str]
 """An option, its value and the reason."""
 
-LR, REMAT = "optimizer.param_groups.0.optimizer_kwargs.lr", "activation_checkpoint.mode"
+LR = "optimizer.param_groups.0.optimizer_kwargs.lr"
+REMAT = "activation_checkpoint.mode"
 COPIES = "monarch.recovery.copy_interval"
 
 CONTINUED_LR, LORA_LR, SCRATCH_LR, MAX_LR = 0.06, 0.6, 1.2, 3e-3
 """The learning rate times the model's width. From scratch, this gives TorchTitan's rates for Llama 3.1 8B and 70B."""
 
-STEPS, GPUS_PER_HOST = 1000, 8
+STEPS = 1000
+GPUS_PER_HOST = 8
 
 USABLE_MEMORY = 0.8
 """The share of memory that the estimate may fill. It omits fragmentation and the memory of libraries."""
@@ -63,9 +65,11 @@ def pinned(given: SourcedValue) -> SourcedValue:
         _follow_run(base, given)
     if hub.is_local(base.model):
         hub.model_folder(base)  # refuses a folder without a model
-        name, value = "model", str(Path(base.model).resolve())
+        name = "model"
+        value = str(Path(base.model).resolve())
     else:
-        name, value = "revision", hub.model_folder(base).name
+        name = "revision"
+        value = hub.model_folder(base).name
     model = given.value["torchtitan"].value["model"]
     return merge(given, nested(f"torchtitan.{name}", SourcedValue(value=value, source=model.source, line=model.line)))
 
@@ -124,18 +128,21 @@ def _dump_folder(base: Base) -> str:
 
 
 def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
-    options, file = installed.titan_options(config), Architecture(hub.model_folder(config.torchtitan))
+    options = installed.titan_options(config)
+    file = Architecture(hub.model_folder(config.torchtitan))
     device, longest, tokens = ("a CPU", 256, 256) if cpu else ("a GPU", 4096, 8192)
     steps = options.steps if _is_set(given, "training.steps") else STEPS
     length = max(1, options.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
-    batch, scratch = max(1, tokens // length), config.torchtitan.train_from_scratch
+    batch = max(1, tokens // length)
+    scratch = config.torchtitan.train_from_scratch
     yield "training.steps", steps, "steps of each replica"
     yield "training.seq_len", length, f"for {device}; the model allows {file.context:,}"
     if options.pp == 1:  # a pipeline needs TorchTitan's larger batch
         yield "training.local_batch_size", batch, f"{batch * length:,} tokens per rank and step"
     factor, trained = (SCRATCH_LR, "a new model") if scratch else (CONTINUED_LR, "a trained model")
     if config.torchtitan.lora.rank:
-        factor, trained = LORA_LR, "adapters on a model"
+        factor = LORA_LR
+        trained = "adapters on a model"
     yield LR, min(MAX_LR, float(f"{factor / file.dim:.2g}")), f"for {trained} of width {file.dim}"
     limit = 2000 if scratch else 100
     warmup = min(limit, (options.schedule_steps or steps) // 10)

@@ -38,9 +38,11 @@ OTHER_NAMES = {"training.local_batch_size": names.MICROBATCH, "training.seq_len"
 def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     """Return the TOML text for ``file``, which trains as the recipe does with these overrides. Raises ConfigError."""
     config = load_given(given := find(name, overrides)).config
-    (choices, rest), changes = recipes.split(overrides), with_source({}, COMMAND_LINE)
+    choices, rest = recipes.split(overrides)
+    changes = with_source({}, COMMAND_LINE)
     for override in rest:  # references to environment variables stay as they are
-        change, path = parse_override(override), override.partition("=")[0]
+        change = parse_override(override)
+        path = override.partition("=")[0]
         if isinstance(text := lookup(config, path), str) and text == override.partition("=")[2]:
             change = nested(path, with_source(text, COMMAND_LINE))  # such as a folder named 1.10
         changes = merge(changes, with_new_names(change))
@@ -66,7 +68,8 @@ def _present_values(config: MonarchTrainer.Config) -> Iterator[tuple[str, Any]]:
     """Yield the options of ``EDIT_FIRST`` that a recipe usually leaves to TorchTitan's configuration function."""
     from monarch_titan.titan.checks.checkpoint_checks import recorded
 
-    options, groups = installed.titan_options(config), recorded(config)["optimizer"].get("param_groups", [])
+    options = installed.titan_options(config)
+    groups = recorded(config)["optimizer"].get("param_groups", [])
     yield "hf_assets_path", options.tokenizer_folder or BYTE_TOKENIZER
     yield "training.steps", options.steps
     if options.is_language_model and options.microbatch * options.seq_len == options.microbatch_tokens:

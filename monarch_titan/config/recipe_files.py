@@ -30,7 +30,8 @@ def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:
                 if is_table and heading is not None:  # the file's first comment is about its first value
                     heading += reason
                 elif not is_table:
-                    found[path], heading = Origin(file, [*(heading or ()), *reason]), None
+                    found[path] = Origin(file, [*(heading or ()), *reason])
+                    heading = None
                 elif reason:  # a later file adds to a table, but replaces a value and thus its reason
                     found[path] = Origin(file, reason)
     return found
@@ -39,7 +40,8 @@ def origins(files: Iterable[tuple[Path, str]]) -> dict[str, Origin]:
 def _reasons(table: Any, lines: list[str], prefix: str) -> Iterator[tuple[str, bool, list[str]]]:
     """Yield each key's path, whether it is a table, and its comment: the lines above it, and the end of its line."""
     for key, value in table.value:
-        path, start = f"{prefix}{key.value}", key.start_mark
+        path = f"{prefix}{key.value}"
+        start = key.start_mark
         if path == "defaults":
             continue
         above: list[str] = []

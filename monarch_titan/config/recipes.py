@@ -113,7 +113,9 @@ def split(overrides: Iterable[str]) -> tuple[dict[str, str], list[str]]:
 
     Raises ConfigError for a key that resembles a group's name, which no configuration option does.
     """
-    known, choices, rest = options(), {}, []
+    known = options()
+    choices = {}
+    rest = []
     for override in overrides:
         key, equals, value = override.partition("=")
         if equals and key in known:
@@ -180,7 +182,9 @@ def show(name: str, choices: Mapping[str, str] = NO_CHOICES) -> str:
 
 def with_reasons(text: str, known: Mapping[str, Origin]) -> str:
     """Put the reason of each option above its line in TOML text. A table without a line passes it to its first key."""
-    lines, numbers, comments = text.split("\n"), line_numbers(text), dict[int, list[str]]()
+    lines = text.split("\n")
+    numbers = line_numbers(text)
+    comments = dict[int, list[str]]()
     for path in sorted(known, key=len):
         if below := [number for name, number in numbers.items() if f"{name}.".startswith(f"{path}.")]:
             comments.setdefault(min(below), []).extend(f"# {line}".rstrip() for line in known[path].reason)
@@ -251,7 +255,9 @@ def _hydra(folders: list[Path]) -> Generator[None]:
     from hydra.core.utils import JobRuntime
     from hydra.version import VersionBase
 
-    outer, version, job = GlobalHydra.instance(), VersionBase.instance(), JobRuntime()
+    outer = GlobalHydra.instance()
+    version = VersionBase.instance()
+    job = JobRuntime()
     before = outer.hydra, version.version_base, job.conf.copy()
     outer.clear()
     try:

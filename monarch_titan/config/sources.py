@@ -54,7 +54,9 @@ def with_new_names(given: SourcedValue, path: str = "") -> SourcedValue:
         return dataclasses.replace(given, value=new_value(path, given.value))
     if not path:
         given = with_dataloader_sources(given)
-    keys, prefix, table = renamed_keys(path), f"{path}." if path else "", {}
+    keys = renamed_keys(path)
+    prefix = f"{path}." if path else ""
+    table = {}
     for key, item in given.value.items():
         new = keys.get(key, key)
         if new != key and new in given.value:
@@ -125,7 +127,8 @@ def parse(text: str, source: str) -> SourcedValue:
 def line_numbers(text: str) -> dict[str, int]:
     """Find the line of each table and key. A plain scan suffices for messages; only multi-line strings mislead it."""
     lines: dict[str, int] = {}
-    table, counts = "", Counter[str]()
+    table = ""
+    counts = Counter[str]()
     for number, line in enumerate(text.split("\n"), start=1):
         if header := re.match(r"\s*\[(\[?)\s*([\w.-]+)\s*\]", line):
             name = header[2]
@@ -159,7 +162,8 @@ def _parse_value(key: str, text: str, context: str) -> Any:
     from hydra.core.override_parser.types import OverrideType
     from hydra.errors import HydraException
 
-    parser, escaped = OverridesParser.create(), _Escaped(text)
+    parser = OverridesParser.create()
+    escaped = _Escaped(text)
     try:
         parsed = parser.parse_override(f"{key}={text}")
     except HydraException as error:

@@ -22,7 +22,8 @@ def contradictions(config: MonarchTrainer.Config) -> list[str]:
     """Return one line for each pair of timeouts that is in the wrong order."""
     lines = []
     for order in timeouts.ORDERS:
-        shorter, longer = _seconds(config, order.shorter), _seconds(config, order.longer)
+        shorter = _seconds(config, order.shorter)
+        longer = _seconds(config, order.longer)
         if shorter is not None and longer is not None and shorter >= longer:
             lines.append(
                 f"{order.shorter} ({shorter:g} s) should be shorter than {order.longer} ({longer:g} s), "

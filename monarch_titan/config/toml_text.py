@@ -20,7 +20,9 @@ def as_toml(
     """
     import tomlkit  # loading a recipe does not need it
 
-    content, document, order = _with_toml_types(tree), tomlkit.document(), ["torchtitan", *first]
+    content = _with_toml_types(tree)
+    document = tomlkit.document()
+    order = ["torchtitan", *first]
     for line in heading:
         document.add(tomlkit.comment(line))
     if heading:

@@ -111,7 +111,8 @@ def to_toml(config: Any) -> str:
     replaced: list[str] = []
     if base is not None:
         installed.options().match_components(base, config)
-        ours, named = installed.titan_options(config), installed.titan_options(base)
+        ours = installed.titan_options(config)
+        named = installed.titan_options(base)
         if ours.model_name != named.model_name or titan.own_parts(ours.model) != titan.own_parts(named.model):
             replaced.append(ours.model_option)
         if path_of(owner(type(config))) != path_of(owner(type(base))):
@@ -154,7 +155,8 @@ def _table(config: Any, base: Any, option: str, replaced: list[str]) -> dict[str
         if not option and f.name == installed.titan_options(config).model_option:
             continue
         path = f"{option}.{f.name}" if option else f.name
-        value, old = getattr(config, f.name), getattr(base, f.name, None)
+        value = getattr(config, f.name)
+        old = getattr(base, f.name, None)
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             if base is not None and type(value) is not type(old):
                 replaced.append(path)

@@ -22,7 +22,9 @@ class AbsentShards:
     """Broadcasts the data positions of absent replicas whenever they advance."""
 
     def __init__(self, records: Sequence[ReplicaRecord], ledger: DataLedger, changes: ConditionSignal) -> None:
-        self._records, self._ledger, self._changes = records, ledger, changes
+        self._records = records
+        self._ledger = ledger
+        self._changes = changes
         self._announced: dict[int, int] = {}
         """Replica -> batches drawn from its shard, as last broadcast."""
         self._opened: list[ShardOpened] = []
@@ -36,7 +38,8 @@ class AbsentShards:
         """Broadcast new positions. Never returns."""
         while True:
             await self._changes.until(lambda: bool(self._opened or self._unannounced()))
-            opened, self._opened = self._opened, []
+            opened = self._opened
+            self._opened = []
             await broadcast(
                 replica.tell(DataPositions(self._ledger.of([each.shard])))
                 for each in opened

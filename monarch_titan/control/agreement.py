@@ -33,7 +33,9 @@ class Agreement:
     def __init__(
         self, records: Sequence[ReplicaRecord], log: Callable[[Event], None], fail: Callable[[str], None]
     ) -> None:
-        self._records, self._log, self._fail = records, log, fail
+        self._records = records
+        self._log = log
+        self._fail = fail
         self._lineages = Lineages(self._voters)
         self._states = States(self._voters)
         self._commits: dict[tuple[int, str], int] = {}
@@ -75,7 +77,8 @@ class Agreement:
         attempts = [(self._records[replica].attempt, each.attempt) for replica, each in report.members.items()]
         if self._failed or any(now.number != number or now.forced_failure is not None for now, number in attempts):
             return
-        right, what = right_members(report.members), difference(report.members)
+        right = right_members(report.members)
+        what = difference(report.members)
         wrong = sorted(report.members.keys() - right)
         self._stop(ReplicasDiffer(outer_step=report.outer_step, rank=report.rank, right=right, wrong=wrong, what=what))
 

@@ -125,7 +125,8 @@ class Controller:
         self._hosted_lighthouse = hosted_lighthouse
         self._continues = bool(load_step)
         self._replicas_needed = replicas_needed
-        self._policy, self._log = policy, log
+        self._policy = policy
+        self._log = log
         self._changes = ConditionSignal()
         origins = {each: Origin(step=load_step or 0) for each in range(num_replicas) if each not in without_state}
         self._records = [
@@ -254,7 +255,9 @@ class Controller:
 
     async def _attempt(self, record: ReplicaRecord, action: Action) -> Action:
         """Run one attempt of a replica, from launch to cleanup, and return the next action."""
-        attempt, launched, training = record.attempt.number, None, None
+        attempt = record.attempt.number
+        launched = None
+        training = None
         try:
             try:
                 failure = None
@@ -291,7 +294,8 @@ class Controller:
         """Wait until a replica ends or must be stopped. Returns its failure, or None if it has not failed."""
         attempt = record.attempt
         over = lambda: attempt.forced_failure is not None or attempt.dismissed or attempt.recalled  # noqa: E731
-        stopped, lost = asyncio.create_task(self._changes.until(over)), asyncio.create_task(hosts.lost())
+        stopped = asyncio.create_task(self._changes.until(over))
+        lost = asyncio.create_task(hosts.lost())
         longest_save = self._policy.stall_timeout_seconds
         moves = asyncio.create_task(move_or_save(record, hosts, self._tell_all, longest_save))
         try:
@@ -307,7 +311,8 @@ class Controller:
 
     def _record_failure(self, record: ReplicaRecord, failure: Failure) -> Action:
         """Record a failure and return the next action. May fail the whole run."""
-        attempt, fault = record.attempt.number, (record.attempt.forced_failure or failure).state_fault
+        attempt = record.attempt.number
+        fault = (record.attempt.forced_failure or failure).state_fault
         kind = Kind.MISTAKE if fault or failure.hopeless else self._kind_of(record, failure)
         has_peers = any(each.has_state and each.failures == 0 for each in self._records if each is not record)
         is_alone = has_peers and record.failures > 0 and self.patience.furthest > record.run_step_at_failure
@@ -403,7 +408,8 @@ class Controller:
     def _require_replicas(self) -> None:
         """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
         joined = [peer for peer in self._records if peer.joined]
-        left, minimum = sum(not peer.lost for peer in joined), self._replicas_needed(1)
+        left = sum(not peer.lost for peer in joined)
+        minimum = self._replicas_needed(1)
         if left >= minimum:
             return
         count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")

@@ -132,13 +132,17 @@ class CopyRecord:
 
     def note_copy(self, location: CopyLocation | None, step: int, outer_step: int, lineage: str) -> None:
         """Record a new copy."""
-        self.location, self.step, self.outer_step, self.lineage = location, step, outer_step, lineage
+        self.location = location
+        self.step = step
+        self.outer_step = outer_step
+        self.lineage = lineage
         if step > self.failed_at:
             self.failures = 0
 
     def note_failure(self, step: int, *, unusable: bool, host_lost: bool) -> None:
         """Record a failure, and forget the copies if they are incomplete or cannot be trusted any more."""
-        self.failures, self.failed_at = self.failures + 1, step
+        self.failures = self.failures + 1
+        self.failed_at = step
         if unusable:
             self.forget("may have caused the failure")
         elif host_lost and self.location is not None and not self.location.copies:
@@ -149,8 +153,10 @@ class CopyRecord:
     def forget(self, reason: str) -> None:
         """Use the copies no more. The reason is shown if the replica needs a worse source."""
         if self.location is not None:
-            self.location, self.missing_reason = None, reason
+            self.location = None
+            self.missing_reason = reason
 
     def turn_off(self) -> None:
         """Record that the replica takes no copies."""
-        self.location, self.missing_reason = None, "copies are off"
+        self.location = None
+        self.missing_reason = "copies are off"

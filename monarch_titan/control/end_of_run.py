@@ -22,7 +22,8 @@ class EndBarrier:
     """Holds finished replicas, sends them into quorums to help late ones, and decides when all may exit."""
 
     def __init__(self, records: Sequence[ReplicaRecord], changes: ConditionSignal) -> None:
-        self._records, self._changes = records, changes
+        self._records = records
+        self._changes = changes
         self._align = False
         self.early = False
         """Whether an early end was requested."""

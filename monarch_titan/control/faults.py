@@ -98,7 +98,9 @@ class Injector:
     ) -> None:
         scheduled = map(Fault.parse, faults.schedule)
         self._pending = [fault for fault in scheduled if not resumed or fault.step > resumed]
-        self._mtbf, self._kinds, self._log = faults.mtbf_seconds, faults.kinds, log
+        self._mtbf = faults.mtbf_seconds
+        self._kinds = faults.kinds
+        self._log = log
         self._random = random.Random(faults.seed)
         self._send = send
         self._pids: dict[int, dict[int, int]] = {}
@@ -121,7 +123,8 @@ class Injector:
             case Restarted():
                 self._pids.clear()
             case LighthouseStarted():
-                self._lighthouse, self._lighthouse_host = event.pid, event.host
+                self._lighthouse = event.pid
+                self._lighthouse_host = event.host
             case OuterStep(committed=True):
                 self._steps[event.replica] = event.step  # after healing, this is its peers' step
             case Step():

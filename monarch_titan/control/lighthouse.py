@@ -35,8 +35,12 @@ class Lighthouse:
         is_patient: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_patient = is_patient
-        self._start, self._needed, self._announce = start, needed, announce
-        self._policy, self._changes, self._log = policy, changes, log
+        self._start = start
+        self._needed = needed
+        self._announce = announce
+        self._policy = policy
+        self._changes = changes
+        self._log = log
         self.attempt = 0
         self._min_quorum = 0
         """Minimum quorum size of the running server."""

@@ -51,7 +51,9 @@ class ReplicaLauncher:
         self._cluster = cluster
         self._spares = spares
         self._lighthouse = lighthouse
-        self._records, self._ledger, self._changes = records, ledger, changes
+        self._records = records
+        self._ledger = ledger
+        self._changes = changes
         self._secret = secrets.token_hex(32)
         self.over = False
         """Whether the run has finished and needs no more hosts."""
@@ -175,7 +177,8 @@ class ReplicaLauncher:
         return frozenset(PeerGone(record.replica_id, record.attempt.number - 1) for record in restarted)
 
     def _sources_of(self, record: ReplicaRecord) -> Sources:
-        origin, location = record.attempt.origin, record.copies.location
+        origin = record.attempt.origin
+        location = record.copies.location
         own = [] if location is None else [OwnCopy(location=location, min_step=origin.step if origin else 0)]
         missing = {} if own or not record.attempt.number else {OwnCopy.name: record.copies.missing_reason}
         if origin is not None:

@@ -189,13 +189,16 @@ class ReplicaRecord:
 
     def receive_hosts(self, hosts: Allocation) -> None:
         """Record its new hosts. The caller disposes of any earlier ones."""
-        self.hosts, self.queued = hosts, False
+        self.hosts = hosts
+        self.queued = False
         self.doubts_hosts = False
         self.changes.notify()
 
     def hand_back_hosts(self) -> Allocation | None:
         """Forget its hosts, and return them for the caller to release."""
-        hosts, self.hosts, self.bad_hosts = self.hosts, None, ""
+        hosts = self.hosts
+        self.hosts = None
+        self.bad_hosts = ""
         if hosts is not None:
             self.changes.notify()
         return hosts
@@ -269,7 +272,9 @@ class ReplicaRecord:
     def admit(self) -> None:
         """Include it in the run. A replica that was removed or given up starts without failures."""
         if self.lost or not self.wanted:
-            self.wanted, self.lost, self.failures = True, False, 0
+            self.wanted = True
+            self.lost = False
+            self.failures = 0
         self.changes.notify()
 
     def remove(self) -> None:
@@ -330,7 +335,8 @@ class ReplicaRecord:
         Steps repeated from the same checkpoint are not progress: the replica could fail there forever.
         """
         if step > self.furthest:
-            self.furthest, self.failures = step, 0
+            self.furthest = step
+            self.failures = 0
 
     def take(self, report: Report) -> None:
         """Apply a report from a rank of the current attempt."""
@@ -353,7 +359,8 @@ class ReplicaRecord:
             case StateAdopted():
                 attempt.has_state, self.outer_step = True, report.outer_step
             case OuterStepCommitted():
-                attempt.has_state, attempt.missed_commit = True, False
+                attempt.has_state = True
+                attempt.missed_commit = False
                 self.committed.add(report.rank)
                 self.outer_step = report.outer_step
             case CopyKept():
@@ -426,4 +433,5 @@ class ReplicaRecord:
         self.changes.notify()
 
     def _begin_with(self, origin: Origin | None) -> None:
-        self.attempt.origin, self.attempt.has_state = origin, origin is not None
+        self.attempt.origin = origin
+        self.attempt.has_state = origin is not None

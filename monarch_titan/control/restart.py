@@ -81,8 +81,11 @@ class Restart:
     ) -> None:
         self._returns = returns
         self._patience = patience
-        self._records, self._checkpoints, self._ledger = records, checkpoints, ledger
-        self._changes, self._log = changes, log
+        self._records = records
+        self._checkpoints = checkpoints
+        self._ledger = ledger
+        self._changes = changes
+        self._log = log
         self._use_disk = True
         """Whether the failures that took the last state allow a return to a checkpoint."""
         self._hosts_failed = False
@@ -234,7 +237,8 @@ class Restart:
 
     async def _choose(self, stopped: list[int]) -> bool:
         """Give the newest saved state to the replicas that have a part of it. Returns whether there is one."""
-        checkpoint, saved = None, 0
+        checkpoint = None
+        saved = 0
         if self._checkpoints is not None:  # even if it may not be loaded, a checkpoint rules out older copies
             saved = await self._checkpoints.last_step()
             if not self._newest_copies() or saved > self._copy_step():
@@ -244,10 +248,14 @@ class Restart:
                 checkpoint = await self._checkpoints.newest([record.replica_id for record in loaders])
                 saved = self._saved = checkpoint.step
         if (chosen := self._newest_copies()) and self._copy_step() >= saved:
-            source, step, outer_step = "copies", self._copy_step(), chosen[0].copies.outer_step
+            source = "copies"
+            step = self._copy_step()
+            outer_step = chosen[0].copies.outer_step
             origin = Origin(from_copy=True, step=saved)
         elif checkpoint is not None and self._use_disk and (chosen := self._with_part_of(checkpoint)):
-            source, step, outer_step = "checkpoint", checkpoint.step, checkpoint.outer_step
+            source = "checkpoint"
+            step = checkpoint.step
+            outer_step = checkpoint.outer_step
             origin = Origin(step=step)
             furthest = max(record.furthest for record in self._records)
             if self._patience.furthest > self._reached:

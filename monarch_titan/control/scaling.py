@@ -25,7 +25,10 @@ class Scaling:
         changes: ConditionSignal,
         log: Callable[[Event], None],
     ) -> None:
-        self._records, self._needed, self._changes, self._log = records, replicas_needed, changes, log
+        self._records = records
+        self._needed = replicas_needed
+        self._changes = changes
+        self._log = log
 
     def to(self, replicas: int, reason: str) -> str:
         """Set the number of replicas. Returns one line for the user. Raises Refused.
@@ -33,7 +36,8 @@ class Scaling:
         New replicas take the lowest free numbers and heal from their peers. When scaling down, the highest numbers
         leave after the current outer step. A replica that was given up is retried.
         """
-        needed, maximum = self._needed(replicas), len(self._records)
+        needed = self._needed(replicas)
+        maximum = len(self._records)
         if replicas < 1 or replicas < needed:
             raise Refused(
                 f"the number of replicas must be at least {max(1, needed)} (monarch.min_replicas), got {replicas}."

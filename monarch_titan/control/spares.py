@@ -64,7 +64,9 @@ class Spares:
         self._ranks = ranks
         self._is_excused = is_excused
         self._cluster = cluster
-        self._policy, self._changes, self._log = policy, changes, log
+        self._policy = policy
+        self._changes = changes
+        self._log = log
         self._waiting: list[Spare] = []
 
     def note_ready(self, number: int) -> None:

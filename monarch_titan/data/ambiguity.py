@@ -66,7 +66,8 @@ def _without_data(path: str | None, listing: Listing, options: ReadOptions) -> C
 
 
 def _ambiguity(listing: Listing, options: ReadOptions) -> Ambiguity | None:
-    found, files = listing.found, listing.files
+    found = listing.found
+    files = listing.files
     if found.kind == "folder" and is_run_folder(found.root, options.run_folder):
         return "be a folder that no run writes to", "the files of dump_folder", []
     revisions = {match[0] for path in found.paths if (match := REVISION.search(found.name(path)))}
@@ -88,7 +89,8 @@ def _ambiguity(listing: Listing, options: ReadOptions) -> Ambiguity | None:
 
 def _larger_part(listing: Listing) -> Ambiguity | None:
     """Return the ambiguity of a path whose data is probably among what is left out."""
-    rule, read = "hold mostly files that are read", sum(file.size for file in listing.files)
+    rule = "hold mostly files that are read"
+    read = sum(file.size for file in listing.files)
     for reason, limit in ((Reason.LFS, read), (Reason.SCRIPT, read), (Reason.TOKENS, TOKEN_BYTES * read)):
         example, size = _largest(listing, (reason,))
         larger = [path for path, (why, _) in listing.ignored.items() if why is reason]
@@ -108,7 +110,8 @@ def _documents_below(folder: str) -> Iterator[str]:
     """Yield the files of text or rows in a skipped folder. Caches hold arrays, Arrow tables and descriptions."""
     for parent, _, names in os.walk(folder):
         for name in names:
-            kind, path = FORMATS.get(suffixes(name)[0]), os.path.join(parent, name)
+            kind = FORMATS.get(suffixes(name)[0])
+            path = os.path.join(parent, name)
             if kind in ("text", "jsonl", "parquet") and not name.endswith("-description.txt") and os.path.isfile(path):
                 yield path
 

@@ -59,7 +59,8 @@ def _unfinished_bytes(file: File) -> int:
     if file.format != "jsonl" or file.compressed or is_json_array(file):
         return 0
     with open(file.path, "rb", buffering=0) as opened:
-        end, size = file.start + file.size, min(file.size, LAST_LINE)
+        end = file.start + file.size
+        size = min(file.size, LAST_LINE)
         if os.pread(opened.fileno(), 1, end - 1) == b"\n":
             return 0
         _, newline, line = os.pread(opened.fileno(), size, end - size).rpartition(b"\n")
@@ -140,7 +141,8 @@ def _locate(
     before: ListedSource, path: str | None, listing: Listing, options: ReadOptions
 ) -> tuple[dict[str, str], set[str]]:
     """Return name -> present path for the files of a source, and the names of the edited ones."""
-    root, present = listing.found.root, set(listing.found.paths)
+    root = listing.found.root
+    present = set(listing.found.paths)
     if before.left_out is not None:
         present |= {absolute(each) for each in released_paths(path)}
     last = {entry.name: entry for entry in before.entries}
@@ -152,7 +154,8 @@ def _locate(
     for each in sorted({*present.values()} - {*paths.values()}) if lost_sizes else ():
         if (size := os.path.getsize(each)) in lost_sizes:
             unclaimed[size, probe(each, size)].append(each)
-    edited, moved = set(), (path and absolute(path)) != before.path
+    edited = set()
+    moved = (path and absolute(path)) != before.path
     for name, entry in last.items():
         if name in paths:
             continue
@@ -205,7 +208,8 @@ def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[
     ends = {entry.end for entry in before.entries}
     marks |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
-    left_out, stems = set(before.left_out or ()), set(map(without_compression, known))
+    left_out = set(before.left_out or ())
+    stems = set(map(without_compression, known))
     listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
     listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
     sizes = {size for size, _ in marks}

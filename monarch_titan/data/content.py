@@ -44,7 +44,8 @@ class _Stored(io.RawIOBase):
     """The stored bytes of a file. It is open only during a read, so that a reader can have thousands of sources."""
 
     def __init__(self, file: File) -> None:
-        self._file, self.offset = file, 0
+        self._file = file
+        self.offset = 0
 
     def readable(self) -> bool:
         return True
@@ -60,7 +61,8 @@ class _Xz(io.RawIOBase):
     """The streams of an xz file. Python's reader silently ends at the zeros that may stand between them."""
 
     def __init__(self, file: io.BufferedReader) -> None:
-        self._file, self._decoder = file, lzma.LZMADecompressor()
+        self._file = file
+        self._decoder = lzma.LZMADecompressor()
 
     def readable(self) -> bool:
         return True
@@ -101,7 +103,8 @@ class Content:
     """
 
     def __init__(self, file: File, encoding: str) -> None:
-        self._file, self._encoding = file, encoding
+        self._file = file
+        self._encoding = encoding
         self.damage = ""
         """The reason why the stream ended early, once a read has reached that point."""
         self.lost = 0
@@ -110,7 +113,8 @@ class Content:
         self.size = file.size if plain else None
         """Length in bytes; None for a stream."""
         self._parts: Iterator[bytes] | None = None
-        self._start, self._buffer = 0, bytearray()
+        self._start = 0
+        self._buffer = bytearray()
 
     def read(self, offset: int, size: int) -> bytes:
         """Return ``size`` bytes from ``offset`` on, or fewer at the end."""
@@ -128,7 +132,9 @@ class Content:
 
     def _stream(self) -> Iterator[bytes]:
         """Yield the text in parts, up to the first damage."""
-        stored, encoding, used = _Stored(self._file), self._encoding, 0
+        stored = _Stored(self._file)
+        encoding = self._encoding
+        used = 0
         try:
             stream = _decompressed(io.BufferedReader(stored, PART), suffixes(self._file.path)[1])
             part = stream.read(PART)

@@ -26,7 +26,8 @@ ANSWER_MARK = "answer_mark"
 """The variable that a chat template renders at both ends of each ``{% generation %}`` block."""
 
 # Maximum share of broken documents among those read, and the minimum count that the share is applied to.
-MAX_BROKEN_SHARE, MIN_DOCUMENTS = 0.1, 1000
+MAX_BROKEN_SHARE = 0.1
+MIN_DOCUMENTS = 1000
 
 MAX_WARNINGS = 64
 """Different warnings about the rows of a source that are reported."""
@@ -140,7 +141,8 @@ def decode(content: bytes, encoding: str, where: str, *, whole: bool = True) -> 
     try:
         text = codecs.getincrementaldecoder(encoding)().decode(content, final=whole)
     except UnicodeDecodeError as error:
-        line, byte = len(content[: error.start + 1].splitlines()), content[error.start]
+        line = len(content[: error.start + 1].splitlines())
+        byte = content[error.start]
         location = f" in line {line}" if len(content.splitlines()) > 1 else ""
         return Unusable(
             where, f"is not {encoding} (byte 0x{byte:02x}{location}): name its encoding in dataloader.encoding"
@@ -204,7 +206,8 @@ def parse_json_line(content: bytes, where: str, options: ReadOptions) -> str | C
         return too_long(where)
     if content[:64].lstrip(b"\xef\xbb\xbf \t").startswith(b"[") and (len(content) > 2**20 or content.strip() == b"["):
         return Unusable(where, "begins a JSON array: convert the file with jq -c '.[]'")
-    line, field = decode(content, "utf-8", where), options.text_field
+    line = decode(content, "utf-8", where)
+    field = options.text_field
     if isinstance(line, Unusable):
         return line
     try:

@@ -36,10 +36,12 @@ class _Entry(NamedTuple):
 class IndexedCorpus:
     """All documents under a path, with the methods of ``Corpus``. A document's key is its position in epoch 0."""
 
-    ambiguity, has_grown = None, False
+    ambiguity = None
+    has_grown = False
 
     def __init__(self, path: str | None, encoding: str, files: list[File] | None = None) -> None:
-        self.path, self.options = path, ReadOptions(encoding=encoding, chats=False)
+        self.path = path
+        self.options = ReadOptions(encoding=encoding, chats=False)
         self._entries = [entry for file in files or indexed_files(path) for entry in self._index(file)]
         self._first = [0, *itertools.accumulate(entry.documents for entry in self._entries)]
         self.fingerprint = self._first[-1]
@@ -55,15 +57,21 @@ class IndexedCorpus:
             yield _Entry(WholeText(file, self.options), 1)
 
     def _index_lines(self, listed: File) -> Iterator[_Entry]:
-        file, indices = JsonLines(listed, self.options), itertools.count()
-        start, first, count, end = 0, 1, 0, 0
+        file = JsonLines(listed, self.options)
+        indices = itertools.count()
+        start = 0
+        first = 1
+        count = 0
+        end = 0
         ranges = iter(lambda: file.lines(next(indices)), None)
         for line, content in enumerate(itertools.chain.from_iterable(ranges), start=1):
             end += len(content)
             count += not content.isspace()
             if count == BLOCK_LINES:
                 yield _Entry(listed, count, start, end - start, first)
-                start, first, count = end, line + 1, 0
+                start = end
+                first = line + 1
+                count = 0
         if count:
             yield _Entry(listed, count, start, end - start, first)
 
@@ -86,12 +94,14 @@ class IndexedCorpus:
     def read(self, cursor: Cursor, shard: int = 0, num_shards: int = 1) -> Iterator[tuple[int, Document]]:
         cursor.first = 0
         for number in shuffled(len(self._entries), cursor.epoch or None):
-            entry, block = self._entries[number], None
+            entry = self._entries[number]
+            block = None
             for row in shard_rows(cursor, entry.documents, shard, num_shards):
                 block = block or self._block(entry)
                 yield self._first[number] + row, block.read(row)
             cursor.first += entry.documents
-        cursor.document, cursor.token = self.fingerprint, 0
+        cursor.document = self.fingerprint
+        cursor.token = 0
 
     def stretch(self, first: Cursor, last: Cursor) -> str:
         """Name the positions of two cursors."""

@@ -20,7 +20,8 @@ from monarch_titan.data.sources import Configured, readable, require_sources
 from monarch_titan.data.text_files import Corpus
 from monarch_titan.errors import ConfigError
 
-SHOWN_REASONS, SHOWN_FOLDERS = 4, 6
+SHOWN_REASONS = 4
+SHOWN_FOLDERS = 6
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -74,7 +75,8 @@ class _Listings:
     """The files of the configured sources, listed on first use."""
 
     def __init__(self, sources: Sequence[Configured]) -> None:
-        self.sources, self._listings = sources, {}
+        self.sources = sources
+        self._listings = {}
 
     def path(self, number: int) -> str | None:
         path = self.sources[number].path
@@ -90,7 +92,8 @@ class _Listings:
 
 def _without_manifest(fingerprints: Sequence[str | int], listings: _Listings) -> list[ListedSource]:
     """Find the sources of a checkpoint by their fingerprints, first at their own index."""
-    sources, found = listings.sources, []
+    sources = listings.sources
+    found = []
     require_sources(len(fingerprints), len(sources))
     free = [number for number, source in enumerate(sources) if source.weight]
     for index, saved in enumerate(fingerprints):
@@ -145,7 +148,8 @@ def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | No
 
 def _refuse_known(source: Configured, new: list[Entry], others: Iterable[ListedSource]) -> None:
     """Refuse new files that are mostly those of another source, or most of them. They would be trained again."""
-    marks, total = {entry.mark for entry in new}, sum(entry.size for entry in new)
+    marks = {entry.mark for entry in new}
+    total = sum(entry.size for entry in new)
     for other in others if new else ():
         shared = sum(entry.size for entry in other.entries if entry.mark in marks)
         if 2 * shared > min(total, sum(entry.size for entry in other.entries)):
@@ -164,7 +168,8 @@ def _list(source: Configured, earlier: ListedSource | None, listings: _Listings,
 
 
 def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -> None:
-    options, found = source.options, listed.listing.found
+    options = source.options
+    found = listed.listing.found
     corpus = Corpus.of(source.path, options, listed.source)
     corpus.check(known)
     root = os.path.realpath(found.root)
@@ -200,7 +205,8 @@ def _count(number: int, noun: str = "file") -> str:
 
 def _describe(source: Configured, listed: Listed) -> str:
     """Return a line such as ``data: web: reads 2 .jsonl files (3.1 MB); ignores 1 file (2.0 kB): README.md (card)``."""
-    entries, listing = listed.source.entries, listed.listing
+    entries = listed.source.entries
+    listing = listed.listing
     endings = Counter("".join(suffixes(name)) for name in {entry.name for entry in entries})
     kinds = ", ".join(_count(count, f"{ending} file") for ending, count in sorted(endings.items()))
     title = "validation data" if source.options.held_out else "data"

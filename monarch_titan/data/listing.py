@@ -104,10 +104,12 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
 
 
 def _add(listing: Listing, path: str, options: ReadOptions) -> None:
-    size, chosen = os.path.getsize(path), listing.found.kind in ("file", "standard library")
+    size = os.path.getsize(path)
+    chosen = listing.found.kind in ("file", "standard library")
     reason = (None if chosen else _reason_by_name(os.path.basename(path))) if size else Reason.EMPTY
     if reason is None and 100 < size < 200 and (pointer := LFS_POINTER.fullmatch(first_bytes(path, size))):
-        reason, size = Reason.LFS, int(pointer[1])
+        reason = Reason.LFS
+        size = int(pointer[1])
     if reason is None and suffixes(path) == (".json", "") and not chosen:
         reason = None if is_json_lines(path, options.text_field) else Reason.NOT_LINES
     if reason is None and (kind := format_of(path)) is not None:
@@ -129,7 +131,9 @@ def without_compression(path: str) -> str:
 
 def _ignore_copies(listing: Listing) -> None:
     """Keep one of the links to a file, and one of its compressed forms. Plain files come first."""
-    found, seen, copies = listing.found, set(), set()
+    found = listing.found
+    seen = set()
+    copies = set()
     root = os.path.realpath(found.root)
 
     def real(path: str) -> str:

@@ -36,7 +36,8 @@ def tokenize(encode: Encode, text: str) -> numpy.ndarray:
         ids = encode(part)
         return ids[: len(ids) - closing]
 
-    pieces, start = [], 0
+    pieces = []
+    start = 0
     while start < len(text):
         end = len(text) if len(text) - start < 2 * PIECE else _cut(unclosed, text, start + PIECE)
         before = max(0, start - CONTEXT)

@@ -108,8 +108,12 @@ class PackedSource:
         infinite: bool,
         layouts: Sequence[Layout] = (),
     ) -> None:
-        self.corpus, self.cursor, self._layouts = corpus, Cursor(), layouts
-        self._tokenizer, self._seq_len, self.infinite = tokenizer, seq_len, infinite
+        self.corpus = corpus
+        self.cursor = Cursor()
+        self._layouts = layouts
+        self._tokenizer = tokenizer
+        self._seq_len = seq_len
+        self.infinite = infinite
         self._samples = 0
         """Samples packed so far, including those of other shards if all shards read all documents."""
         self._usable = self._broken = 0
@@ -124,7 +128,8 @@ class PackedSource:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
         if not state:
-            self.cursor, self._samples = Cursor(), 0
+            self.cursor = Cursor()
+            self._samples = 0
             return
         if "documents" in state and not isinstance(self.corpus, IndexedCorpus):
             self.corpus = IndexedCorpus(self.corpus.path, self.corpus.options.encoding)
@@ -158,7 +163,9 @@ class PackedSource:
         def sample() -> Sample:
             nonlocal pieces, missing
             self._samples += 1
-            packed, pieces, missing = _pack(pieces, missing), [], self._seq_len
+            packed = _pack(pieces, missing)
+            pieces = []
+            missing = self._seq_len
             return packed
 
         for document in documents:
@@ -187,7 +194,8 @@ class PackedSource:
         self, reader: Reader, earlier: EarlierReaders, shard: int, num_shards: int
     ) -> Iterator[numpy.ndarray | LabelledChat]:
         """Yield the ids of each document from the cursor on, if there are at least two."""
-        option, empty_epochs = self.corpus.options.option, 0
+        option = self.corpus.options.option
+        empty_epochs = 0
         while empty_epochs <= MAX_EMPTY_EPOCHS:
             for key, document in self.corpus.read(self.cursor, shard, num_shards):
                 if (used := earlier.tokens_used(self.cursor)) is None:

@@ -84,7 +84,8 @@ def is_run_folder(folder: str, own: str | None) -> bool:
 
 class _Search:
     def __init__(self, found: Found, run_folder: str | None) -> None:
-        self._found, self._run_folder = found, run_folder
+        self._found = found
+        self._run_folder = run_folder
         self._real_root = os.path.realpath(found.root)
         self._is_skipped = functools.cache(self._decide)
 

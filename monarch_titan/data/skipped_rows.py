@@ -14,7 +14,8 @@ from monarch_titan.data.documents import MAX_WARNINGS
 CAPACITY = 1000
 
 # The first of these rows are stored with their reason, of at most this length.
-REASONS, REASON_BYTES = 8, 1024
+REASONS = 8
+REASON_BYTES = 1024
 
 
 class SkippedRows:
@@ -55,7 +56,9 @@ class SkippedRows:
 
     def take(self) -> tuple[list[int], int]:
         """Return the rows skipped since the last call, and the number of further rows that were only counted."""
-        rows, more, self.reasons = [], 0, {}
+        rows = []
+        more = 0
+        self.reasons = {}
         for worker, count in enumerate(self._counts.tolist()):
             waiting = range(int(self._taken[worker]), count)
             more += len(waiting[CAPACITY:])

@@ -39,7 +39,8 @@ def configured(path: str | None, sources: Sequence[Source], options: ReadOptions
     if not sources:
         return [Configured(path=path, weight=1.0, options=options)]
     require(path is None, options.option, 'be unset or "null" if there are sources', path)
-    name, result = options.beside("sources"), []
+    name = options.beside("sources")
+    result = []
     require(len(sources) <= MAX_SOURCES, name, f"have at most {MAX_SOURCES} entries", len(sources))
     for number, source in enumerate(sources):
         require(0 <= source.weight < math.inf, f"{name}.{number}.weight", "be finite and at least 0", source.weight)

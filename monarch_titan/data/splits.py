@@ -67,7 +67,8 @@ def _mentions(name: str, *, script: bool) -> list[_Named]:
         words = _words(part)
         for number, word in enumerate(words, 1):
             if word in SPLITS:
-                last, topic = number == len(words), word in TOPICS and number < len(words)
+                last = number == len(words)
+                topic = word in TOPICS and number < len(words)
                 found.append(_Named(SPLITS[word], len(words) == 1, last and " " not in part, topic, depth < len(parts)))
     return found
 

@@ -103,9 +103,11 @@ class Parquet:
     lost = 0
 
     def __init__(self, file: File, options: ReadOptions) -> None:
-        self._path, self._options = file.path, options
+        self._path = file.path
+        self._options = options
         with self._open() as parquet:
-            schema, metadata = parquet.schema_arrow, parquet.metadata
+            schema = parquet.schema_arrow
+            metadata = parquet.metadata
         # pandas writes an empty table without the types of its columns.
         self._names = _columns(schema, file.path, options, ".parquet") if metadata.num_rows else []
         self._all_names = schema.names
@@ -160,8 +162,11 @@ class Arrow:
     lost = 0
 
     def __init__(self, file: File, options: ReadOptions) -> None:
-        self._file, self._options = file, options
-        self._batches, self._index, self._first = self._read(), 0, 1
+        self._file = file
+        self._options = options
+        self._batches = self._read()
+        self._index = 0
+        self._first = 1
         self._batch = next(self._batches, None)
 
     def _read(self) -> Iterator[Any]:
@@ -178,18 +183,19 @@ class Arrow:
     def block(self, index: int, line: int | None = None) -> Block | None:
         assert index >= self._index, "a stream is read in order"
         while self._batch is not None and self._index < index:
-            self._index, self._first = self._index + 1, self._first + self._batch.num_rows
+            self._index = self._index + 1
+            self._first = self._first + self._batch.num_rows
             try:
                 self._batch = next(self._batches, None)
             except ValueError as error:  # a truncated file
-                self._batch, damage = (
-                    None,
-                    Unusable(repr(self._file.path), f"cannot be read to its end: {error.__cause__}"),
-                )
+                self._batch = None
+                damage = Unusable(repr(self._file.path), f"cannot be read to its end: {error.__cause__}")
                 return Block(1, lambda _, damage=damage: damage) if self._index == index else None
         if self._batch is None:
             return None
-        texts, first, path = self._batch.select(self._names), self._first, self._file.path
+        texts = self._batch.select(self._names)
+        first = self._first
+        path = self._file.path
         return Block(
             len(texts), lambda row: _document(texts, row, self._all_names, f"{path!r} row {first + row}", self._options)
         )

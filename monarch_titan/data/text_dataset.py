@@ -27,7 +27,8 @@ from monarch_titan.data.sources import require_sources
 from monarch_titan.data.text_files import Corpus, Cursor
 
 # The fractional parts of the two constants, in units of 2 ** -64.
-GOLDEN_RATIO, SQRT_2 = 0x9E3779B97F4A7C15, 0x6A09E667F3BCC909
+GOLDEN_RATIO = 0x9E3779B97F4A7C15
+SQRT_2 = 0x6A09E667F3BCC909
 
 ROWS_PER_SOURCE = 10**12
 """Offset between the numbers under which the skipped rows of two sources are reported."""
@@ -74,8 +75,10 @@ class LocalTextDataset(IterableDataset):
         """How often the data has been resharded. Positions from before that do not fit."""
         self._unread: list[Mapping[str, Any]] = [{}] * len(corpora)
         """The loaded positions, which stay those of the sources that are not read. Empty is the beginning."""
-        self._shard, self.num_shards = shard, num_shards
-        self._draws, self._resumed = 0, False
+        self._shard = shard
+        self.num_shards = num_shards
+        self._draws = 0
+        self._resumed = False
         self.left_out = SkippedRows(workers)
         self.warnings = RowWarnings(workers)
         self.manifest = ""
@@ -109,7 +112,8 @@ class LocalTextDataset(IterableDataset):
         self._unread = [*states, *[{}] * (len(self._unread) - len(states))]
         for number, source in self._sources.items():
             source.load_state_dict(self._unread[number])
-        self._draws, self._resumed = state_dict.get("draws", 0), True
+        self._draws = state_dict.get("draws", 0)
+        self._resumed = True
 
     def __iter__(self) -> Iterator[Sample]:
         # A second iteration starts the next epoch. But a worker that had already finished when the checkpoint was saved
@@ -123,11 +127,16 @@ class LocalTextDataset(IterableDataset):
 
     def _shard_samples(self) -> Iterator[Sample]:
         """Yield the samples of this shard or, in a worker process, this worker's part of them."""
-        shard, num_shards, worker = self._shard, self.num_shards, 0
+        shard = self._shard
+        num_shards = self.num_shards
+        worker = 0
         if (info := get_worker_info()) is not None:
             # Keeps a rank's documents the same whatever the number of workers.
-            shard, num_shards, worker = shard + num_shards * info.id, num_shards * info.num_workers, info.id
-        folder, streams = self.crash_marker_folder, {}
+            shard = shard + num_shards * info.id
+            num_shards = num_shards * info.num_workers
+            worker = info.id
+        folder = self.crash_marker_folder
+        streams = {}
         marker = None if folder is None else CrashMarker(folder / f"{shard}_{worker}")
         for number in self._weights:
             on_skip = functools.partial(self._skip, worker, number)

@@ -84,7 +84,8 @@ def shard_rows(cursor: Cursor, documents: int, shard: int, num_shards: int) -> I
         order = shuffled(documents, f"{cursor.epoch} {first}" if cursor.epoch else None)
         for position in positions:
             if position != cursor.document:
-                cursor.document, cursor.token = position, 0
+                cursor.document = position
+                cursor.token = 0
             yield order[position - first]
 
 
@@ -107,7 +108,9 @@ class Corpus:
     def __init__(
         self, path: str | None, encoding: str = UTF_8, *, listed: ListedSource | None = None, **options: Any
     ) -> None:
-        self.path, self.options, self._listed = path, ReadOptions(encoding=encoding, **options), listed is not None
+        self.path = path
+        self.options = ReadOptions(encoding=encoding, **options)
+        self._listed = listed is not None
         self._lost: dict[int, int] = {}
         """Index of a damaged file -> its lost bytes."""
         self.ambiguity: ConfigError | None = None
@@ -136,7 +139,8 @@ class Corpus:
         return cls(path, listed=listed, **dataclasses.asdict(options))
 
     def _use(self, files: list[File], counts: Sequence[int] = ()) -> None:
-        self.files, self._counts = files, [*counts] or [len(files)]
+        self.files = files
+        self._counts = [*counts] or [len(files)]
         self.fingerprint = fingerprint(files)
 
     @property
@@ -146,7 +150,8 @@ class Corpus:
 
     def continue_from(self, saved: object) -> None:
         """Check that a checkpoint's fingerprint is that of these files, or of their first ones. Raises ConfigError."""
-        self.ambiguity, count = None, str(saved).partition(" ")[0]
+        self.ambiguity = None
+        count = str(saved).partition(" ")[0]
         if saved == self.fingerprint or (
             count in map(str, self._counts) and saved == fingerprint(self.files[: int(count)])
         ):
@@ -214,7 +219,8 @@ class Corpus:
     def open(self, file: File) -> DataFile:
         """Open one of the files. Raises ConfigError for a wrong header, or if it is not the file that was listed."""
         if not file.is_whole_text:  # only the shard that reads it needs it
-            size, end = os.path.getsize(file.path), file.start + file.size
+            size = os.path.getsize(file.path)
+            end = file.start + file.size
             rule = "hold files that stay as they were when the run started"
             if size < end or (size > end and file.format in ("parquet", "arrow", "llm.c")):
                 raise self.options.error(rule, f"{file.path!r} with {size} bytes instead of {end}")
@@ -263,7 +269,8 @@ class Corpus:
 
     def stretch(self, first: Cursor, last: Cursor) -> str:
         """Name the files and the positions of two cursors, without opening a file."""
-        (path, start), (last_path, end) = self._place(first), self._place(last)
+        path, start = self._place(first)
+        last_path, end = self._place(last)
         return f"{path} {start} to {end}" if path == last_path else f"{path} {start} to {last_path} {end}"
 
     def _place(self, cursor: Cursor) -> tuple[str, str]:
@@ -293,12 +300,15 @@ class Corpus:
                 cursor.line += block.lines
             if file.lost:
                 self._lose(number, file.lost)
-            cursor.file, cursor.block, cursor.line = cursor.file + 1, 0, 0
+            cursor.file = cursor.file + 1
+            cursor.block = 0
+            cursor.line = 0
 
     def _lose(self, number: int, size: int) -> None:
         """Count the rest of a damaged file, which is only one unusable document. Raises ConfigError at the limit."""
         self._lost[number] = size
-        lost, total = sum(self._lost.values()), sum(file.size for file in self.files)
+        lost = sum(self._lost.values())
+        total = sum(file.size for file in self.files)
         too_many = len(self._lost) > max(MAX_LOST_SHARE * len(self.files), MIN_LOST_FILES)
         if too_many or lost > max(MAX_LOST_SHARE * total, MIN_LOST_BYTES):
             value = f"{len(self._lost)} damaged files with {lost} of {total} bytes, such as {self.files[number].path!r}"

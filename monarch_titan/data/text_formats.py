@@ -47,10 +47,13 @@ class WholeText:
     lost = 0
 
     def __init__(self, file: File, options: ReadOptions) -> None:
-        self._file, self._options = file, options
+        self._file = file
+        self._options = options
 
     def block(self, index: int, line: int | None = None) -> Block:
-        file, encoding, where = self._file, self._options.encoding, repr(self._file.path)
+        file = self._file
+        encoding = self._options.encoding
+        where = repr(self._file.path)
         return Block(1, lambda _: valid_text(decode(read_range(file, 0, file.size), encoding, where), where))
 
     def check(self) -> None:
@@ -64,7 +67,9 @@ class CutText:
     """A long or compressed plain text, with one document per block."""
 
     def __init__(self, file: File, options: ReadOptions) -> None:
-        self._where, self._options, self._content = _where(file), options, Content(file, options.encoding)
+        self._where = _where(file)
+        self._options = options
+        self._content = Content(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // TEXT_BLOCK)
 
     @property
@@ -89,7 +94,8 @@ class CutText:
         return start if len(start) <= WHOLE_TEXT else None
 
     def _piece(self, index: int) -> str | Unusable:
-        content, where = self._whole, self._where
+        content = self._whole
+        where = self._where
         if content is None:
             content = self._content.read(index * TEXT_BLOCK, 2 * TEXT_BLOCK)
             start = _first_cut(content[:TEXT_BLOCK]) if index else 0
@@ -116,7 +122,9 @@ class JsonLines:
     """A file with one document per line. A block has the lines that begin in its byte range, except blank ones."""
 
     def __init__(self, file: File, options: ReadOptions) -> None:
-        self.where, self._options, self._content = _where(file), options, Content(file, options.encoding)
+        self.where = _where(file)
+        self._options = options
+        self._content = Content(file, options.encoding)
         self.blocks = None if self._content.size is None else -(-self._content.size // JSON_BLOCK)
         self._returns = self._ends_in_returns()
 
@@ -144,7 +152,9 @@ class JsonLines:
     def lines(self, index: int) -> list[bytes] | None:
         """Return the lines that begin in a block's range, or None if the range is beyond the end."""
         before = min(index, 1)  # the byte before the range tells whether a line begins with it
-        offset, length, size = index * JSON_BLOCK - before, JSON_BLOCK + before, JSON_BLOCK + PART
+        offset = index * JSON_BLOCK - before
+        length = JSON_BLOCK + before
+        size = JSON_BLOCK + PART
         content = self.read(offset, size)
         if index and len(content) <= before:
             return None

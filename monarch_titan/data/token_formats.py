@@ -52,7 +52,8 @@ def _defect(ids: numpy.ndarray, options: ReadOptions, where: str) -> Unusable | 
 def _are_halves(ids: numpy.ndarray, vocab_size: int | None) -> bool:
     """Return whether every second id looks like the upper half of a wider integer, and the others do not."""
     largest = (vocab_size or 2**18) >> 16
-    lower, upper = ids[::2], ids[1::2]
+    lower = ids[::2]
+    upper = ids[1::2]
     return len(ids) >= MIN_CHECKED_IDS and bool(upper.max() <= largest < numpy.median(lower[lower > 0].tolist() or [0]))
 
 
@@ -75,7 +76,9 @@ class Megatron:
     lost = 0
 
     def __init__(self, path: str, index: str, options: ReadOptions) -> None:
-        self._path, self._index, self._options = path, index, options
+        self._path = path
+        self._index = index
+        self._options = options
         with open(index, "rb") as file:
             header = file.read(MEGATRON_HEADER.size).ljust(MEGATRON_HEADER.size, b"\xff")
         magic, version, code, self._sequences, bounds = MEGATRON_HEADER.unpack(header)
@@ -84,7 +87,8 @@ class Megatron:
         complete = os.path.getsize(index) >= self._bounds_at + 8 * bounds
         if (magic, version) != (MEGATRON_MAGIC, 1) or code not in MEGATRON_TYPES or not complete:
             raise options.error("hold a complete Megatron index of integers in every .idx file", repr(index))
-        self._dtype, self._size = numpy.dtype(MEGATRON_TYPES[code]), 0
+        self._dtype = numpy.dtype(MEGATRON_TYPES[code])
+        self._size = 0
         if self._sequences:
             (length,) = _read(index, "<i4", self._offsets_at - 4, 1).tolist()
             self._size = self._offset(self._sequences - 1) + length * self._dtype.itemsize
@@ -107,7 +111,9 @@ class Megatron:
         return Block(min(BLOCK_DOCUMENTS, self._documents - first), lambda row: self._document(first + row))
 
     def _document(self, number: int) -> Document:
-        where, first, last = f"{self._path!r} document {number}", number, number + 1
+        where = f"{self._path!r} document {number}"
+        first = number
+        last = number + 1
         if self._grouped:
             first, last = _read(self._index, "<i8", self._bounds_at + 8 * number, 2).tolist()
         start, end = map(self._offset, (first, last)) if 0 <= first <= last <= self._sequences else (-1, -1)
@@ -129,7 +135,9 @@ class TokenArray:
     lost = 0
 
     def __init__(self, file: File, options: ReadOptions) -> None:
-        self._file, self._path, self._options = file, file.path, options
+        self._file = file
+        self._path = file.path
+        self._options = options
         self._dtype, self._start, self._shape = self._layout()
         length = self._shape[0]
         if len(self._shape) == 2:
@@ -140,7 +148,9 @@ class TokenArray:
 
     def _layout(self) -> tuple[numpy.dtype, int, tuple[int, ...]]:
         """Return the type of the ids, the byte offset of the first one, and the shape."""
-        path, options, magic = self._path, self._options, numpy.lib.format.MAGIC_PREFIX
+        path = self._path
+        options = self._options
+        magic = numpy.lib.format.MAGIC_PREFIX
         if self._file.format == "llm.c":
             magic, version, tokens = LLM_C_HEADER.unpack(first_bytes(path, LLM_C_HEADER.size))
             dtype = numpy.dtype(LLM_C_TYPES[magic, version])
@@ -152,7 +162,8 @@ class TokenArray:
             if options.dtype is None:
                 remedy = f'for bare ids, set {options.beside("dtype")} = "uint16" or "uint32"'
                 raise options.error("hold token files with a NumPy header or an .idx file", f"{path!r}: {remedy}")
-            dtype, size = numpy.dtype(options.dtype).newbyteorder("<"), self._file.size
+            dtype = numpy.dtype(options.dtype).newbyteorder("<")
+            size = self._file.size
             if size % dtype.itemsize:
                 raise options.error(f"hold whole {options.dtype} ids", f"{path!r} with {size} bytes")
             return dtype, 0, (size // dtype.itemsize,)
@@ -212,7 +223,8 @@ class TokenArray:
 
     def check_type(self) -> None:
         """Raise ConfigError if the ids look like parts of wider ones, or like a mask."""
-        path, options = self._path, self._options
+        path = self._path
+        options = self._options
         ids = self.first_ids()
         if not self._start and _are_halves(ids, options.vocab_size):
             wider = "uint32" if options.dtype == "uint16" and ids[2::4].any() else "int64"

@@ -111,7 +111,8 @@ class Estimate:
         axes = dict(self.degrees)
         experts = f"ep {axes.pop('ep')} x efsdp {axes.pop('efsdp')}"
         mesh = " x ".join(f"{name} {degree}" for name, degree in axes.items())
-        replicas, hosts = _plural(self.num_replicas, "replica"), _plural(self.hosts_per_replica, "host")
+        replicas = _plural(self.num_replicas, "replica")
+        hosts = _plural(self.hosts_per_replica, "host")
         ranks = _plural(self.num_replicas * replica, "rank")
         line = f"{ranks} = {replicas} x {hosts} x {self.procs_per_host}; mesh {mesh}"
         return f"{line}; experts: {experts}" if self.active != self.parameters else line
@@ -120,7 +121,8 @@ class Estimate:
         """Return the error and its remedies if a rank does not fit into ``monarch.target_gpu``, else None."""
         if self.gpu is None:
             return None
-        size, group = capacity(self.gpu), self.worst
+        size = capacity(self.gpu)
+        group = self.worst
         if group.memory.total <= size:
             return None
         item, largest = max(group.memory.items.items(), key=lambda pair: pair[1])
@@ -147,12 +149,15 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     if (gpu := config.monarch.target_gpu) is not None:
         capacity(gpu)
 
-    model, groups, notes = installed.meta_model(config), [], []
+    model = installed.meta_model(config)
+    groups = []
+    notes = []
     for rank in model.first_ranks():
         with model.on_rank(rank) as part:
             groups.append(_rank_group(model, part))
             notes += _padding_notes(part)
-    dims, recovery = model.dims, config.monarch.recovery
+    dims = model.dims
+    recovery = config.monarch.recovery
     parameters, active = titan.parameter_counts(model.whole)
     return Estimate(
         num_replicas=config.monarch.num_replicas,
@@ -179,7 +184,8 @@ def check_memory(config: MonarchTrainer.Config) -> None:
     """
     from monarch_titan.estimate.memory import state_memory
 
-    monarch, options = config.monarch, installed.titan_options(config)
+    monarch = config.monarch
+    options = installed.titan_options(config)
     if monarch.scheduler != "local" or upstream.accelerator() is not None or not options.is_language_model:
         return
     try:
@@ -221,7 +227,8 @@ def _rank_group(model: BaseMetaModel, part: titan.Part) -> RankGroup:
 def _idle_notes(config: MonarchTrainer.Config) -> list[str]:
     """Return a note if there are too few micro-batches to fill the pipeline."""
     options = installed.titan_options(config)
-    microbatches, pp = options.local_batch // options.microbatch, options.pp
+    microbatches = options.local_batch // options.microbatch
+    pp = options.pp
     if microbatches >= pp:
         return []
     return [
@@ -252,7 +259,8 @@ def _padding_notes(part: titan.Part) -> list[str]:
 def _advice(config: MonarchTrainer.Config, has_experts: bool) -> dict[str, list[str]]:
     """Return the options that reduce each memory item, the most direct one first."""
 
-    options, fault_tolerance = installed.titan_options(config), config.fault_tolerance
+    options = installed.titan_options(config)
+    fault_tolerance = config.fault_tolerance
     shards = ["more monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1"]
     if options.dp_replicate > 1:
         shards.insert(0, "parallelism.data_parallel_replicate_degree = 1")
@@ -291,7 +299,8 @@ def render(estimate: Estimate) -> RenderableType:
     from rich.table import Table
     from rich.text import Text
 
-    worst, lightest = estimate.worst, estimate.lightest
+    worst = estimate.worst
+    lightest = estimate.lightest
     size = f"{_count_text(estimate.parameters)} parameters"
     if estimate.active != estimate.parameters:
         size += f", {_count_text(estimate.active)} of them active"

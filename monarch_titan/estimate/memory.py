@@ -90,8 +90,11 @@ def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
     """Count the bytes of one rank."""
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
-    lasting, (_, exchange) = state_memory(config, parameters), _between_replicas(config, parameters)
-    sharded, options, sizes = lasting.state, installed.titan_options(config), installed.model_size()
+    lasting = state_memory(config, parameters)
+    _, exchange = _between_replicas(config, parameters)
+    sharded = lasting.state
+    options = installed.titan_options(config)
+    sizes = installed.model_size()
     saved, recomputed = sizes.activation_bytes(config, part)
     training = {
         **_fsdp_buffers(config, part),
@@ -158,7 +161,8 @@ def bucket_sizes(config: MonarchTrainer.Config, part: titan.Part) -> list[int]:
 
 
 def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
-    section, float8 = config.fault_tolerance, config.float8_comm
+    section = config.fault_tolerance
+    float8 = config.float8_comm
     fragment = -(-numel // (section.num_fragments if section.semi_sync_method == "diloco" else 1))
     quantized = section.enable and section.semi_sync_method != "none" and float8.between_replicas
     return quantized and float8.error_feedback and fragment >= float8.min_numel
@@ -186,9 +190,11 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
         case "none":
             return 0, FP32 * (numel + sum_check.size(numel))
         case "local_sgd":
-            copies, fragment = 1, numel
+            copies = 1
+            fragment = numel
         case "diloco":
-            copies, fragment = 2 if section.outer_optimizer.momentum else 1, -(-numel // section.num_fragments)
+            copies = 2 if section.outer_optimizer.momentum else 1
+            fragment = -(-numel // section.num_fragments)
         case method:
             raise AssertionError(f"unknown method: {method}")
     exchange = FP32 * (fragment + sum_check.size(fragment))
@@ -206,11 +212,14 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, 
     reduces until its last micro-batch, so it holds the parameters and gradients of all units. So does gradient
     accumulation with a deferred reduction.
     """
-    options, units = installed.titan_options(config), part.gathered_units()
+    options = installed.titan_options(config)
+    units = part.gathered_units()
     holds_all = options.pp > 1 or (
         options.defers_reduction and options.step_batch > options.local_batch * options.dp_ranks
     )
-    policy, size, reduced = options.reshard_policy, options.param_bytes, options.reduce_bytes
+    policy = options.reshard_policy
+    size = options.param_bytes
+    reduced = options.reduce_bytes
     numels = sorted((numel for _, numel in units), reverse=True)
     if holds_all or not options.reshards:
         gathered = sum(numels)

@@ -167,7 +167,8 @@ def transfer_seconds(config: MonarchTrainer.Config, estimate: Estimate, rates: R
 
 def checkpoints(config: MonarchTrainer.Config, estimate: Estimate, rates: Rates, step: float) -> tuple[Pause, float]:
     """Return the cost of checkpoints, and the seconds for which each is written in the background."""
-    options, rank = installed.titan_options(config), estimate.worst
+    options = installed.titan_options(config)
+    rank = estimate.worst
     if not options.checkpoints or options.load_only:
         return Pause(), 0.0
     interval = max(options.checkpoint_interval, config.fault_tolerance.interval if config.fault_tolerance.enable else 1)

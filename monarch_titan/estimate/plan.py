@@ -191,7 +191,8 @@ class Plan:
 
         A failure costs the failed replica its lost steps, its recovery time and the time of the state copy.
         """
-        window, replicas = sync_steps * self.step + self.waiting, self.estimate.num_replicas
+        window = sync_steps * self.step + self.waiting
+        replicas = self.estimate.num_replicas
         lost = window * self.lost_steps(sync_steps) / sync_steps
         lost += self.assumed.recovery * (replicas if self.others_wait else 1)
         lost += self.copying * (1 if self.heals_at_once else replicas)
@@ -214,7 +215,8 @@ def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, a
         require(
             hosts % per_replica == 0, "--hosts", f"be a multiple of monarch.hosts_per_replica ({per_replica})", hosts
         )
-        monarch.num_replicas, monarch.min_replicas = hosts // per_replica, None
+        monarch.num_replicas = hosts // per_replica
+        monarch.min_replicas = None
     job = _build_plan(config, assumed.rates.applied_to(find_gpu(monarch.target_gpu)), assumed)
     max_speed = max(job.gpu.peak, job.gpu.float8) / job.costs.operations(job.layout.seq_len)
     rule = f"be at most {max_speed:,.0f}, the compute limit of {monarch.target_gpu}"
@@ -224,14 +226,16 @@ def plan(config: MonarchTrainer.Config, *, gpu: str | None, hosts: int | None, a
 
 def alternatives(config: MonarchTrainer.Config, job: Plan) -> list[Plan]:
     """Return ``job`` and the plans that fit in memory with the same hosts in fewer or more replicas."""
-    current, plans = job.estimate.hosts_per_replica, []
+    current = job.estimate.hosts_per_replica
+    plans = []
     hosts = current * job.estimate.num_replicas
     for each in (2 * current, current, *(current // parts for parts in (2, 4) if current % parts == 0)):
         if each == current:
             plans.append(job)
         elif hosts % each == 0:
             other = deep_copy(config)
-            other.monarch.hosts_per_replica, other.monarch.num_replicas = each, hosts // each
+            other.monarch.hosts_per_replica = each
+            other.monarch.num_replicas = hosts // each
             other.monarch.min_replicas = None
             with contextlib.suppress(ConfigError):
                 plans.append(_build_plan(other, job.gpu, job.assumed))
@@ -239,7 +243,10 @@ def alternatives(config: MonarchTrainer.Config, job: Plan) -> list[Plan]:
 
 
 def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -> Plan:
-    estimate, monarch, section, rates = measure(config), config.monarch, config.fault_tolerance, assumed.rates
+    estimate = measure(config)
+    monarch = config.monarch
+    section = config.fault_tolerance
+    rates = assumed.rates
     with inspecting("the speed of this model cannot be estimated"):
         model = titan.costs(estimate.model)
         replica_layout = layout(config, estimate)
@@ -318,7 +325,9 @@ def _exposed_seconds(seconds: float, section: FaultTolerance, step_seconds: floa
 def layout(config: MonarchTrainer.Config, estimate: Estimate) -> Layout:
     """Return the throughput model's description of a replica."""
 
-    options, degrees, float8 = installed.titan_options(config), estimate.degrees, config.float8_comm
+    options = installed.titan_options(config)
+    degrees = estimate.degrees
+    float8 = config.float8_comm
     seq_len = min(options.seq_len, options.microbatch_tokens)
     return Layout(
         ranks=estimate.hosts_per_replica * estimate.procs_per_host,

@@ -41,7 +41,8 @@ def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
-    estimate, replicas = job.estimate, job.estimate.num_replicas
+    estimate = job.estimate
+    replicas = job.estimate.num_replicas
     total_speed = job.speed * replicas * job.layout.ranks
     parts = [
         *map(Text, estimate.layout.split("; ")),
@@ -92,7 +93,8 @@ def _step_table(job: Plan) -> RenderableType:
 
 def _rates_line(job: Plan) -> str:
     """Name the rates outside the GPUs that this plan depends on."""
-    rates, gloo = job.assumed.rates, job.exchange.backend == "gloo" and job.estimate.num_replicas > 1
+    rates = job.assumed.rates
+    gloo = job.exchange.backend == "gloo" and job.estimate.num_replicas > 1
     used = {"pinned": "from a GPU to its host", "disk": "from a host to the disk"} | (
         {"gloo": "from a rank over gloo"} if gloo else {}
     )
@@ -103,7 +105,9 @@ def _rates_line(job: Plan) -> str:
 
 
 def _overhead_lines(job: Plan) -> Iterator[str]:
-    estimate, shares, replicas = job.estimate, job.shares, job.estimate.num_replicas
+    estimate = job.estimate
+    shares = job.shares
+    replicas = job.estimate.num_replicas
     yield f"{job.efficiency:.2%} of the speed of a single replica without copies and checkpoints:"
     if replicas > 1:
         averaged = "gradients at every step" if job.sync_steps == 1 else f"models every {job.sync_steps} steps"
@@ -147,7 +151,8 @@ def _size(size: float) -> str:
 
 
 def _failure_lines(job: Plan) -> Iterator[str]:
-    replicas, assumed = job.estimate.num_replicas, job.assumed
+    replicas = job.estimate.num_replicas
+    assumed = job.assumed
     days = 1 / (DAY * job.failures * replicas)
     expected = f"expected failures: one every {days:.1f} days ({assumed.days:g} days per host). Each costs"
     share = f"{1 - job.kept:.2%} of all work"
@@ -218,7 +223,8 @@ def _count(parameters: float) -> str:
 def _sync_steps_table(job: Plan) -> RenderableType:
     """Tabulate the work lost with different values of ``sync_steps``."""
     losses = {steps: job.lost(steps) for steps in sorted({*SYNC_STEPS, job.sync_steps})}
-    best, worst = min(losses, key=lambda steps: sum(losses[steps])), max(map(sum, losses.values()))
+    best = min(losses, key=lambda steps: sum(losses[steps]))
+    worst = max(map(sum, losses.values()))
     table = _table("sync_steps", "lost to averages █", "to failures ░", "")
     table.columns[-1].justify = "left"
     for steps, (averages, failures) in losses.items():

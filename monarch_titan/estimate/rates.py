@@ -63,7 +63,8 @@ NAMES = {each.name for each in fields(Rates)} - {"measured", "gpu"}
 
 def read_rates(reports: Iterable[Path]) -> Rates:
     """Return the rates of reports, of which later ones win. Raises ConfigError."""
-    rates, rule = Rates(), "--rates must be a report of monarch-titan check with measured rates"
+    rates = Rates()
+    rule = "--rates must be a report of monarch-titan check with measured rates"
     for path in reports:
         try:
             found = (report := json.loads(path.read_bytes()))["rates"]
@@ -73,7 +74,9 @@ def read_rates(reports: Iterable[Path]) -> Rates:
         except OSError as error:
             raise ConfigError(f"{rule}, got {str(path)!r}: {error.strerror}.") from error
         except (ValueError, KeyError, TypeError, AttributeError):
-            found, valid, gpu = {}, False, None
+            found = {}
+            valid = False
+            gpu = None
         if not valid:
             raise ConfigError(f"{rule}, got {str(path)!r}.")
         rates = replace(rates.with_measured(found), gpu=gpu or rates.gpu)

@@ -203,7 +203,8 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     """Return the seconds of a step by purpose. They add up to the step time."""
     tokens = layout.sequences * layout.seq_len / layout.context / layout.pipeline
     share = tokens / layout.tensor
-    rate, full_recompute = MATMUL_EFFICIENCY * gpu.bf16, layout.recomputed >= 1
+    rate = MATMUL_EFFICIENCY * gpu.bf16
+    full_recompute = layout.recomputed >= 1
     per_pass = {
         "matrix products": share * (3 + layout.recomputed) * _product_seconds(model, gpu, layout)
         + 6 * share * model.vocabulary * model.hidden / rate,
@@ -269,10 +270,13 @@ def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
     """
     elements = ring = all_to_all = 0.0
     experts = model.experts if layout.expert > 1 else 0.0
-    link, card = COPY_EFFICIENCY * gpu.link, NETWORK_EFFICIENCY * gpu.network
+    link = COPY_EFFICIENCY * gpu.link
+    card = NETWORK_EFFICIENCY * gpu.network
     for parameters, parts in ((model.parameters - experts, layout.tensor), (experts, layout.expert)):
-        whole, shards = parameters / parts / layout.pipeline, layout.ranks / parts / layout.pipeline
-        gathered, on_host = whole * max(0.0, 1 - 1 / shards), max(1, gpu.per_host // parts)
+        whole = parameters / parts / layout.pipeline
+        shards = layout.ranks / parts / layout.pipeline
+        gathered = whole * max(0.0, 1 - 1 / shards)
+        on_host = max(1, gpu.per_host // parts)
         elements += gathered
         ring += gathered / (min(link, card * on_host) if layout.ranks > gpu.per_host else link)
         all_to_all += max(gathered / link, whole * (1 - on_host / shards) / card)
@@ -286,7 +290,8 @@ def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:
     Args:
         seconds: returns the step time on a GPU.
     """
-    factor, base = 1.01, seconds(gpu)
+    factor = 1.01
+    base = seconds(gpu)
     faster = {
         "matrix products": replace(gpu, bf16=gpu.bf16 * factor, float8=gpu.float8 * factor),
         "memory": replace(gpu, bandwidth=gpu.bandwidth * factor),

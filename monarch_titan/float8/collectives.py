@@ -77,7 +77,9 @@ class PairWire:
     """
 
     def __init__(self, group: Any, rank: int, size: int, members: Sequence[int] | None = None) -> None:
-        self._group, self.rank, self.size = group, rank, size
+        self._group = group
+        self.rank = rank
+        self.size = size
         self._members = range(size) if members is None else members
         # Each rank starts with its successor, so that they do not all send to the same peer at once.
         self._others = [(rank + distance) % size for distance in range(1, size)]
@@ -116,8 +118,10 @@ class GroupWire:
     """
 
     def __init__(self, group: Any, rank: int, size: int, more: Sequence[Any] = ()) -> None:
-        self.rank, self.size = rank, size
-        self._scattering, self._gathering = itertools.cycle([group, *more]), itertools.cycle([group, *more])
+        self.rank = rank
+        self.size = size
+        self._scattering = itertools.cycle([group, *more])
+        self._gathering = itertools.cycle([group, *more])
 
     def expect(self, received: torch.Tensor, rows: torch.Tensor) -> None:
         """Do nothing: collectives have no receives to post."""
@@ -207,7 +211,9 @@ class _Round:
 
     def __init__(self, values: torch.Tensor, wire: Wire, format: Format, residual: torch.Tensor | None) -> None:
         on_gpu = not values.is_cpu
-        self._wire, self._format, self._values = wire, format, _chunks(values, on_gpu=on_gpu)
+        self._wire = wire
+        self._format = format
+        self._values = _chunks(values, on_gpu=on_gpu)
         self._residual = None if residual is None else _chunks(residual, on_gpu=on_gpu)
         self._layouts = layouts(values.numel(), wire.size, format, on_gpu=on_gpu)
         # Send buffers are reused every DEPTH chunks.
@@ -251,7 +257,9 @@ class _Round:
 
     def _scatter(self, chunk: int) -> None:
         """Quantize a chunk and send every rank its segment."""
-        values, sent, segments = self._values[chunk], self._buffer(self._sent, chunk), self._wire.size
+        values = self._values[chunk]
+        sent = self._buffer(self._sent, chunk)
+        segments = self._wire.size
         element = self._format.element
         if self._residual is None:
             ops.quantize_pack_out(values, sent, segments, element)
@@ -263,7 +271,8 @@ class _Round:
     def _sum(self, chunk: int) -> None:
         """Sum this rank's segment of a chunk and send the result to all ranks."""
         self._scattered.popleft().wait()
-        received, sums = self._buffer(self._received, chunk), self._buffer(self.sums, chunk)
+        received = self._buffer(self._received, chunk)
+        sums = self._buffer(self.sums, chunk)
         element = self._format.element
         if self._residual is None:
             ops.reduce_requant_out(received, sums[self._wire.rank], element)
@@ -272,7 +281,9 @@ class _Round:
         self._gathered.append(self._wire.all_gather(sums))
 
     def _sum_with_feedback(self, chunk: int, received: torch.Tensor, segment: torch.Tensor) -> None:
-        layout, rank, element = self._layouts[chunk], self._wire.rank, self._format.element
+        layout = self._layouts[chunk]
+        rank = self._wire.rank
+        element = self._format.element
         error = self._values[chunk][rank * layout.segment : (rank + 1) * layout.segment]
         # The last segments may be shorter. The kernel pads a block with zeros, but adds no block.
         has_all_blocks = Layout(format=self._format, numel=len(error)).blocks == layout.blocks

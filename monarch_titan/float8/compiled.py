@@ -105,7 +105,8 @@ def _compile_target(architecture: str) -> str:
 
 def _compile(architecture: str) -> Path:
     """Compile all operations into the cache and return its folder. Concurrent callers share one build."""
-    target, folder = _compile_target(architecture), cache()
+    target = _compile_target(architecture)
+    folder = cache()
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with open(folder / f"{target}.lock", "w", encoding="utf-8") as lock:
@@ -137,7 +138,9 @@ def amd_architecture() -> str | None:
         except OSError:  # the kernel refuses GPUs outside our cgroup
             continue
         if match and (version := int(match[1])):  # a CPU has 0
-            major, minor, stepping = version // 10000, version // 100 % 100, version % 100
+            major = version // 10000
+            minor = version // 100 % 100
+            stepping = version % 100
             return f"gfx{major}{minor:x}{stepping:x}"
     return None
 

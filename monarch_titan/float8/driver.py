@@ -18,7 +18,8 @@ HIP_LIBRARY = "libamdhip64.so"
 CUDA_LIBRARY = "libcuda.so.1"
 
 # Markers in a launch's list of extra parameters. Only the terminator differs between HIP and CUDA.
-BUFFER_POINTER, BUFFER_SIZE = 1, 2
+BUFFER_POINTER = 1
+BUFFER_SIZE = 2
 
 
 class DriverError(RuntimeError):
@@ -132,7 +133,8 @@ class CudaDriver(Driver):
         self.declare("cuDevicePrimaryCtxRetain", c_void_p, c_int)
         self.declare("cuCtxPushCurrent_v2", c_void_p)
         self.declare("cuCtxPopCurrent_v2", c_void_p)
-        handle, self.context = c_int(), c_void_p()
+        handle = c_int()
+        self.context = c_void_p()
         self.call("cuInit", "FP8 operations", 0)
         self.call("cuDeviceGet", "FP8 operations", byref(handle), device)
         # The primary context, shared with torch and likewise retained for the life of the process.

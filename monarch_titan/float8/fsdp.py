@@ -100,7 +100,10 @@ class Message:
     """
 
     def __init__(self, numel: int, dtype: torch.dtype, format: Format, exact: Sequence[tuple[int, int]] = ()) -> None:
-        self.numel, self.dtype, self.format, self.exact = numel, dtype, format, exact
+        self.numel = numel
+        self.dtype = dtype
+        self.format = format
+        self.exact = exact
         self._codes = Layout(format=format, numel=numel).stride
         self._exact_bytes = sum(count for _, count in exact) * dtype.itemsize
         self.stride = self._codes + round_up(self._exact_bytes, ALIGNMENT)
@@ -145,7 +148,10 @@ class _GroupLayouts:
     """
 
     def __init__(self, group: FsdpGroup, exact: list[bool], format: Format, *, gradients: bool) -> None:
-        self._group, self._exact, self._format, self._gradients = group, exact, format, gradients
+        self._group = group
+        self._exact = exact
+        self._format = format
+        self._gradients = gradients
         self._messages: dict[tuple[int, torch.dtype], Message | None] = {}
 
     def message(self, numel: int, dtype: torch.dtype) -> Message | None:
@@ -163,9 +169,11 @@ class _GroupLayouts:
                 dtype,
             )
             return None
-        parts, start = [], 0
+        parts = []
+        start = 0
         for index in self._group.gradient_order() if self._gradients else range(len(numels)):
-            count, exact = numels[index], self._exact[index]
+            count = numels[index]
+            exact = self._exact[index]
             if exact and parts and sum(parts[-1]) == start:
                 parts[-1] = (parts[-1][0], parts[-1][1] + count)
             elif exact and count:
@@ -185,7 +193,8 @@ class Float8AllGather(_Allocator):
     """FP8 collective for one parameter group; implements ``torch.distributed.fsdp``'s ``AllGather``."""
 
     def __init__(self, layout: _GroupLayouts, counter: Counter) -> None:
-        self._layout, self._counter = layout, counter
+        self._layout = layout
+        self._counter = counter
 
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
@@ -197,7 +206,9 @@ class Float8AllGather(_Allocator):
         message = self._layout.message(input_tensor.numel(), input_tensor.dtype)
         if message is None:
             return dist.all_gather_single(output_tensor, input_tensor, group=group, async_op=async_op)
-        ranks, counter, device = group.size(), self._counter, input_tensor.device
+        ranks = group.size()
+        counter = self._counter
+        device = input_tensor.device
         with counter.timed(device):
             sent = message.pack(input_tensor.view(1, -1))
             wire = sent.new_empty(ranks, message.stride)
@@ -238,7 +249,8 @@ class Float8ReduceScatter(_Allocator):
     """FP8 collective for one parameter group; implements ``torch.distributed.fsdp``'s ``ReduceScatter``."""
 
     def __init__(self, layout: _GroupLayouts, counter: Counter) -> None:
-        self._layout, self._counter = layout, counter
+        self._layout = layout
+        self._counter = counter
 
     def __call__(
         self,

@@ -19,7 +19,8 @@ from monarch_titan.float8.kernels import Kernels, Operation
 from monarch_titan.kernels.build import ABI
 
 # Threads per workgroup, and the blocks it processes. Must match kernels/include/target.h.
-THREADS, TEAMS = 256, 32
+THREADS = 256
+TEAMS = 32
 
 MAX_BLOCKS = (2**32 - 1) // THREADS * TEAMS
 """Blocks of the largest grid: AMD's dispatch packet counts its threads in 32 bits."""
@@ -46,7 +47,10 @@ class Launcher(Kernels):
         stream: Callable[[], int],
         images: Mapping[str, bytes],
     ) -> None:
-        self.driver, self.architecture, self.units, self.stream = driver, architecture, units, stream
+        self.driver = driver
+        self.architecture = architecture
+        self.units = units
+        self.stream = stream
         self.images = images
 
     @classmethod
@@ -54,9 +58,11 @@ class Launcher(Kernels):
         """Create the launcher for a ``cuda`` device (CUDA or ROCm). Raises NoCodeObjects."""
         properties = torch.cuda.get_device_properties(device)
         if torch.version.hip:
-            driver, architecture = HipDriver(device.index), properties.gcnArchName.split(":")[0]
+            driver = HipDriver(device.index)
+            architecture = properties.gcnArchName.split(":")[0]
         else:
-            driver, architecture = CudaDriver(device.index), f"sm_{properties.major}{properties.minor}"
+            driver = CudaDriver(device.index)
+            architecture = f"sm_{properties.major}{properties.minor}"
         return cls(
             driver,
             architecture,

@@ -18,7 +18,9 @@ import torch
 from monarch_titan.float8.format import BLOCK, BLOCK_BYTES, Format, Layout
 from monarch_titan.kernels.build import ABI
 
-U32, U64, POINTER = ctypes.c_uint32, ctypes.c_uint64, ctypes.c_void_p
+U32 = ctypes.c_uint32
+U64 = ctypes.c_uint64
+POINTER = ctypes.c_void_p
 
 DTYPES = {torch.float32: "f32", torch.bfloat16: "bf16"}
 
@@ -155,7 +157,8 @@ class Kernels(ABC):
     def dequantize_rows(
         self, raw: torch.Tensor, dtype: torch.dtype, format: Format, out: torch.Tensor | None = None
     ) -> torch.Tensor:
-        rows, columns = raw.shape[0], raw.shape[1] // 33 * 32
+        rows = raw.shape[0]
+        columns = raw.shape[1] // 33 * 32
         out = raw.new_empty(rows, columns, dtype=dtype) if out is None else out
         self.run(
             DequantizeRows(raw.data_ptr(), out.data_ptr(), columns // BLOCK, rows * columns // BLOCK),
@@ -193,5 +196,6 @@ class Library(Kernels):
 
     def launch(self, kernel: str, operation: Operation) -> None:
         """Run a kernel on as many threads as torch would use, and return when it is done."""
-        address, blocks = self.kernel(kernel), operation.blocks
+        address = self.kernel(kernel)
+        blocks = operation.blocks
         self.library.mt_launch(address, ctypes.byref(operation), blocks, torch.get_num_threads())

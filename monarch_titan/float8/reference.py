@@ -139,7 +139,8 @@ def quantize_rows(x: torch.Tensor, format: Format) -> torch.Tensor:
 
 def dequantize_rows(raw: torch.Tensor, dtype: torch.dtype, format: Format) -> torch.Tensor:
     """Invert :func:`quantize_rows`: fp32 or bf16 (rows, columns)."""
-    rows, columns = raw.shape[0], raw.shape[1] // 33 * 32
+    rows = raw.shape[0]
+    columns = raw.shape[1] // 33 * 32
     scales = bytes_to_scales(raw[:, columns:].reshape(-1, 4))
     values = dequantize_blocks(raw[:, :columns].reshape(-1, BLOCK), scales, format)
     return values.view(rows, columns).to(dtype)

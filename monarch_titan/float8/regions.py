@@ -43,7 +43,9 @@ class Regions:
         self._members = next(members for members in regions if rank in members)
         self.index = self._members.index(rank)
         """This rank's index in its region, and the index of its segment if it owns one."""
-        self.size, self.regions, self.segments = len(self._members), len(regions), min(map(len, regions))
+        self.size = len(self._members)
+        self.regions = len(regions)
+        self.segments = min(map(len, regions))
         self.between_regions: PairWire | None = None
         """Transport to the owners of the same segment in other regions; None if this rank owns no segment."""
         if self.index < self.segments:
@@ -133,7 +135,8 @@ def _all_reduce(
         # The kernel overwrites its second argument with the new residual, so the values go there.
         ops.quantize_pack_ef_out(residual, values, codes, wire.segments, format.element)
     received = wire.to_owners(codes)
-    sent, packed = codes[0].numel() * (wire.segments - (wire.between_regions is not None)), codes.new_empty(0)
+    sent = codes[0].numel() * (wire.segments - (wire.between_regions is not None))
+    packed = codes.new_empty(0)
     if wire.between_regions is not None:
         total = ops.reduce_segments(received, layout.segment, format.element)
         global_sum = collectives.all_reduce_with_feedback(total, torch.zeros_like(total), wire.between_regions, format)

@@ -43,6 +43,7 @@ def exchange(
     with count.timed(rows.device):
         received = _Exchange.apply(rows, group, output_sizes, input_sizes, element)
     if not upstream.in_backward():  # recomputed layers mostly reuse the rows they received in the forward pass
-        sent, columns = sum(input_sizes) - input_sizes[group.rank()], rows.shape[1]
+        sent = sum(input_sizes) - input_sizes[group.rank()]
+        columns = rows.shape[1]
         count.add(sent * (columns + columns // 32), sent * columns * rows.itemsize)
     return received

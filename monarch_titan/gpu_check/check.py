@@ -68,7 +68,8 @@ def check(expected: int | None, report: Path | None, *, table: bool = False) -> 
                 findings.append(finding)
                 print(table_lines(finding) if table else finding.line(), flush=True)
         finally:  # an interrupted check keeps what it has measured
-            wrong, paths = any(finding.wrong for finding in findings), sorted(Path(name).rglob("*.log"))
+            wrong = any(finding.wrong for finding in findings)
+            paths = sorted(Path(name).rglob("*.log"))
             logs = {str(log.relative_to(name)): _tail(log) for log in paths} if wrong else {}
             json.dump({**_host_info(gpus), **report_of(findings), "logs": logs}, file, indent=1)
     if table:

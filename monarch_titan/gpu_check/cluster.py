@@ -40,7 +40,9 @@ from monarch_titan.runtime.tasks import cancel
 SHOWN_LINKS = 10
 """Bad links that get a line each. The report file has all."""
 
-BLOCK_BYTES, WRITE_BYTES, WRITE_SECONDS = 2**26, 2**30, 5.0
+BLOCK_BYTES = 2**26
+WRITE_BYTES = 2**30
+WRITE_SECONDS = 5.0
 
 
 def check_cluster(
@@ -70,7 +72,9 @@ def check_cluster(
 
 def timed_write(folder: Path) -> Finding:
     """Write to a file in the folder as a checkpoint does, for ``WRITE_SECONDS`` or up to ``WRITE_BYTES``."""
-    block, written, began = os.urandom(BLOCK_BYTES), 0, time.monotonic()
+    block = os.urandom(BLOCK_BYTES)
+    written = 0
+    began = time.monotonic()
     limit = min(WRITE_BYTES, shutil.disk_usage(folder).free // 4)
     with tempfile.TemporaryFile(dir=folder) as file:
         while not written or (written < limit and time.monotonic() < began + WRITE_SECONDS):
@@ -86,7 +90,9 @@ class _ClusterCheck:
     """Collects the findings, and shows its progress on ``output``."""
 
     def __init__(self, monarch: Monarch, backend: str, output: TextIO) -> None:
-        self._monarch, self._backend, self._output = monarch, backend, output
+        self._monarch = monarch
+        self._backend = backend
+        self._output = output
         self.findings: list[Finding] = []
 
     async def run(self, folder: Path, needs: dict[str, Any]) -> None:
@@ -158,7 +164,8 @@ def link_findings(report: LinkReport, seconds: float) -> Iterator[Finding]:
         else {"gigabits": link.rate / 1e9, "round_trip_ms": link.latency * 1e3}
         for pair, link in sorted(report.links.items())
     }
-    median, result = report.median(), "none works"
+    median = report.median()
+    result = "none works"
     if median is not None:
         result = f"median {gigabits(median.rate)}, round trip {median.latency * 1e3:.2f} ms"
     message = f"{len(report.links)} tested in {seconds:.0f} s; {result}"

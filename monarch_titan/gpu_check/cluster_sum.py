@@ -49,7 +49,8 @@ async def sum_between(hosts: Sequence[Host], gpus: int, address: str) -> Finding
 
 def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
     """Evaluate the result of each GPU of each host. The slowest GPU sets the rate."""
-    subject, every = nccl.library_name("nccl"), [result for host in results.values() for result in host]
+    subject = nccl.library_name("nccl")
+    every = [result for host in results.values() for result in host]
     failed: dict[str, dict[str, None]] = {}
     for host, gpus in results.items():
         for error in filter(None, (gpu.get("error") for gpu in gpus)):

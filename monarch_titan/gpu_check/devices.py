@@ -121,9 +121,11 @@ def slow(measurements: Mapping[int, Measurement], limit: float = SLOW) -> dict[i
 
 def send(source: int, target: int) -> float:
     """Measure the link between two GPUs in GB/s. Raises ValueError if the data arrives corrupted."""
-    device, other = select(source), torch.device(_device_type(), target)
+    device = select(source)
+    other = torch.device(_device_type(), target)
     numel = min(copied_bytes(device), copied_bytes(other)) // 8
-    numbers, arrived = torch.arange(numel, device=device), torch.zeros(numel, dtype=torch.int64, device=other)
+    numbers = torch.arange(numel, device=device)
+    arrived = torch.zeros(numel, dtype=torch.int64, device=other)
     seconds = seconds_of(lambda: arrived.copy_(numbers), device, other)
     if wrong := int((arrived != torch.arange(numel, device=other)).sum()):
         raise ValueError(f"{wrong:,} of {numel:,} values arrived corrupted")

@@ -59,7 +59,8 @@ class Case:
 
 def hard_cases(format: Format) -> list[Case]:
     """Return the cases that every kernel must get right."""
-    special, many = special_blocks(torch.float32), 100 * BLOCK
+    special = special_blocks(torch.float32)
+    many = 100 * BLOCK
     return [
         Case(name="empty segments", values=spread(1, seed=1), segments=3),
         Case(name="a partial block", values=spread(2 * BLOCK - 1, seed=2)),

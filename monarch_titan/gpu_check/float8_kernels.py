@@ -84,9 +84,11 @@ def calls_of(case: Case, dtype: torch.dtype, format: Format, device: torch.devic
     def call(operation: str, *arguments: object, out: torch.Tensor) -> Call:
         return Call(operation=operation, arguments=(*arguments, format), out=out)
 
-    values, segments = case.values.to(dtype), case.segments
+    values = case.values.to(dtype)
+    segments = case.segments
     layout = Layout(format=format, numel=len(values), segments=segments)
-    x, residual = case.place(values, device), case.place(case.values.flip(0).nan_to_num() / 64, device)
+    x = case.place(values, device)
+    residual = case.place(case.values.flip(0).nan_to_num() / 64, device)
     yield call("quantize_pack", x, segments, out=output(*layout.shape, is_wire=True))
     yield call("quantize_pack_ef", x, residual, segments, out=output(*layout.shape, is_wire=True))
     wire = case.place(reference.quantize_pack(values, segments, format), device, is_wire=True)

@@ -45,7 +45,8 @@ class HostCheck:
     """
 
     def __init__(self, gpus: Devices, folder: Path) -> None:
-        self._gpus, self._folder = gpus, folder
+        self._gpus = gpus
+        self._folder = folder
         # One process per GPU, which sees only that GPU: a broken GPU can keep a process from using any.
         self._probers = [self._prober(index) for index in range(len(gpus.names))]
         self.healthy: list[int] = []
@@ -146,7 +147,8 @@ class HostCheck:
 
     def transfers(self) -> Finding:
         """Copy from all GPUs to host memory at once."""
-        probers, assumed = [self._probers[index] for index in self.healthy], Rates()
+        probers = [self._probers[index] for index in self.healthy]
+        assumed = Rates()
         size = min(_on_all(probers, transfers.prepare, [(0,)] * len(probers)))
         rates = {
             kind: size / max(_on_all(probers, transfers.seconds, [(kind,)] * len(probers))) for kind in transfers.KINDS
@@ -160,7 +162,8 @@ class HostCheck:
 
     def sums(self, backend: str, rates: Rates) -> Finding:
         """Time the exchange of an outer step between two GPUs."""
-        store, size = nccl.new_store(), self._exchanged_bytes(table=True)
+        store = nccl.new_store()
+        size = self._exchanged_bytes(table=True)
         arguments = [(0, f"{store.host}:{store.port}", backend, rank, size) for rank in range(2)]
         seconds = _on_all([self._probers[index] for index in self.healthy[:2]], nccl.time_sums, arguments)[0]
         rate = rates.gloo if backend == "gloo" else rates.link or math.nan
@@ -170,10 +173,8 @@ class HostCheck:
             for exchange in [overheads.count_exchange(backend, size // 4, replicas=2, float8=float8)]
         ]
         on_wire = max(seconds[0] - 2 * size / rates.pinned, seconds[0] / 10)
-        message, measured = (
-            f"the sum of {size / 1e9:.2g} GB of two GPUs",
-            {"gloo": size / on_wire} if backend == "gloo" else {},
-        )
+        message = f"the sum of {size / 1e9:.2g} GB of two GPUs"
+        measured = {"gloo": size / on_wire} if backend == "gloo" else {}
         return Finding(subject=nccl.library_name(backend), message=message, rows=rows, rates=measured)
 
     def _exchanged_bytes(self, *, table: bool) -> int:
@@ -181,11 +182,10 @@ class HostCheck:
 
     def lost_peer(self, *, table: bool) -> Finding:
         """Kill one of two processes before a sum, with the backend that replicas use by default."""
-        store, backend = nccl.new_store(), backend_of(FaultTolerance(), on_gpus=upstream.accelerator() == "cuda")
-        arguments, library = (
-            (0, f"{store.host}:{store.port}", backend, self._exchanged_bytes(table=table)),
-            nccl.library_name(backend),
-        )
+        store = nccl.new_store()
+        backend = backend_of(FaultTolerance(), on_gpus=upstream.accelerator() == "cuda")
+        arguments = (0, f"{store.host}:{store.port}", backend, self._exchanged_bytes(table=table))
+        library = nccl.library_name(backend)
         survivor, other = (self._probers[index] for index in self.healthy[:2])
         survivor.submit(nccl.run_survivor, *arguments)
         peer_status = "alive"

@@ -28,7 +28,9 @@ from monarch_titan.training.sync.process_groups import (
     member_name,
 )
 
-SURVIVOR, VICTIM, SUCCESSOR = member_name(0, 0), member_name(1, 0), member_name(1, 1)
+SURVIVOR = member_name(0, 0)
+VICTIM = member_name(1, 0)
+SUCCESSOR = member_name(1, 1)
 NOTIFY_SECONDS = 1.0
 """Delay before the survivor is notified of the failure, as it would be by the controller."""
 WATCH_SECONDS = 40.0
@@ -84,7 +86,8 @@ def run_survivor(index: int, store: str, backend: str, size: int) -> Recovery:
 
     Raises ValueError if a sum is wrong, or if the one without the peer reports no error.
     """
-    device, members = devices.select(index), QuorumPeers()
+    device = devices.select(index)
+    members = QuorumPeers()
     _start_default_group(device)
     group = _join(members, [SURVIVOR, VICTIM], store, backend, rank=0, quorum=1)
     numbers = torch.empty(size // 4, device=device)

@@ -31,7 +31,8 @@ class Prober:
     """
 
     def __init__(self, log: Path, environment: Mapping[str, str]) -> None:
-        self._log, self._environment = log, environment
+        self._log = log
+        self._environment = environment
         self._process: multiprocessing.process.BaseProcess | None = None
 
     def __enter__(self) -> Prober:

@@ -109,7 +109,8 @@ class Runner:
 
     def run(self, name: str, job: Job, *options: str, torchrun: int = 0) -> Result:
         """Run a job, with ``torchrun`` ranks of TorchTitan's trainer if that is given. Raises ProbeFailed."""
-        folder, log = self._folder / name, self._folder / f"{name}.log"
+        folder = self._folder / name
+        log = self._folder / f"{name}.log"
         local = f"--rdzv-endpoint={upstream.LOOPBACK}:0", f"--local-addr={upstream.LOOPBACK}", "--rdzv-backend=c10d"
         launcher = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={torchrun}", *local, "-m"]
         arguments = [str(job.layers), job.recipe, *job.options, f"dump_folder={folder}", *options]
@@ -120,7 +121,8 @@ class Runner:
         return result
 
     def _execute(self, command: Sequence[str], log: Path) -> int:
-        deadline, least = time.monotonic() + RUN_SECONDS, psutil.virtual_memory().available
+        deadline = time.monotonic() + RUN_SECONDS
+        least = psutil.virtual_memory().available
         free = least
         with log.open("a", encoding="utf-8") as file:
             process = psutil.Popen(command, env=self._environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file)

@@ -58,7 +58,11 @@ class Trainings:
     """
 
     def __init__(self, runner: Runner, count: int, gpu: Measurement, rates: Rates, *, has_float8: bool) -> None:
-        self._runner, self._count, self._gpu, self._rates, self._has_float8 = runner, count, gpu, rates, has_float8
+        self._runner = runner
+        self._count = count
+        self._gpu = gpu
+        self._rates = rates
+        self._has_float8 = has_float8
         self._ranks = max(1, count // 2)
         self._alone: float | None = None
         """Seconds of a step under torchrun."""
@@ -81,9 +85,11 @@ class Trainings:
 
     def short(self) -> Finding:
         """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
-        job, kill = self._job, ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] * (self._count > 1)
+        job = self._job
+        kill = ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] * (self._count > 1)
         run = self._runner.run("run", job, "training.steps=10", "fault_tolerance.sync_steps=5", *kill)
-        steps, expected = run.of(Step), measure(job.config()).worst.memory.total / GIB
+        steps = run.of(Step)
+        expected = measure(job.config()).worst.memory.total / GIB
         figures = {"memory": max(step.memory for step in steps), "expected": expected}
         figures["tokens"] = steps[0].tokens / run.step_seconds()
         message = "{}: {memory:.2f} GiB per rank, {expected:.2f} by validate; {tokens:,.0f} tokens/s per replica"
@@ -108,8 +114,10 @@ class Trainings:
         options = "training.steps=25", "monarch.num_replicas=1", "fault_tolerance.enable=false"
         options += ("training.disable_cuda_graphs=true",)
         plain = self._runner.run("torchrun", self._job, *options, torchrun=self._ranks)
-        self._alone, tokens = plain.step_seconds(), plain.of(Step)[0].tokens / self._ranks
-        ours, predicted = self._runner.run("one", self._job, *options), self._plan(self._job, *options)
+        self._alone = plain.step_seconds()
+        tokens = plain.of(Step)[0].tokens / self._ranks
+        ours = self._runner.run("one", self._job, *options)
+        predicted = self._plan(self._job, *options)
         difference = max(abs(a.loss - b.loss) for a, b in zip(plain.of(Step), ours.of(Step), strict=True))
         rows = [
             Row("torchrun, median", tokens / self._alone, "tokens/s per GPU", predicted.speed / predicted.efficiency),
@@ -121,14 +129,17 @@ class Trainings:
 
     def _two_replicas(self) -> Finding:
         options = "training.steps=60", "fault_tolerance.sync_steps=20"
-        run, predicted = self._runner.run("two", self._job, *options), self._plan(self._job, *options)
-        steps, alone = run.of(Step, 0), self._alone or math.nan
+        run = self._runner.run("two", self._job, *options)
+        predicted = self._plan(self._job, *options)
+        steps = run.of(Step, 0)
+        alone = self._alone or math.nan
         self._window = KILLED_AT + round(
             (2 * (steps[0].time - run.of(ReplicaStarted, 0)[0].time) + 10) / run.step_seconds()
         )
         log = (run.folder / "replica_0" / "rank_0.log").read_text(encoding="utf-8", errors="replace")
         reserved = max(map(float, re.findall(r"memory: +([\d.]+)GiB", log)), default=math.nan)
-        estimate, off = predicted.estimate, run.of(CopiesOff)
+        estimate = predicted.estimate
+        off = run.of(CopiesOff)
         copy = statistics.median(step.seconds for step in steps[3:6]) - alone  # the first 6 steps each have one
         rows = [
             Row(
@@ -156,8 +167,10 @@ class Trainings:
         options += (f"training.steps={self._window}", f"fault_tolerance.sync_steps={self._window}")
         fault = f"monarch.faults.schedule=['SIGKILL replica 1 at step {KILLED_AT}']"
         run = self._runner.run(subject.replace(", ", "_").replace(" ", "_"), self._job, *options, fault)
-        killed, failed = run.of(FaultInjected)[0].time, run.of(ReplicaFailed, 1)[0].time
-        started, source = run.of(ReplicaStarted, 1)[-1].time, run.of(SourceUsed, 1)[-1]
+        killed = run.of(FaultInjected)[0].time
+        failed = run.of(ReplicaFailed, 1)[0].time
+        started = run.of(ReplicaStarted, 1)[-1].time
+        source = run.of(SourceUsed, 1)[-1]
         stepped = next((step.time for step in run.of(Step, 1) if step.time > source.time), math.nan)
         longest = max(step.seconds for step in run.of(Step, 0) if step.time > killed)
         transfer = self._plan(self._job, *options).copying if source.source == "peer" else None
@@ -190,8 +203,10 @@ class Trainings:
         if not job.fits(self._gpu.memory) or shutil.disk_usage(tempfile.gettempdir()).free < DEEPSEEK_BYTES:
             job = make("model=deepseek_v3_debug", "training.seq_len=128", "training.local_batch_size=1")
         self._runner.run("deepseek", job, "training.steps=10")
-        run, predicted = self._runner.run("deepseek", job, "training.steps=20"), self._plan(job)
-        steps, saved = run.of(Step, 0), run.of(CheckpointSaved, 0)[0]
+        run = self._runner.run("deepseek", job, "training.steps=20")
+        predicted = self._plan(job)
+        steps = run.of(Step, 0)
+        saved = run.of(CheckpointSaved, 0)[0]
         if [each.step for each in run.of(Resumed)] != [10] or len(steps) != 20:
             raise ProbeFailed("the second run did not continue from step 10")
         rows = [

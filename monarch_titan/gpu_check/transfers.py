@@ -20,9 +20,11 @@ _copies: dict[str, Callable[[], object]] = {}
 
 def prepare(index: int) -> int:
     """Allocate the tensors on a GPU, and return their size in bytes."""
-    device, memory = devices.select(index), Memory(os.memfd_create("check"), [])
+    device = devices.select(index)
+    memory = Memory(os.memfd_create("check"), [])
     values = torch.zeros(devices.copied_bytes(device), dtype=torch.uint8, device=device)
-    (offset,), plain = memory.allocate([values.nbytes], ()), torch.zeros(values.nbytes, dtype=torch.uint8)
+    (offset,) = memory.allocate([values.nbytes], ())
+    plain = torch.zeros(values.nbytes, dtype=torch.uint8)
     _copies["first touch"] = _copies["pinned"] = lambda: memory.write(offset, values)
     _copies["pageable"] = lambda: plain.copy_(values)
     torch.accelerator.synchronize()
@@ -31,7 +33,9 @@ def prepare(index: int) -> int:
 
 def seconds(kind: str) -> float:
     """Return the time of one copy. Ask for the ``KINDS`` in their order."""
-    copy, count, begin = _copies.pop(kind), 1 if kind == "first touch" else 8, time.perf_counter()
+    copy = _copies.pop(kind)
+    count = 1 if kind == "first touch" else 8
+    begin = time.perf_counter()
     for _ in range(count):
         copy()
     torch.accelerator.synchronize()

@@ -33,7 +33,8 @@ def early_server_for(given: SourcedValue) -> contextlib.AbstractContextManager[N
 def early_server() -> Generator[None]:
     """Start a server for ``take_server``, with the environment of a local run. It does not outlive the block."""
     log = Path(upstream.socket_folder(), "forkserver.log")
-    server, before = ForkServer(PRELOADED, log), dict(os.environ)
+    server = ForkServer(PRELOADED, log)
+    before = dict(os.environ)
     try:
         upstream.set_monarch_environment(forks=True, here=True)
         with sigterm.owning(upstream.socket_folder()):

@@ -75,7 +75,9 @@ async def serve(folder: Path, job: str | None) -> int:
 
 async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> int:
     """Serve one controller after another, and return the exit code."""
-    agent, last_connected, last_reason = HostAgent(folder, job, stop), time.monotonic(), ""
+    agent = HostAgent(folder, job, stop)
+    last_connected = time.monotonic()
+    last_reason = ""
     starting = starting_stamp(folder)
     try:
         while not stop.is_set():
@@ -93,7 +95,8 @@ async def _serve_until(stop: asyncio.Event, folder: Path, job: str | None) -> in
             elif job and time.monotonic() - last_connected > RUN_OVER_SECONDS and ControllerEndpoint.is_removed(folder):
                 return 0  # the run was stopped while this host started
             elif (stamp := starting_stamp(folder)) != starting:
-                starting, last_connected = stamp, time.monotonic()
+                starting = stamp
+                last_connected = time.monotonic()
             elif time.monotonic() - last_connected > CONTROLLER_WAIT_SECONDS:
                 print(f"no controller answered for {CONTROLLER_WAIT_SECONDS:g} s, see {folder}/hosts.json", flush=True)
                 return 1
@@ -129,7 +132,9 @@ class HostAgent:
     """
 
     def __init__(self, folder: Path, job: str | None, stop: asyncio.Event) -> None:
-        self._folder, self._job, self._stop = folder, job, stop
+        self._folder = folder
+        self._job = job
+        self._stop = stop
         log = folder / "hosts" / f"{job_owner(job) if job else socket.gethostname()}.forkserver.log"
         self._fork_server = ForkServer(PRELOADED, log)
         self._fallbacks: dict[str, str] = {}
@@ -139,7 +144,8 @@ class HostAgent:
         """Whether this host has joined without ever having what the run needs."""
         self._session = ""
         """Name of the latest session with a controller."""
-        self._job_directory, self._job_python_path = os.getcwd(), os.environ.get("PYTHONPATH")
+        self._job_directory = os.getcwd()
+        self._job_python_path = os.environ.get("PYTHONPATH")
 
     def _note_fallback(self, subject: str, reason: str) -> None:
         print(reason, flush=True)
@@ -231,8 +237,10 @@ class HostAgent:
         ready: dict[str, Any],
     ) -> str | None:
         """Start Monarch's worker, report this host as ``ready`` and follow orders. Raises ConnectionLost."""
-        self._session, timeout = request["session"], request["timeout"]
-        address, lease = connection.local_address, Lease(self._folder, self._session)
+        self._session = request["session"]
+        timeout = request["timeout"]
+        address = connection.local_address
+        lease = Lease(self._folder, self._session)
         ranks = LocalRanks(self._folder, lease)
         self._services.server.verbs["follow"] = ranks.follow
 
@@ -256,7 +264,8 @@ class HostAgent:
     ) -> str | None:
         """Follow the controller's orders. Return None on release, else why this host has to leave."""
         with contextlib.ExitStack() as stack:
-            stop, kills = _Stop(self._stop, connection), container_memory_kills()
+            stop = _Stop(self._stop, connection)
+            kills = container_memory_kills()
             stack.callback(asyncio.create_task(stop.follow()).cancel)
             ends = {
                 "its Monarch worker exited": stack.enter_context(watched(worker.pid)),
@@ -315,7 +324,8 @@ class _Stop:
     """Decides when an agent that has had SIGTERM leaves its session."""
 
     def __init__(self, signalled: asyncio.Event, session: AgentSession) -> None:
-        self._signalled, self._session = signalled, session
+        self._signalled = signalled
+        self._session = session
         self._free = asyncio.Event()
         self._free.set()
         self.leave = asyncio.Event()

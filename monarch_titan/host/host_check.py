@@ -33,7 +33,8 @@ CHECKS_EXPERTS = "MONARCH_TITAN_CHECKS_EXPERTS"
 def identity(job: str | None) -> dict[str, Any]:
     """Return the fields with which this host introduces itself to the controller."""
     index = next((int(os.environ[name]) for name in INDEX_VARIABLES if name in os.environ), None)
-    name, hostname = host_name(), socket.gethostname()
+    name = host_name()
+    hostname = socket.gethostname()
     # The index of a host that joins manually belongs to the user's allocation, not to a job of this run.
     return {"job": job, "place": None if job is None else index, "host": name, "hostname": hostname}
 
@@ -49,7 +50,8 @@ class GpuCheck:
         self, request: dict[str, Any], environment: dict[str, str], start: list[str]
     ) -> tuple[list[str], str | None]:
         """Return the names of the GPUs, and the reason if they do not meet the controller's request."""
-        needed, required = request["accelerators"], request.get("require_gpus", False)
+        needed = request["accelerators"]
+        required = request.get("require_gpus", False)
         if not required and (self._trains_on_cpu or not needed):
             return [], None
         module = GPU_CHECK if needed else GPU_NAMES

@@ -24,7 +24,9 @@ from monarch_titan.store.connection import Connection, stream_to_host
 AGENT_SOCKET = "MONARCH_TITAN_AGENT_SOCKET"
 """Environment variable with the path of the host's server, if an agent runs it."""
 
-SAVE, BUSY, IDLE = b"s", b"b", b"i"
+SAVE = b"s"
+BUSY = b"b"
+IDLE = b"i"
 
 
 class LocalRanks:
@@ -36,7 +38,8 @@ class LocalRanks:
     """
 
     def __init__(self, folder: Path, lease: Lease) -> None:
-        self._folder, self._lease = folder, lease
+        self._folder = folder
+        self._lease = lease
         self._busy: dict[Connection, bool] = {}
         self._saving = False
 

@@ -38,7 +38,8 @@ class ProbeServer:
     """
 
     def __init__(self, control_address: str, network: str | None) -> None:
-        self._address, self._network = control_address, network
+        self._address = control_address
+        self._network = network
         self._interface = initial_interface(local_interfaces(control_address), network, control_address)
         self._file = Path(upstream.socket_folder(), f"interface-{secrets.token_hex(4)}")
         self._logged = ""

@@ -60,7 +60,8 @@ def watched(pid: int) -> Generator[asyncio.Event]:
 
     Monarch's supervision polls instead, with a timeout long enough not to mistake a busy process for a dead one.
     """
-    ended, loop = asyncio.Event(), asyncio.get_running_loop()
+    ended = asyncio.Event()
+    loop = asyncio.get_running_loop()
     try:
         descriptor = os.pidfd_open(pid)
     except ProcessLookupError:

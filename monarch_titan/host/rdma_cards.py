@@ -124,7 +124,8 @@ def _open_all() -> None:
     except OSError as error:
         sys.exit(str(error))
     library.ibv_get_device_list.restype = ctypes.POINTER(ctypes.c_void_p)
-    library.ibv_get_device_name.restype, library.ibv_open_device.restype = ctypes.c_char_p, ctypes.c_void_p
+    library.ibv_get_device_name.restype = ctypes.c_char_p
+    library.ibv_open_device.restype = ctypes.c_void_p
     count = ctypes.c_int()
     devices = library.ibv_get_device_list(ctypes.byref(count))
     for device in map(ctypes.c_void_p, devices[: count.value]):

@@ -78,7 +78,9 @@ class HostServer:
     """
 
     def __init__(self, folder: str, store: Store) -> None:
-        self.path, self.store, self.watchdog = socket_path(folder), store, Watchdog()
+        self.path = socket_path(folder)
+        self.store = store
+        self.watchdog = Watchdog()
         self._network_verbs: dict[str, Verb] = {"labels": store.labels, "read": store.read, "mirror": store.mirror}
         self.verbs: dict[str, Verb] = {
             **self._network_verbs,

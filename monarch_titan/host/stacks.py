@@ -27,13 +27,16 @@ DUMP_SIGNAL = signal.SIGRTMIN + 4
 
 HEADING = "The replica has hung. Python stacks of this rank:"
 POLL_SECONDS = 0.05
-SHOWN_GROUPS, SHOWN_RANKS, SHOWN_FRAMES = 3, 4, 4
+SHOWN_GROUPS = 3
+SHOWN_RANKS = 4
+SHOWN_FRAMES = 4
 
 FRAME = re.compile(r'^  File "(.*)", line (\S+) in (.*)$', re.MULTILINE)
 TRAINING_THREAD = re.compile(r'actors/trainer\.py", line \d+ in _train\n|^  \.\.\.\n', re.MULTILINE)
 """The outermost frame of the training thread, or the mark of a stack that was cut off after 100 frames."""
 
-STOPPED, MISSING = "stopped by a signal", "without a stack"
+STOPPED = "stopped by a signal"
+MISSING = "without a stack"
 
 Frame = tuple[str, str, str]
 """File, line and function."""

@@ -13,7 +13,9 @@ from typing import NamedTuple
 from monarch_titan import upstream
 from monarch_titan.float8 import compiled
 
-CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+CUDA = "CUDA_VISIBLE_DEVICES"
+HIP = "HIP_VISIBLE_DEVICES"
+ROCR = "ROCR_VISIBLE_DEVICES"
 
 NVIDIA, NVIDIA_DRIVER = "NVIDIA", Path("/proc/driver/nvidia")
 """Every command looks for the driver's folder, so it must not wait for nvidia-smi."""

@@ -77,7 +77,8 @@ class LocalLauncher:
     signal = staticmethod(send_here)
 
     def __init__(self, devices: Devices | None = None, per_replica: int = 0) -> None:
-        self._devices, self._per_replica = devices, per_replica
+        self._devices = devices
+        self._per_replica = per_replica
         self._free = list(devices.names) if devices is not None else []
         self._released = asyncio.Event()
 
@@ -88,7 +89,8 @@ class LocalLauncher:
         while len(self._free) < self._per_replica:
             self._released.clear()
             await self._released.wait()
-        taken, self._free = tuple(self._free[: self._per_replica]), self._free[self._per_replica :]
+        taken = tuple(self._free[: self._per_replica])
+        self._free = self._free[self._per_replica :]
         return LocalHost(self, self._devices.environment(taken, name), taken)
 
     def be_patient_if(self, condition: Callable[[], bool]) -> None:
@@ -114,8 +116,10 @@ class LocalHost(Allocation):
     probes = (None,)
 
     def __init__(self, launcher: LocalLauncher, environment: dict[str, str], devices: tuple[str, ...] = ()) -> None:
-        self.address, self.environment = launcher.address, {ADDRESS: launcher.address, **environment}
-        self._launcher, self._devices = launcher, devices
+        self.address = launcher.address
+        self.environment = {ADDRESS: launcher.address, **environment}
+        self._launcher = launcher
+        self._devices = devices
         self._strikes = Strikes()
 
     def note_wrong_numbers(self) -> bool:
@@ -155,6 +159,7 @@ class LocalHost(Allocation):
         """Do nothing: this host has no agent."""
 
     async def release(self, *, bad: str = "", replace: bool = False) -> None:
-        devices, self._devices = self._devices, ()
+        devices = self._devices
+        self._devices = ()
         if devices:
             self._launcher.release(devices)

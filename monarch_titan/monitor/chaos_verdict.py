@@ -101,7 +101,8 @@ class Soak:
         for outer_step in sorted(self._commits):
             if {self._windows(outer_step - 1), self._windows(outer_step)} != {self._replicas}:
                 continue
-            begin, end = self._committed_at(outer_step - 1), self._committed_at(outer_step)
+            begin = self._committed_at(outer_step - 1)
+            end = self._committed_at(outer_step)
             if not any(begin <= time <= end for time in self._failure_times):
                 durations.append(end - begin)
         return durations
@@ -120,7 +121,8 @@ class Soak:
                 if before and event.contributed:
                     ((seen, _),) = before.most_common(1)
                     gap = event.first_batch - seen[event.replica if event.shard is None else event.shard]
-                    lost, repeated = lost + max(0, gap), repeated + max(0, -gap)
+                    lost = lost + max(0, gap)
+                    repeated = repeated + max(0, -gap)
         return lost, repeated
 
 
@@ -143,7 +145,8 @@ def print_verdict(console: Console, verdict: Verdict) -> None:
     console.print()
     label, style = ("sound", "bold green") if verdict.sound else ("not sound", "bold red")
     if verdict.sound and verdict.outer_steps < MIN_OUTER_STEPS:
-        label, style = f"too short to judge, with fewer than {MIN_OUTER_STEPS} outer steps", ""
+        label = f"too short to judge, with fewer than {MIN_OUTER_STEPS} outer steps"
+        style = ""
     console.print(Text("Verdict: ", style="bold").append(label, style=style))
     console.print(table)
 

@@ -39,7 +39,9 @@ class CommittedTokens:
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.RunStarted():
-                self.total, self._windows, self._failed = 0, {}, {}
+                self.total = 0
+                self._windows = {}
+                self._failed = {}
                 self._by_step = StepTotals()
                 self._furthest = self._repeated = 0
                 self._commits_every_step = event.method == "none"  # gradients are averaged in the step itself

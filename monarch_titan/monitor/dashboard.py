@@ -55,9 +55,12 @@ class Dashboard(ThreadingHTTPServer):
     def __init__(self, run_dir: Path, host: str, port: int, lives: Callable[[], bool]) -> None:
         self.address_family = AF_INET6 if ":" in host else AF_INET
         super().__init__((host, port), _Handler)
-        self.run_dir, self._lives, self.loopback_only = run_dir, lives, host in LOOPBACK
+        self.run_dir = run_dir
+        self._lives = lives
+        self.loopback_only = host in LOOPBACK
         self._changed = threading.Condition()
-        self._state, self._version = "{}", 0
+        self._state = "{}"
+        self._version = 0
         threading.Thread(target=self._follow, name="events", daemon=True).start()
 
     @property
@@ -72,13 +75,15 @@ class Dashboard(ThreadingHTTPServer):
             return self._state, self._version
 
     def _follow(self) -> None:
-        history, was_alive = History(), None
+        history = History()
+        was_alive = None
         path = RunFolder(self.run_dir).events
         file = EventFile(path)
         self._publish(history, self._lives(), 0.0)
         published_at = time.monotonic()
         while True:
-            lives, new = self._lives(), False
+            lives = self._lives()
+            new = False
             for event in file.new():
                 history(event)
                 new = True
@@ -87,7 +92,8 @@ class Dashboard(ThreadingHTTPServer):
                     published_at = time.monotonic()
             if new or lives != was_alive:
                 self._publish(history, lives)
-                was_alive, published_at = lives, time.monotonic()
+                was_alive = lives
+                published_at = time.monotonic()
             time.sleep(POLL_SECONDS)
 
     def _publish(self, history: History, lives: bool, read: float = 1.0) -> None:

@@ -55,7 +55,9 @@ class History:
     def __init__(self) -> None:
         self.summary = RunSummary()
         self._loss: dict[int, Curve] = defaultdict(Curve)
-        self._run_loss, self._validation, self._throughput = Curve(), Curve(), Curve()
+        self._run_loss = Curve()
+        self._validation = Curve()
+        self._throughput = Curve()
         self._custom: dict[str, Curve] = defaultdict(Curve)
         """Custom metrics, averaged over replicas."""
         self._readings = {reading: Curve() for reading in READINGS}
@@ -137,13 +139,15 @@ class History:
 
     def _add_validation(self, event: events.Event) -> None:
         """Draw the run's validation loss if it is new, which it can be for the same reasons as its loss."""
-        before, self._validated = self._validated, self.summary.mean_validation
+        before = self._validated
+        self._validated = self.summary.mean_validation
         if self._validated and (isinstance(event, events.Validation) or not before or self._validated[0] > before[0]):
             self._validation.add(*self._validated)
 
     def _add_mean(self, event: events.Event) -> None:
         """Draw the run's loss if it is new. It also advances when an awaited replica skips steps, fails or leaves."""
-        before, self._mean = self._mean, self.summary.mean_loss
+        before = self._mean
+        self._mean = self.summary.mean_loss
         if self._mean is None:
             return
         if isinstance(event, events.Step):  # after a return to a checkpoint, a step can have the same loss again
@@ -395,7 +399,8 @@ class Timeline:
     def __call__(self, event: events.Event, summary: RunSummary) -> None:
         match event:
             case events.OuterStep():
-                begin, changes = event.time - event.seconds, self.phases[f"replica {event.replica}"]
+                begin = event.time - event.seconds
+                changes = self.phases[f"replica {event.replica}"]
                 training = begin - changes[-1][0] if changes and changes[-1][1] == "training" else 0.0
                 self.exchanges.append((begin, round(max(0.0, min(event.waiting_seconds, training)), 3), event))
             case events.SpareLeft():
@@ -416,7 +421,8 @@ class Timeline:
             self._note(f"spare {number}", event.time, state)
 
     def _note(self, name: str, time: float, state: State) -> None:
-        phase, changes = PHASES[state], self.phases[name]
+        phase = PHASES[state]
+        changes = self.phases[name]
         if changes and changes[-1][1] == phase:
             return
         changes.append((time, phase))

@@ -93,7 +93,8 @@ class _Log:
         self._path = path
         self._file = _parts(path)[0].open(encoding="utf-8", errors="replace")
         self._replica, self._rank = (int(name.rpartition("_")[2]) for name in (path.parent.name, path.stem))
-        self._time, self._partial_line = 0.0, ""
+        self._time = 0.0
+        self._partial_line = ""
 
     def read(self) -> Iterator[LogLine]:
         """Yield the complete lines written since the last call."""
@@ -101,7 +102,8 @@ class _Log:
             self._partial_line += text
             if not text.endswith("\n"):
                 return
-            line, self._partial_line = COLOURS.sub("", self._partial_line).rstrip(), ""
+            line = COLOURS.sub("", self._partial_line).rstrip()
+            self._partial_line = ""
             if stamp := TIMESTAMP.search(line):
                 self._time = max(self._time, datetime.strptime(stamp[0], "%Y-%m-%d %H:%M:%S,%f").timestamp())
             yield LogLine(self._time, self._replica, self._rank, line)

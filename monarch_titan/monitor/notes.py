@@ -336,7 +336,8 @@ def _replica_failed(event: events.ReplicaFailed, run: RunSummary) -> str:
 
 
 def _write_failed(event: events.WriteFailed) -> str:
-    subject, action = "events.jsonl", "training continues, its events are kept in memory"
+    subject = "events.jsonl"
+    action = "training continues, its events are kept in memory"
     if event.replica is not None:
         part, it = (f"checkpoint of step {event.step}", "it") if event.step else ("metrics", "them")
         action = "retrying" if event.again else f"training continues without {it}"

@@ -20,7 +20,8 @@ CONTROLLER_HOOKS = ("on_failure", "on_replicas")
 def build_observers(config: MonarchTrainer.Config, folder: Path) -> list[Callable[[Event], None]]:
     """Build the observers of a run that writes to ``folder``. Raises ConfigError if one cannot start."""
     observers: list[Callable[[Event], None]] = []
-    telemetry, options = config.monarch.telemetry, installed.titan_options(config)
+    telemetry = config.monarch.telemetry
+    options = installed.titan_options(config)
     if telemetry.prometheus:
         from monarch_titan.monitor.prometheus import Prometheus
 

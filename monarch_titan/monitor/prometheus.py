@@ -132,14 +132,16 @@ class RunMetrics:
         self._last_upload: float | None = None
         self._bytes: Counter[int] = Counter()
         self._slow: Counter[int] = Counter()
-        self._outer_steps, self._recoveries = _Histogram(OUTER_STEP_SECONDS), _Histogram(RECOVERY_SECONDS)
+        self._outer_steps = _Histogram(OUTER_STEP_SECONDS)
+        self._recoveries = _Histogram(RECOVERY_SECONDS)
 
     def __call__(self, event: events.Event) -> None:
         self._run(event)
         match event:
             case events.RunStarted():
                 self._clear()
-                self._wanted, self._needed = event.num_replicas, event.min_replicas
+                self._wanted = event.num_replicas
+                self._needed = event.min_replicas
             case events.Scaled():
                 self._scale(event.to_replicas)
             case events.Step() if self._run.method == "none":
@@ -219,7 +221,8 @@ class RunMetrics:
             yield HistogramMetricFamily(f"monarch_titan_{name}", text, histogram.buckets, histogram.sum)
 
     def _replica_metrics(self) -> Iterator[Metric]:
-        replicas, outliers = self._run.replicas, self._run.outliers.windows
+        replicas = self._run.replicas
+        outliers = self._run.outliers.windows
 
         def each(value: Callable[[ReplicaSummary], float | None]) -> Values:
             values = {(str(number),): value(replica) for number, replica in replicas.items()}

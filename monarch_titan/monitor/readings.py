@@ -64,7 +64,8 @@ READINGS = (
 
 def readings_of(steps: Iterable[events.Step]) -> Mapping[Reading, float]:
     """Combine the replicas' readings of a step. A reading that none has, or that is not finite, is left out."""
-    steps, found = list(steps), {}
+    steps = list(steps)
+    found = {}
     for reading in READINGS:
         values = (getattr(step, reading.field) for step in steps)
         if known := [value for value in values if value is not None and math.isfinite(value)]:

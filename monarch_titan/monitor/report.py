@@ -70,7 +70,8 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str,
         console.print(Text(headline(summary.started), style="bold"))
     console.print(_replicas(summary))
     for replica in (each for each in summary.replicas.values() if each.windows_cut):
-        windows, steps = plural(replica.windows_cut, "window"), plural(replica.steps_cut, "step")
+        windows = plural(replica.windows_cut, "window")
+        steps = plural(replica.steps_cut, "step")
         console.print(f"Replica {replica.replica} was slow and ended {windows} early, by {steps} in all.")
     notes = [note for note in summary.notes if note.kind != "info"]
     if summary.finished is not None:
@@ -179,15 +180,18 @@ def _recovery(failures: list[Failure], summary: RunSummary) -> str:
     seconds = [failure.recovery_seconds for failure in failures if failure.recovery_seconds is not None]
     if not seconds:
         return "not yet" if summary.finished is None else "never"
-    low, high = f"{min(seconds):.1f}", f"{max(seconds):.1f}"
+    low = f"{min(seconds):.1f}"
+    high = f"{max(seconds):.1f}"
     return f"{high} s" if low == high else f"{low}-{high} s"
 
 
 def _verdict(summary: RunSummary) -> Text:
     if summary.finished is None:
-        status, reason = "no end recorded", "it still runs, or its controller was killed"
+        status = "no end recorded"
+        reason = "it still runs, or its controller was killed"
     else:
-        status, reason = summary.finished.status, first_line(summary.finished.reason)
+        status = summary.finished.status
+        reason = first_line(summary.finished.reason)
     seconds = f"{summary.elapsed:.1f} s" + (f" ({clock_text(summary.elapsed)})" if summary.elapsed >= 60 else "")
     since = f" since step {summary.resumed}" if summary.resumed else ""
     uncommitted = max((each.outer_failures - each.sums_refused for each in summary.replicas.values()), default=0)
@@ -217,7 +221,8 @@ def _verdict(summary: RunSummary) -> Text:
 
 def _failure_count(summary: RunSummary) -> str:
     """Describe the number of failures in the whole run, or since the first step with recorded events."""
-    total, first = plural(len(summary.all_failures), "failure"), summary.parts[0].resumed
+    total = plural(len(summary.all_failures), "failure")
+    first = summary.parts[0].resumed
     before = len(summary.all_failures) - len(summary.failures)
     since = f" since step {first}" if first else ""
     return total + since + (f" ({before} before it continued from step {summary.resumed})" if before else "")
@@ -308,7 +313,8 @@ def continue_command(run: RunFolder, saved: int, *, steps: int, resumed: int) ->
         text = run.config.read_text(encoding="utf-8")
         config = tomllib.loads(text)
     except (OSError, ValueError):
-        text, config = "", {}
+        text = ""
+        config = {}
     if without_version(text).startswith("#"):  # a leading comment lists Python objects that the file cannot express
         return None
     overrides = overrides_to_continue(config, saved=saved, steps=steps, resumed=resumed)

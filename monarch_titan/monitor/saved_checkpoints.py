@@ -73,7 +73,8 @@ def _cost(parts: list[events.CheckpointSaved]) -> str:
     """Describe the total size and the longest times, because replicas save in parallel."""
     size = sum(part.bytes for part in parts)
     amount = f"{size / 2**30:,.1f} GiB" if size >= 2**30 else f"{size / 2**20:.1f} MiB"
-    seconds, paused = max(part.seconds for part in parts), max(part.paused_seconds for part in parts)
+    seconds = max(part.seconds for part in parts)
+    paused = max(part.paused_seconds for part in parts)
     return f"{amount} in {seconds:.1f} s, training paused for {paused:.1f} s"
 
 

@@ -111,7 +111,9 @@ class RunSummary:
         """Add the parts that this run continues from its ``events.jsonl``, if it has seen only its own events."""
         if self.started is None or not self.resumed:
             return
-        earlier, began = RunSummary(), round(self.started.time, 3)  # as in the file
+        # As in the file.
+        earlier = RunSummary()
+        began = round(self.started.time, 3)
         with contextlib.closing(EventFile(path)) as file:
             for event in file.new():
                 if isinstance(event, events.RunStarted) and event.time >= began:
@@ -338,12 +340,15 @@ class RunSummary:
                 self._replica(event.replica).state = State.LOST
             case events.ReplicaLeft():
                 replica = self._replica(event.replica)
-                replica.state, replica.heals = State.LEFT, True
+                replica.state = State.LEFT
+                replica.heals = True
             case events.Scaled():
                 self._scale(event)
             case events.ReplicaFinished():
                 replica = self._replica(event.replica)
-                replica.state, replica.step, replica.outer_step = State.WAITING, event.step, event.outer_step
+                replica.state = State.WAITING
+                replica.step = event.step
+                replica.outer_step = event.outer_step
                 self.step = max(self.step, event.step)
             case events.FaultInjected() if event.replica is not None:
                 self._replica(event.replica).faults.append(event)
@@ -363,8 +368,11 @@ class RunSummary:
 
     def _add_start(self, event: events.ReplicaStarted) -> None:
         replica = self._replica(event.replica)
-        replica.state, replica.attempts, replica.healed = State.STARTING, event.attempt + 1, False
-        replica.hosts, replica.source = event.hosts, None
+        replica.state = State.STARTING
+        replica.attempts = event.attempt + 1
+        replica.healed = False
+        replica.hosts = event.hosts
+        replica.source = None
         for failure in replica.failures:
             failure.started = failure.started or event.time
         if event.spare is not None:
@@ -418,7 +426,8 @@ class RunSummary:
         return part._committed_before + part._committed.up_to(step)
 
     def _add_restarted(self, event: events.Restarted) -> None:
-        self.step, self._first_step = event.step, None
+        self.step = event.step
+        self._first_step = None
         for number in event.stopped:
             self._replica(number).state = State.RESPAWNING
         for number, replica in self.replicas.items():
@@ -428,8 +437,11 @@ class RunSummary:
 
     def _add_step(self, event: events.Step) -> None:
         replica = self._replica(event.replica)
-        replica.step, replica.loss, replica.loss_step = event.step, event.loss, event.step
-        replica.tokens, replica.newest = replica.tokens + event.tokens, event
+        replica.step = event.step
+        replica.loss = event.loss
+        replica.loss_step = event.step
+        replica.tokens = replica.tokens + event.tokens
+        replica.newest = event
         # Average tokens and seconds rather than their ratio, so that each step is weighted by its duration.
         replica.recent_tokens += SMOOTHING * (event.tokens - replica.recent_tokens)
         replica.recent_seconds += SMOOTHING * (event.seconds - replica.recent_seconds)
@@ -441,7 +453,8 @@ class RunSummary:
             heals = replica.heals and len(self.replicas) > 1 and self.method != "none"
             replica.state = State.HEALING if heals else State.TRAINING
         elif replica.state is State.HEALING and self.method == "none":
-            replica.state, replica.reports_from = State.TRAINING, event.step
+            replica.state = State.TRAINING
+            replica.reports_from = event.step
         if self.outliers.is_discarded(event):
             replica.loss = None
         elif replica.state in SHARING and event.step >= replica.reports_from:
@@ -487,8 +500,10 @@ class RunSummary:
         self._awaiting_peer_commit = [failure for failure in self._awaiting_peer_commit if failure.peers is None]
         if event.steps_cut:
             self._add_cut(event, replica)
-        replica.outer_steps, replica.update_norm = replica.outer_steps + 1, event.update_norm
-        replica.outer_step, replica.step = event.outer_step, event.step
+        replica.outer_steps = replica.outer_steps + 1
+        replica.update_norm = event.update_norm
+        replica.outer_step = event.outer_step
+        replica.step = event.step
         if not event.contributed:
             replica.loss = None  # it has healed, so its last loss belongs to a discarded state
         if not event.contributed or replica.state in (State.HEALING, State.BEHIND):
@@ -500,7 +515,8 @@ class RunSummary:
 
     def _add_cut(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
         """Count a window that ended early."""
-        replica.windows_cut, replica.steps_cut = replica.windows_cut + 1, replica.steps_cut + event.steps_cut
+        replica.windows_cut = replica.windows_cut + 1
+        replica.steps_cut = replica.steps_cut + event.steps_cut
         replica.last_cut = event.outer_step
         replica.reports_from = max(replica.reports_from, event.step + 1)  # no mean waits for the skipped steps
 
@@ -508,14 +524,18 @@ class RunSummary:
         replica = self._replica(event.replica)
         if replica.state not in ALIVE:
             return
-        replica.state, replica.loss = State.TRAINING, None
-        replica.outer_step, replica.step, replica.reports_from = event.outer_step, event.step, event.step + 1
+        replica.state = State.TRAINING
+        replica.loss = None
+        replica.outer_step = event.outer_step
+        replica.step = event.step
+        replica.reports_from = event.step + 1
         self._mark_recovered(replica, event.time)
 
     def _mark_recovered(self, replica: ReplicaSummary, time: float) -> None:
         for failure in replica.open_failures:
             failure.back = time
-        replica.healed, replica.source = False, None
+        replica.healed = False
+        replica.source = None
 
     def _add_failure(self, event: events.ReplicaFailed) -> None:
         replica = self._replica(event.replica)

@@ -199,7 +199,8 @@ class TerminalView:
                 return self._position(event.replica, event.step)
             case events.Step() if self.summary.method == "none":
                 # Without outer steps, print at the same rate: every sync_steps steps.
-                before, now = self._windows.get(event.replica), event.step // self.summary.sync_steps
+                before = self._windows.get(event.replica)
+                now = event.step // self.summary.sync_steps
                 self._windows[event.replica] = now
                 return self._position(event.replica, event.step) if now != before else None
         return None
@@ -269,7 +270,8 @@ def _table(replicas: list[ReplicaSummary], summary: RunSummary) -> Table:
     for name, width in {"step": 6, "loss": 8, "tokens/s": 9, "outer steps": 11, "attempts": 8}.items():
         table.add_column(name, justify="right", min_width=width, no_wrap=True)
     for replica in replicas:
-        rate, loss = replica.tokens_per_second, replica.loss
+        rate = replica.tokens_per_second
+        loss = replica.loss
         table.add_row(
             str(replica.replica),
             Text(replica.state.value, style=STATE_STYLES[replica.state]),

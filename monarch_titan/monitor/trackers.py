@@ -35,7 +35,8 @@ MIN_INTERVAL_SECONDS = 1.0
 MAX_WRITES = 5000
 """Recent writes to TensorBoard that are kept, to repeat them without an outlier."""
 
-LOSS, VALIDATION = "loss/train", "loss/validation"
+LOSS = "loss/train"
+VALIDATION = "loss/validation"
 FROM_ALL = (LOSS, VALIDATION)
 """Metrics that every replica reports. Custom metrics may come from only some replicas."""
 
@@ -54,7 +55,8 @@ class Tracker:
     """Writes the metrics of a single run to the trackers that the configuration enables."""
 
     def __init__(self, config: MonarchTrainer.Config, folder: Path) -> None:
-        self._config, self._folder = config, folder
+        self._config = config
+        self._folder = folder
         self._summary = RunSummary()
         self._windows: dict[int, int] = {}
         self._metrics: dict[str, _Metric] = {}
@@ -147,7 +149,8 @@ class Tracker:
         """Write the newest mean, unless it was already written or the previous write is too recent."""
         mean = metric.means.newest(self._summary.training)
         if mean is not None and mean[0] > metric.step and (last or self._now - metric.written >= MIN_INTERVAL_SECONDS):
-            metric.step, metric.written = mean[0], self._now
+            metric.step = mean[0]
+            metric.written = self._now
             values = _values(name, metric.means.since(mean[0])[0])
             self._write(values | (self._job_metrics() if name == LOSS else {}), mean[0], metric.time)
 
@@ -155,10 +158,12 @@ class Tracker:
         """Return the job-wide metrics."""
         sharing = (each for each in self._summary.replicas.values() if each.state in SHARING)
         since, before = self._since
-        committed, failures = self._summary.all_committed_tokens, self._summary.all_failures
+        committed = self._summary.all_committed_tokens
+        failures = self._summary.all_failures
         # Tokens are committed one window at a time, so update their rate only when the count grows.
         if committed > before and self._now - since >= MIN_INTERVAL_SECONDS:
-            self._goodput, self._since = (committed - before) / (self._now - since), (self._now, committed)
+            self._goodput = (committed - before) / (self._now - since)
+            self._since = (self._now, committed)
         self._job_values = {
             "tokens/committed": committed,
             "tokens/trained_per_second": sum(each.tokens_per_second or 0.0 for each in sharing),
@@ -171,7 +176,8 @@ class Tracker:
             self._job_values["replicas/in_quorum"] = self._summary.participants
         if outliers := self._summary.outliers.windows.total():
             self._job_values["replicas/outliers"] = outliers
-        norms, self._update_norms = self._update_norms, {}
+        norms = self._update_norms
+        self._update_norms = {}
         return self._job_values | norms
 
     def _write(self, values: dict[str, float], step: int, time: float) -> None:
@@ -186,7 +192,9 @@ class Tracker:
 
     def _open(self) -> list[_TensorBoard | _WandB]:
         """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
-        summary, options, writers = self._summary, installed.titan_options(self._config), []
+        summary = self._summary
+        options = installed.titan_options(self._config)
+        writers = []
         summary.read_earlier_parts(RunFolder(self._folder).events)
         committed_before = summary.all_committed_tokens - summary.committed_tokens
         self._since = summary.started.time if summary.started else self._now, committed_before

@@ -38,7 +38,8 @@ def with_dataloader_sources(given: SourcedValue) -> SourcedValue:
     data = given.value.get("data")
     if data is None or not isinstance(data.value, dict) or "sources" not in data.value:
         return given
-    sources, loader = data.value["sources"], given.value.get("dataloader")
+    sources = data.value["sources"]
+    loader = given.value.get("dataloader")
     if loader is not None and isinstance(loader.value, dict):
         if "sources" in loader.value and loader.value["sources"].value:
             raise ConfigError(

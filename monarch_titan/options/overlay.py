@@ -67,7 +67,9 @@ def check_types(section: Any, path: str, source: str, *, strict: bool) -> None:
         strict: also refuse None, a wrong choice and a fraction of a count, and turn whole floats into integers.
     """
     for name in _names(section) if dataclasses.is_dataclass(section) and not isinstance(section, type) else ():
-        value, option, hint = getattr(section, name), f"{path}.{name}", field_types(type(section))[name]
+        value = getattr(section, name)
+        option = f"{path}.{name}"
+        hint = field_types(type(section))[name]
         check_types(value, option, source, strict=strict)
         kinds = _kinds(hint)[0]
         is_scalar = all(kind in (bool, int, float) for kind in kinds)
@@ -145,7 +147,8 @@ def _table(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
     for kind in kinds:
         if kind is Any:
             return given.plain()
-        origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+        origin = typing.get_origin(kind)
+        arguments = typing.get_args(kind)
         if origin is dict:
             result = dict(current or {})
             for key, item in given.value.items():
@@ -182,7 +185,8 @@ def _list(given: SourcedValue, hint: Any, option: str) -> Any:
     for kind in _kinds(hint)[0]:
         if kind is Any:
             return given.plain()
-        origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+        origin = typing.get_origin(kind)
+        arguments = typing.get_args(kind)
         variadic = origin is list or arguments[-1:] == (Ellipsis,)  # any number of items of one type
         if origin is tuple and not variadic and len(arguments) != len(given.value):
             continue
@@ -194,7 +198,8 @@ def _list(given: SourcedValue, hint: Any, option: str) -> Any:
 
 
 def _scalar(given: SourcedValue, hint: Any, option: str) -> Any:
-    value, (kinds, _) = given.value, _kinds(hint)
+    value = given.value
+    kinds, _ = _kinds(hint)
     for kind in kinds:
         if kind is Any:
             return given.plain()
@@ -244,7 +249,8 @@ def _rule(hint: Any) -> str:
 def _rule_of_kind(kind: Any) -> str:
     if kind in SCALARS:
         return SCALARS[kind]
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if origin is Literal:
         choices = [json.dumps(choice) for choice in arguments]
         return choices[0] if len(choices) == 1 else f"one of {', '.join(choices)}"
@@ -293,7 +299,8 @@ def _required(cls: type) -> list[str]:
 
 def unknown_option(name: str, table: str, below: list[str], where: str) -> ConfigError:
     """Return the error for an unknown key of a table, with a suggestion from the paths ``below`` that table."""
-    prefix, names = f"{table}." if table else "", [path for path in below if "." not in path]
+    prefix = f"{table}." if table else ""
+    names = [path for path in below if "." not in path]
     if reason := DERIVED.get(prefix + name):
         problem = f"is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
         return ConfigError(f"{prefix}{name} {problem}", where=where)

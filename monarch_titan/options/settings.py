@@ -26,7 +26,8 @@ class Settings:
     """
 
     def __init__(self, source: str, *, last_wins: bool = False) -> None:
-        self.source, self._last_wins = source, last_wins
+        self.source = source
+        self._last_wins = last_wins
         self.items: dict[str, SourcedValue] = {}
         self.keys: dict[str, str] = {}
         """The user's key for each path."""

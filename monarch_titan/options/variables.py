@@ -20,7 +20,8 @@ def expand_variables(text: str, where: str) -> str:
     """
 
     def value(match: re.Match[str]) -> str:
-        name, default = match[1].strip(), match[2] and match[2].strip()
+        name = match[1].strip()
+        default = match[2] and match[2].strip()
         if (found := os.environ.get(name, default)) is None:
             raise ConfigError(f"{where}: ${{oc.env:{name}}}: this environment variable is not set.", option=where)
         return found

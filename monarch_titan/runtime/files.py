@@ -106,7 +106,8 @@ class Log:
     """Number of rotated files to keep. ``rank_0.log.1`` is the most recent."""
 
     def __init__(self, path: Path, max_bytes: int) -> None:
-        self._path, self._max_bytes = path, max_bytes
+        self._path = path
+        self._max_bytes = max_bytes
         self._open()
 
     def _open(self) -> None:
@@ -141,7 +142,8 @@ def output_to(path: Path) -> Generator[None]:
     sys.stdout.flush()
     sys.stderr.flush()
     log = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    saved, warnings = [os.dup(stream) for stream in (1, 2)], logging.StreamHandler(lossy(2))
+    saved = [os.dup(stream) for stream in (1, 2)]
+    warnings = logging.StreamHandler(lossy(2))
     logging.getLogger().addHandler(warnings)
     try:
         for stream in (1, 2):

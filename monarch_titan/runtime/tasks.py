@@ -41,7 +41,8 @@ class ConditionSignal:
             loop.call_at(due, self._wake, due)
 
     def _wake(self, now: float) -> None:
-        self._woken, self._scheduled = now, False
+        self._woken = now
+        self._scheduled = False
         self._next.set()
         self._next = asyncio.Event()
 
@@ -70,7 +71,8 @@ async def cancel(*tasks: asyncio.Future[Any]) -> None:
 
 async def finish_uncancelled(work: Awaitable[object]) -> None:
     """Await work that must not be interrupted. A cancellation is raised after the work has ended."""
-    future, cancelled = asyncio.ensure_future(work), None
+    future = asyncio.ensure_future(work)
+    cancelled = None
     while not future.done():
         try:
             await asyncio.wait([future])
@@ -93,7 +95,8 @@ def suspend_running_loop() -> Generator[None]:
     if loop is None:  # not within ``except``, or each error of the block would begin with that one
         yield
         return
-    task, wakeup_fd = asyncio.current_task(), signal.set_wakeup_fd(-1)
+    task = asyncio.current_task()
+    wakeup_fd = signal.set_wakeup_fd(-1)
     if task is not None:
         asyncio.tasks._leave_task(loop, task)
     asyncio._set_running_loop(None)
@@ -108,7 +111,8 @@ def suspend_running_loop() -> Generator[None]:
 
 async def alongside(run: Awaitable[T], background: Awaitable[None]) -> T:
     """Await ``run`` beside a background task that it depends on. An exception from either one propagates."""
-    task, other = asyncio.ensure_future(run), asyncio.ensure_future(background)
+    task = asyncio.ensure_future(run)
+    other = asyncio.ensure_future(background)
     try:
         await asyncio.wait([task, other], return_when=asyncio.FIRST_COMPLETED)
         if other.done():

@@ -24,7 +24,9 @@ from monarch_titan.control.copies import StoreAddress
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import COPY_CONNECT_SECONDS, COPY_SILENCE_SECONDS
 
-NONCE_BYTES, LENGTH_BYTES, SIGNATURE_BYTES = 16, 8, 32
+NONCE_BYTES = 16
+LENGTH_BYTES = 8
+SIGNATURE_BYTES = 32
 
 Verb: TypeAlias = Callable[..., None]
 
@@ -37,7 +39,9 @@ class Connection:
     """One end of a connection. All methods raise OSError."""
 
     def __init__(self, stream: socket.socket, secret: str, *, serves: bool) -> None:
-        self.stream, self.is_local, self._serves = stream, stream.family == socket.AF_UNIX, serves
+        self.stream = stream
+        self.is_local = stream.family == socket.AF_UNIX
+        self._serves = serves
         if not self.is_local:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
         stream.sendall(own := secrets.token_bytes(NONCE_BYTES))
@@ -45,7 +49,8 @@ class Connection:
         self._key = hmac.digest(
             b"" if self.is_local else secret.encode(), own + other if serves else other + own, "sha256"
         )
-        self._sent, self._received = itertools.count(), itertools.count()
+        self._sent = itertools.count()
+        self._received = itertools.count()
 
     def __enter__(self) -> Self:
         return self
@@ -156,7 +161,10 @@ class Server:
     def __init__(
         self, listener: socket.socket, secret: str, verbs: Mapping[str, Verb], timeout: float | None = None
     ) -> None:
-        self._listener, self.secret, self._verbs, self._timeout = listener, secret, verbs, timeout
+        self._listener = listener
+        self.secret = secret
+        self._verbs = verbs
+        self._timeout = timeout
         self._closed = False
         self.port = 0 if listener.family == socket.AF_UNIX else listener.getsockname()[1]
         threading.Thread(target=self._accept, name="server", daemon=True).start()

@@ -95,7 +95,8 @@ class Memory:
     """
 
     def __init__(self, descriptor: int, layout: Sequence[list[int]]) -> None:
-        self._descriptor, self.inode = descriptor, os.fstat(descriptor).st_ino
+        self._descriptor = descriptor
+        self.inode = os.fstat(descriptor).st_ino
         weakref.finalize(self, os.close, descriptor)
         self.layout: list[list[int]] = []
         self.size = 0
@@ -108,10 +109,12 @@ class Memory:
 
     def allocate(self, sizes: Sequence[int], taken: Collection[int]) -> list[int]:
         """Return the offsets of blocks for tensors of these sizes, without those in ``taken``. The file may grow."""
-        unusable, sizes = {*taken, *self.retired}, [round_up(size) for size in sizes]
+        unusable = {*taken, *self.retired}
+        sizes = [round_up(size) for size in sizes]
         free = {size: (each for each in self._blocks.get(size, ()) if each not in unusable) for size in set(sizes)}
         found = [next(free[size], None) for size in sizes]
-        segments, room = list[list[int]](), 0
+        segments = list[list[int]]()
+        room = 0
         for size in (size for size, offset in zip(sizes, found, strict=True) if offset is None):
             if size > room:
                 segments.append([])
@@ -129,7 +132,9 @@ class Memory:
             return []
         if os.fstat(self._descriptor).st_size < self.size + sum(lengths):
             os.ftruncate(self._descriptor, self.size + sum(lengths))
-        mapping, mapped_from, offsets = Mapping(self._descriptor, sum(lengths), offset=self.size), self.size, []
+        mapping = Mapping(self._descriptor, sum(lengths), offset=self.size)
+        mapped_from = self.size
+        offsets = []
         for sizes, length in zip(layout, lengths, strict=True):
             self._segments.append(_Segment(self.size, length, mapping, mapped_from))
             self.layout.append(sizes)

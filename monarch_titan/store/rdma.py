@@ -48,7 +48,9 @@ class Rdma:
     """
 
     def __init__(self, mode: str, actor: contextvars.Context, limited: Callable[[str], None]) -> None:
-        self._mode, self._actor, self._limited = mode, actor, limited
+        self._mode = mode
+        self._actor = actor
+        self._limited = limited
         self._probe = tasks.start(self._passes_probe, "rdma probe")
         self._failed: set[str] = set()
         """Addresses of the ranks from which a transfer has failed."""
@@ -65,7 +67,8 @@ class Rdma:
         warnings.filterwarnings("ignore", "No ibverbs RDMA hardware")  # the event says it once
 
         def read_own_buffer() -> None:
-            source, target = memoryview(bytearray(b"probe")), memoryview(bytearray(5))
+            source = memoryview(bytearray(b"probe"))
+            target = memoryview(bytearray(5))
             buffer = rdma.RDMABuffer(source)
             buffer.read_into(target).get()
             buffer.drop().get()
@@ -83,7 +86,8 @@ class Rdma:
 
     def _call(self, call: Callable[[], T], seconds: float, watched: Connection | None = None) -> T:
         """Run a call of Monarch in the actor's context. Raises OSError, at once if ``watched`` is closed."""
-        running, deadline = tasks.start(lambda: self._actor.copy().run(call), "rdma"), time.monotonic() + seconds
+        running = tasks.start(lambda: self._actor.copy().run(call), "rdma")
+        deadline = time.monotonic() + seconds
         closed = select.poll()
         if watched is not None:
             closed.register(watched.stream, select.POLLIN)
@@ -123,7 +127,8 @@ class Rdma:
 
         def pull(connection: Connection, piece: Piece) -> None:
             connection.send(ranges=[(move.source, move.size) for move in piece])
-            handles, checksum = connection.receive_signed(), connection.receive()["checksum"]
+            handles = connection.receive_signed()
+            checksum = connection.receive()["checksum"]
             targets = [memory.view((move.target, move.size)) for move in piece]
 
             def read() -> None:

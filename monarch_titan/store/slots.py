@@ -86,8 +86,13 @@ class RankSlots:
         warn: Callable[[str, str], None] = lambda _, reason: logger.warning(reason),
     ) -> None:
         self._warn = warn
-        self.store, self.replica, self.rank, self.rdma = store, replica, rank, rdma
-        self._hostname, self.secret, self._transport = hostname, secret, transport
+        self.store = store
+        self.replica = replica
+        self.rank = rank
+        self.rdma = rdma
+        self._hostname = hostname
+        self.secret = secret
+        self._transport = transport
         self.kept = 0
         """The slot of the newest copy."""
         self.keeps_copies = keeps_copies
@@ -160,7 +165,9 @@ class RankSlots:
             return
         with self._lock:
             if not self._held:
-                self._memory, self._last, self._unchanged = None, None, {}
+                self._memory = None
+                self._last = None
+                self._unchanged = {}
                 with contextlib.suppress(OSError):  # without a store, the memory is free
                     self._ask(self.store, "drop", **self._owner)
 
@@ -170,11 +177,14 @@ class RankSlots:
     def _emptied(self, slot: int) -> Generator[tuple[Connection, Memory, set[int]]]:
         """Empty a slot. Yields the connection that completes it, the memory, and the offsets that must not change."""
         with self._lock, self._request(self.store, "write", **self._owner, slot=slot) as connection:
-            reply, descriptor = connection.receive(), connection.receive_descriptor()
+            reply = connection.receive()
+            descriptor = connection.receive_descriptor()
             if self._memory is not None and self._memory.inode == os.fstat(descriptor).st_ino:
                 os.close(descriptor)
             else:
-                self._memory, self._last, self._unchanged = Memory(descriptor, reply["layout"]), None, {}
+                self._memory = Memory(descriptor, reply["layout"])
+                self._last = None
+                self._unchanged = {}
             held = (offset for blocks in list(self._held.values()) for offset, _ in blocks)
             try:
                 yield connection, self._memory, {*reply["taken"], *held}
@@ -200,8 +210,12 @@ class RankSlots:
             queued: called when all copies from the device are queued. It must wait for them.
         """
         with self._emptied(label.slot) as (connection, memory, taken):
-            unchanged, after, size = self._unchanged, self._last, memory.size
-            self._unchanged, self._last = {}, None  # until this write has succeeded
+            unchanged = self._unchanged
+            after = self._last
+            size = memory.size
+            # Until this write has succeeded.
+            self._unchanged = {}
+            self._last = None
             offsets = {index: unchanged[key] for index, key in snapshot.versions.items() if key in unchanged}
             new = {index: tensor for index, tensor in enumerate(snapshot.tensors) if index not in offsets}
             allocated = memory.allocate([tensor.nbytes for tensor in new.values()], {*taken, *offsets.values()})
@@ -215,15 +229,18 @@ class RankSlots:
             queued()
             blocks: list[Range] = [(offsets[index], tensor.nbytes) for index, tensor in enumerate(snapshot.tensors)]
             _complete(connection, memory, label, blocks, snapshot.structure)
-            self._unchanged, self._last = {key: offsets[index] for index, key in snapshot.versions.items()}, label
+            self._unchanged = {key: offsets[index] for index, key in snapshot.versions.items()}
+            self._last = label
             if hold:
                 self._held[label] = blocks
-        fresh, grew = [blocks[index] for index in new], memory.size > size or any(pins)
+        fresh = [blocks[index] for index in new]
+        grew = memory.size > size or any(pins)
         return Written(label=label, blocks=blocks, new=fresh, after=after, memory=memory, grew=grew)
 
     def send(self, written: Written, store: StoreAddress) -> None:
         """Send a copy from this host to another."""
-        label, place = written.label, Place(store=self.store, replica=self.replica, label=written.label)
+        label = written.label
+        place = Place(store=self.store, replica=self.replica, label=written.label)
         with (
             self._reading(place) as (_, _, structure, descriptor),
             self._request(store, "mirror", **self._owner, label=label, after=written.after or ()) as connection,
@@ -320,7 +337,9 @@ class RankSlots:
     ) -> tuple[Callable[[int], torch.Tensor], str]:
         """Fetch blocks into the spare slot. Returns a function from offset to bytes, and the transport used."""
         with self._emptied(self.spare_slot(self.in_use())) as (connection, memory, taken):
-            self._unchanged, self._last, transport = {}, None, "tcp"
+            self._unchanged = {}
+            self._last = None
+            transport = "tcp"
 
             def allocate() -> list[Move]:
                 targets = memory.allocate([size for _, size in blocks], taken)

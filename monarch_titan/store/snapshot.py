@@ -49,7 +49,8 @@ class Snapshot:
         self.tensors: list[torch.Tensor] = []
         self.versions: dict[int, Hashable] = {}
         """Index of a tensor -> a key that is the same in all snapshots in which it has the same bytes."""
-        self.equal, self._indices = equal or {}, dict[Hashable, int]()
+        self.equal = equal or {}
+        self._indices = dict[Hashable, int]()
         self.structure = pickle.dumps({name: self._pickle(name, part) for name, part in parts.items()})
 
     def index(self, tensor: torch.Tensor) -> int | None:
@@ -57,7 +58,8 @@ class Snapshot:
         return self._indices.get(identity(self.equal.get(identity(tensor), tensor)))
 
     def _pickle(self, name: str, part: Any) -> Part:
-        file, indices = io.BytesIO(), []
+        file = io.BytesIO()
+        indices = []
 
         def add(tensor: torch.Tensor) -> int:
             tensor = self.equal.get(identity(tensor), tensor)
@@ -95,7 +97,8 @@ class _Unpickler(pickle.Unpickler):
 
     def persistent_load(self, reference: str) -> torch.Tensor:
         name, index, *sizes = reference.removeprefix("torch.").split()
-        dtype, shape = getattr(torch, name), torch.Size(map(int, sizes))
+        dtype = getattr(torch, name)
+        shape = torch.Size(map(int, sizes))
         if not shape.numel():
             return torch.empty(shape, dtype=dtype)
         tensor = self._memory_of(int(index)).view(dtype).view(shape)

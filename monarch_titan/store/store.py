@@ -87,7 +87,8 @@ def steps(ranges: Sequence[Range]) -> Iterator[tuple[int, int]]:
 
 def send_ranges(connection: Connection, descriptor: int, ranges: Sequence[Range]) -> None:
     """Send ranges of a file, followed by their signed checksum."""
-    checksum, buffer = xxhash.xxh3_64(), memoryview(bytearray(IO_BYTES))
+    checksum = xxhash.xxh3_64()
+    buffer = memoryview(bytearray(IO_BYTES))
     for offset, size in steps(ranges):
         os.preadv(descriptor, [data := buffer[:size]], offset)
         checksum.update(data)
@@ -104,7 +105,8 @@ class Store:
     """
 
     def __init__(self, *, shared: bool, available: Callable[[], int] = available_bytes) -> None:
-        self._shared, self._available = shared, available
+        self._shared = shared
+        self._available = available
         self._files: dict[tuple[int, int], _File] = {}
         self._reserved: dict[tuple[int, int], int] = {}
         """(replica, rank) -> the bytes that its snapshots will take."""
@@ -200,8 +202,10 @@ class Store:
                 del self._files[replica, rank]
         with self._writing((replica, rank), new.slot) as file:
             connection.send(has_last=file.last == tuple(after))
-            ranges, file.last = connection.receive()["ranges"], None
-            checksum, buffer = xxhash.xxh3_64(), memoryview(bytearray(IO_BYTES))
+            ranges = connection.receive()["ranges"]
+            file.last = None
+            checksum = xxhash.xxh3_64()
+            buffer = memoryview(bytearray(IO_BYTES))
             offsets = {offset for offset, _ in ranges}
             with self._lock:
                 for slot, entry in list(file.slots.items()):
@@ -231,7 +235,8 @@ class Store:
 
     def _complete(self, connection: Connection, file: _File) -> None:
         """Take the description of what was written. Without a label, the slot stays empty."""
-        written, structure = connection.receive(), connection.receive_signed()
+        written = connection.receive()
+        structure = connection.receive_signed()
         with self._lock:
             file.layout = written["layout"]
             if written["label"]:

@@ -50,7 +50,8 @@ def pieces(moves: Iterable[Move], piece_bytes: int) -> list[Piece]:
                 result.append([])
                 room = piece_bytes
             result[-1].append(Move(source + done, target + done, part := min(size - done, room)))
-            done, room = done + part, room - part
+            done = done + part
+            room = room - part
     return result
 
 

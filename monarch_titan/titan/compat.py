@@ -108,7 +108,8 @@ def install_cpu_device() -> None:
 def without_fsdp() -> Generator[None]:
     """Build language models without FSDP. TorchTitan has no option for that: it applies FSDP even to one rank."""
     fsdp: Any = importlib.import_module("torchtitan.distributed.fsdp")
-    fully_shard, fsdp.fully_shard = fsdp.fully_shard, lambda *_, **__: None
+    fully_shard = fsdp.fully_shard
+    fsdp.fully_shard = lambda *_, **__: None
     try:
         yield
     finally:
@@ -236,7 +237,8 @@ def fake_ranks(rank: int, world_size: int, meshes: Any) -> Generator[None]:
 
     if dist.is_initialized():
         raise RuntimeError("a process that is a rank of one job cannot pretend to be a rank of another")
-    device, disabled = meshes.device_type, logging.root.manager.disable
+    device = meshes.device_type
+    disabled = logging.root.manager.disable
     _clear_sharding_prop_cache()
     init_fake_mode(world_size, rank=rank)
     try:

@@ -29,7 +29,8 @@ def block_mask(
     Only GPU kernels skip them, and finding them takes longer than the attention of a short sequence.
     """
     q_size, kv_size = (BLOCK_SIZE, BLOCK_SIZE) if isinstance(BLOCK_SIZE, int) else BLOCK_SIZE
-    rows, columns = -(-Q_LEN // q_size), -(-KV_LEN // kv_size)
+    rows = -(-Q_LEN // q_size)
+    columns = -(-KV_LEN // kv_size)
     shape = (B or 1, H or 1, rows)
     return BlockMask.from_kv_blocks(
         torch.full(shape, columns, dtype=torch.int32, device=device),

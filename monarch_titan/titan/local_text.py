@@ -62,7 +62,8 @@ def open_texts(
     """Return one rank's share of the files in a dataloader's configuration. Raises ConfigError."""
     if config.dataset != "local_text":
         raise ConfigError.must("dataloader.dataset", "be 'local_text' for local files", repr(config.dataset))
-    opened, readers = _open(config, tokenizer), dp_world_size * max(1, config.num_workers)
+    opened = _open(config, tokenizer)
+    readers = dp_world_size * max(1, config.num_workers)
     for corpus in filter(None, (corpus for corpus, _ in opened)):
         if isinstance(corpus, Corpus) and corpus.files[0].has_tokens:
             # The controller has checked only the model's vocabulary.
@@ -142,7 +143,8 @@ def input_record(config: Any, loader: Any, tokenizer: Any) -> dict[str, list[int
     own = [each for each in corpora if isinstance(each, Corpus)]
     if getattr(tokenizer, "has_chat_template", False) and any(each.begins_with_chats() for each in own):
         return {}  # the template decides, in training as in use
-    tokens, special = [each for each in own if each.files[0].has_tokens], special_ids(tokenizer)
+    tokens = [each for each in own if each.files[0].has_tokens]
+    special = special_ids(tokenizer)
     read = {number for each in tokens for number in each.first_inputs() & special}
     if not tokens or len(tokens) < len(corpora):
         read |= special.intersection(tokenizer.encode("a", add_bos=True, add_eos=True)[:1])
@@ -168,7 +170,8 @@ def continue_data(previous: Mapping[str, Any], config: Any) -> None:
     Args:
         previous: the options that the checkpoint was written with.
     """
-    saved, first = saved_fingerprints(previous)[0], sources_of(config)[0]
+    saved = saved_fingerprints(previous)[0]
+    first = sources_of(config)[0]
     config.indexed = isinstance(saved, int)
     # Counting takes a pass over the data, and the trainers do it anyway.
     moved = first.path != previous.get("dataloader.dataset_path")

@@ -52,7 +52,8 @@ def _takes_adapter(linear: Any) -> bool:
 
 def model_to_train(config: TrainerConfig) -> Any:
     """Return the configuration of the model that is trained: a copy with other routers or adapters, if it gets any."""
-    lora, model = config.torchtitan.lora, with_routers(config)
+    lora = config.torchtitan.lora
+    model = with_routers(config)
     if not lora.rank or adapter_scales(model):
         return model
     targets = lora.targets or set(map(_target, _layers(model))) - _replicated_targets(config)
@@ -71,7 +72,9 @@ def freeze_routing_biases(model: torch.nn.Module) -> None:
 
 def check_lora(config: TrainerConfig) -> None:
     """Raise ConfigError for options with which the adapters would not be what they say."""
-    lora, options, rank = config.torchtitan.lora, installed.titan_options(config), f"{OPTION}.rank"
+    lora = config.torchtitan.lora
+    options = installed.titan_options(config)
+    rank = f"{OPTION}.rank"
     at_least(0, lora, OPTION, "rank")
     if not lora.rank:
         require(lora.alpha is None and not lora.targets, rank, "be set with alpha or targets", 0)

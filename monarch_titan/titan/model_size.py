@@ -40,7 +40,9 @@ LOGIT_BYTES = 2 + 4 + 4 + 4
 
 # Elementwise reads and writes in a forward pass, per element of the hidden states (a block's norms, sums and copies),
 # of a linear layer's output (rotary embeddings and SwiGLU, on average) and of a token sent to an expert and back.
-HIDDEN_ACCESSES, OUTPUT_ACCESSES, DISPATCH_ACCESSES = 12.0, 1.5, 4.0
+HIDDEN_ACCESSES = 12.0
+OUTPUT_ACCESSES = 1.5
+DISPATCH_ACCESSES = 4.0
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -55,7 +57,8 @@ class Block:
 def block(layer: nn.Module, *, sequence_parallel: bool) -> Block:
     """Count the saved elements per token of a sharded transformer block."""
     linears = norms = attention = experts = delivered = swiglu = 0.0
-    tp, hidden = tp_degree(layer), hidden_size(layer)
+    tp = tp_degree(layer)
+    hidden = hidden_size(layer)
     sequence = tp if sequence_parallel else 1
     into_residual = {getattr(module, name, None) for module in layer.modules() for name in ("wo", "w2")}
     children = set(layer.children())
@@ -183,7 +186,8 @@ def _in_flight(part: Part, kept: list[float], microbatches: int) -> float:
     steps = [step for action in order[part.coordinates["pp"]] if action for step in action.sub_actions or (action,)]
     stages = sorted({step.stage_index for step in steps})
     size = dict(zip(stages, kept, strict=True))
-    held, peak = 0.0, 0.0
+    held = 0.0
+    peak = 0.0
     for step in steps:
         if step.computation_type.name == "FORWARD":
             held += size[step.stage_index]
@@ -236,7 +240,8 @@ def costs(model: Any) -> Costs:
 
 
 def _with_experts(total: Costs, moe: Any) -> Costs:
-    experts, top_k = moe.router.num_experts, moe.router.top_k
+    experts = moe.router.num_experts
+    top_k = moe.router.top_k
     held = sum(weight.numel() for weight in _expert_weights(moe))
     inner = held / (3 * total.hidden * experts)
     return replace(

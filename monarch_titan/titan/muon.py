@@ -197,7 +197,8 @@ def allocate_state(optimizer: torch.optim.Optimizer) -> None:
 
 def check_muon(config: TrainerConfig) -> None:
     """Raise ConfigError for options with which TorchTitan's Muon cannot run."""
-    options, groups = installed.titan_options(config), installed.muon_config().optimizer_groups(config)
+    options = installed.titan_options(config)
+    groups = installed.muon_config().optimizer_groups(config)
     require(options.tp == 1, "parallelism.tensor_parallel_degree", f"be 1 {WITH_MUON}", options.tp)
     require(not options.offloads, "training.enable_cpu_offload", f"be false {WITH_MUON}", True)
     captured = options.cuda_graphs and getattr(getattr(config, "optim", None), "enable_cuda_graph", False)

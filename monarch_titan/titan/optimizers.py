@@ -43,7 +43,8 @@ class ChangedOptions:
             return {}
         before, now = (_group(section, group["param_names"][0]) for section in (self.stored, self._section))
         if before.get("optimizer_name") == now.get("optimizer_name") is not None:
-            old, new = before["optimizer_kwargs"], now["optimizer_kwargs"]
+            old = before["optimizer_kwargs"]
+            new = now["optimizer_kwargs"]
             names = {name for name in old.keys() | new.keys() if old.get(name) != new.get(name)}
             if self.stored.get("implementation") != self._section.get("implementation"):
                 names |= FROM_IMPLEMENTATION

@@ -168,7 +168,8 @@ def for_debugging(config: Any) -> Any:
     """Set the options that all debug configurations share, in place, and return the configuration."""
     from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 
-    config.tokenizer, config.hf_assets_path = ByteTokenizer.Config(), BYTE_TOKENIZER
+    config.tokenizer = ByteTokenizer.Config()
+    config.hf_assets_path = BYTE_TOKENIZER
     config.training.steps = 100
     config.metrics.log_freq = 1
     config.debug.seed = 0

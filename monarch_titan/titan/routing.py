@@ -95,7 +95,9 @@ def routing_matters(model: Any) -> bool:
 
 def check_routing(config: TrainerConfig, weights: Path) -> None:
     """Raise ConfigError if weights were trained with other routers. Loading would not notice."""
-    model, before, now = installed.titan_options(config).model, _routing_of(weights), config.torchtitan.routing
+    model = installed.titan_options(config).model
+    before = _routing_of(weights)
+    now = config.torchtitan.routing
     # Published weights have no bias, and one that begins at zero changes nothing.
     gains_bias = FAMILIES.get(class_name(model)) != "deepseek_v3" and (weights / "config.json").is_file()
     same = before is None or now in (before, ROUTING.unset) or gains_bias or not routing_matters(model)

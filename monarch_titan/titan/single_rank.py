@@ -49,7 +49,8 @@ def fsdp_if_needed(trainer: Any, config: TrainerConfig) -> contextlib.AbstractCo
 
 def _need_for_fsdp(trainer: Any, config: TrainerConfig) -> str | None:
     """Return the first reason to keep FSDP on one CPU rank, if there is one."""
-    options, groups = installed.titan_options(config), trainer.recorded_options["optimizer"]["param_groups"]
+    options = installed.titan_options(config)
+    groups = trainer.recorded_options["optimizer"]["param_groups"]
     overrides = [entry if isinstance(entry, str) else entry[0] for entry in config.override.imports]
     modules = {*_modules(trainer.trainer), *_modules(config), *overrides}
     foreign = sorted(name for name in modules if is_users(name) or package_of(name) in UNTESTED)

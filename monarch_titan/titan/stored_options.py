@@ -76,7 +76,8 @@ def saved_checkpoints(stored: dict[str, Any]) -> bool:
 
 def compiled_its_model(stored: Any) -> bool:
     """Return whether the run compiled more than its loss. ``stored`` may also be a configuration."""
-    regions, components = lookup(stored, "model.local_compile_regions"), lookup(stored, "compile.components")
+    regions = lookup(stored, "model.local_compile_regions")
+    components = lookup(stored, "compile.components")
     return bool(set(regions or ()) - {"loss"} or (lookup(stored, "compile.enable") and "model" in (components or ())))
 
 

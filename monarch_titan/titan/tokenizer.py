@@ -76,7 +76,8 @@ class TransformersTokenizer(CopiedTokenizer):
         asks_model = self.eos_id is None and (config is None or config.find_boundaries)
         end = configured_id(self, Path(self.tokenizer_path), "eos", model=asks_model)
         if end is not None and (token := self.tokenizer.id_to_token(end)) is not None:
-            self.eos_token, self.eos_id = token, end
+            self.eos_token = token
+            self.eos_id = end
         self.tokenizer.no_truncation()
         self.tokenizer.no_padding()
         self.tokenizer.encode_special_tokens = bool(self.settings.get("split_special_tokens"))
@@ -116,7 +117,8 @@ class TransformersTokenizer(CopiedTokenizer):
     def locate_tokens(self, text: str) -> tuple[list[int], list[tuple[int, int]], list[tuple[int, int]]]:
         """Return the ids of a rendered chat, the characters of each, and those of the special tokens among them."""
         encoded = self.tokenizer.encode(text, add_special_tokens=False)
-        ids, places = encoded.ids, encoded.offsets
+        ids = encoded.ids
+        places = encoded.offsets
         return ids, places, [place for id_, place in zip(ids, places, strict=True) if id_ in self._special]
 
     def set_chat_template(self, template: Any) -> None:
@@ -222,7 +224,8 @@ def require_known_ids(tokenizer: Any) -> None:
 
 def _class_with_other_ids(tokenizer: TransformersTokenizer) -> str | None:
     """Compare with ``transformers`` if it is installed: the class of a model family replaces rules of the file."""
-    folder, named = tokenizer.tokenizer_path, tokenizer.settings.get("tokenizer_class")
+    folder = tokenizer.tokenizer_path
+    named = tokenizer.settings.get("tokenizer_class")
     may_replace = (named and named not in PLAIN_CLASSES) or os.path.isfile(os.path.join(folder, "config.json"))
     if not may_replace or importlib.util.find_spec("transformers") is None:
         return None

@@ -100,7 +100,8 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
         if FORMULAS.search(f"{ours} {theirs}") and not (kind and stock_kind and issubclass(kind, stock_kind)):
             yield f"{name} is {ours or 'missing'}, where transformers has {theirs or 'nothing'}"
         for option in CONSTANTS if part is not None and stock_part is not None else ():
-            value, stock_value = getattr(part, option, None), getattr(stock_part, option, None)
+            value = getattr(part, option, None)
+            stock_value = getattr(stock_part, option, None)
             # transformers fixes the eps of DeepSeek's latent norms at 1e-6, and TorchTitan's flavors have 1e-5.
             latent = option == "eps" and "kv_lora_rank" in config and name.endswith(("q_norm", "kv_norm"))
             negligible = latent and all(isinstance(eps, float) and eps <= 1e-5 for eps in (value, stock_value))
@@ -114,7 +115,8 @@ def _uneven_layers(modules: Mapping[str, tuple[Any, type]], expected: Mapping[st
     first: dict[tuple[str, str, object], tuple[str, object]] = {}
     for name, (stock_part, _) in expected.items():
         for option in (each.name for each in dataclasses.fields(stock_part)) if name in modules else ():
-            value, stock_value = getattr(modules[name][0], option, None), getattr(stock_part, option)
+            value = getattr(modules[name][0], option, None)
+            stock_value = getattr(stock_part, option)
             if isinstance(value, int | float) and isinstance(stock_value, int | float | None):
                 other, usual = first.setdefault((re.sub(r"\d+", "", name), option, stock_value), (name, value))
                 if value != usual:
@@ -142,7 +144,8 @@ def merge_adapters(
     """
     merged = dict(tensors)
     for name in [name.removesuffix(DOWN) for name in tensors if name.endswith(DOWN)]:
-        down, up = merged.pop(name + DOWN).float(), merged.pop(name + UP).float()
+        down = merged.pop(name + DOWN).float()
+        up = merged.pop(name + UP).float()
         update = scales[name] * up.reshape(*down.shape[:-2], -1, down.shape[-2]) @ down
         for stored, part in _as_stored(model, name, update).items():
             merged[stored] = merged[stored].float() + part
@@ -153,7 +156,8 @@ def _as_stored(model: torch.nn.Module, name: str, weight: torch.Tensor) -> dict[
     """Return the entries of a state dict that one module's weight turns into."""
     if weight.is_meta:
         return {}
-    module, layer = model.get_submodule(name), ".".join(name.split(".")[:2]) if "." in name else name
+    module = model.get_submodule(name)
+    layer = ".".join(name.split(".")[:2]) if "." in name else name
     original = module.weight
     assert isinstance(original, torch.nn.Parameter)
     module.weight = torch.nn.Parameter(weight.view(original.shape), requires_grad=False)

@@ -189,7 +189,8 @@ class BaseAdapter:
 
     def reports_loss(self) -> bool:
         """Return whether this is the first rank that knows the loss. In a pipeline, only the last stage knows it."""
-        dims, rank = self.parallel_dims, torch.distributed.get_rank()
+        dims = self.parallel_dims
+        rank = torch.distributed.get_rank()
         return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
 
     def loss_ignores_padding(self) -> bool:

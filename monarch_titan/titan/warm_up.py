@@ -41,7 +41,8 @@ def run_pass(adapter: Any, train_step: Callable[[Iterator[Any]], object], batch:
     """
     trainer = adapter.trainer
     buffers = [local(buffer) for model in trainer.model_parts for buffer in model.buffers()]
-    values, tokens = [buffer.clone() for buffer in buffers], trainer.ntokens_seen
+    values = [buffer.clone() for buffer in buffers]
+    tokens = trainer.ntokens_seen
     metrics = copy.copy(trainer.metrics_processor)
     with (
         replaced(adapter, _on_complete_gradients=_end_pass),

@@ -66,12 +66,16 @@ def build_loop(
     config: TrainerConfig, context: ReplicaContext, manager: ReplicaManager | None, clock: Clock, built: Components
 ) -> Loop:
     """Return the loop of a rank, with our parts of its checkpoint loaded. Without ``manager``, it has no peers."""
-    monarch, rejoin = config.monarch, None
+    monarch = config.monarch
+    rejoin = None
     if manager is None:
-        data, sync, writer = ReplicaData(built.dataloader, built.loaders), Sync(), SnapshotWriter(context, monarch)
+        data = ReplicaData(built.dataloader, built.loaders)
+        sync = Sync()
+        writer = SnapshotWriter(context, monarch)
         table = StateTable([*built.parts, *data.parts()])
     else:
-        data, writer = _shared_data(config, context, clock, built), manager.server.writer
+        data = _shared_data(config, context, clock, built)
+        writer = manager.server.writer
         sync = _peer_sync(config, manager, clock, data, built)
         table = StateTable([*built.parts, *data.parts(), *sync.parts()])
         manager.serve(table.select(Use.QUORUM))
@@ -111,7 +115,9 @@ def build_loop(
 
 
 def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, built: Components) -> SharedData:
-    section, shards, dataset = config.fault_tolerance, config.monarch.data_shards, installed.titan_options(config).data
+    section = config.fault_tolerance
+    shards = config.monarch.data_shards
+    dataset = installed.titan_options(config).data
     finite = shards > 1 and not dataset.infinite
     away = patience(section.interval) if built.takes_over_shards or finite else sys.maxsize
     consumed = CommittedBatches(shards, context.replica, away, finite=finite)
@@ -167,7 +173,9 @@ def _peer_sync(
 
 
 def _guard(config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: SharedData, built: Components) -> Guard:
-    section, options, optimizers = config.fault_tolerance, installed.titan_options(config), built.optimizers.optimizers
+    section = config.fault_tolerance
+    options = installed.titan_options(config)
+    optimizers = built.optimizers.optimizers
     dataset = options.data.name, options.data.path, options.data.sources, built.recorded_options.get(FINGERPRINTS)
     return OutlierGuard(
         manager,

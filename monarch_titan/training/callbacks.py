@@ -149,7 +149,8 @@ class Callbacks:
     """The callbacks of one rank. ``trainer`` is only handed on to them."""
 
     def __init__(self, config: Monarch, clock: Clock, trainer: object) -> None:
-        self._clock, self._callbacks = clock, build_callbacks(config, config.callbacks)
+        self._clock = clock
+        self._callbacks = build_callbacks(config, config.callbacks)
         for callback in self._callbacks.values():
             callback.trainer = trainer
         self._healed = False
@@ -160,7 +161,8 @@ class Callbacks:
 
     def after(self, method: str, outer_step: int) -> None:
         """Call ``on_begin`` or ``on_step``, then the hooks of the healing and the outer step that came before it."""
-        healed, self._healed = self._healed, False
+        healed = self._healed
+        self._healed = False
         self.call(method)
         if healed:
             self.call("on_heal")
@@ -217,7 +219,9 @@ class CallbackLogger:
     """A wrapper for TorchTitan's logger that also passes the metrics to the callbacks."""
 
     def __init__(self, logger: Any, callbacks: Callbacks, progress: Progress) -> None:
-        self._logger, self._callbacks, self._progress = logger, callbacks, progress
+        self._logger = logger
+        self._callbacks = callbacks
+        self._progress = progress
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
         with self._progress.spending(Account.USER_CODE):  # TorchTitan logs within its step

@@ -35,7 +35,8 @@ class Clock:
     """Moves the step and the end of one rank. All ranks of a replica make the same calls, except ``request``."""
 
     def __init__(self, counter: StepCounter, options: TitanOptions) -> None:
-        self._counter, self._options = counter, options
+        self._counter = counter
+        self._options = options
         self.schedule_steps = 0
         """Length of the learning-rate schedule. An early end does not change it."""
         self.interrupted = False
@@ -110,7 +111,8 @@ class Clock:
 
     def end_at(self, step: int, *, interrupted: bool) -> None:
         """Set the last step of this start, and ``interrupted``."""
-        self._options.steps, self.interrupted = step, interrupted
+        self._options.steps = step
+        self.interrupted = interrupted
 
     def end_here(self, *, interrupted: bool) -> None:
         """Make the current step the last one. ``interrupted``: neither user code nor the data has asked for that."""

@@ -67,7 +67,8 @@ class ShardOwners:
 
     def give_back(self, replica: int) -> None:
         """Let a replica read its own shard at once. Only the one replica that has a state may do that."""
-        self.by_shard[replica], self.missed[replica] = replica, 0
+        self.by_shard[replica] = replica
+        self.missed[replica] = 0
 
     def swap(self, shard: int, other: int) -> None:
         """Exchange the readers of two shards, until their own replicas take part in an outer step."""
@@ -119,7 +120,8 @@ class CommittedBatches:
         self.lineage = ""
         """Hash of the participants and positions of all outer steps, to distinguish states with different histories."""
         self.owners = ShardOwners.initial(replicas)
-        self.replica, self._patience = replica, patience
+        self.replica = replica
+        self._patience = patience
         self.size = (COLUMNS + finite) * replicas
         """Number of float32 elements in the all-reduce buffer."""
 
@@ -170,10 +172,12 @@ class CommittedBatches:
         return {"counts": list(self.counts), "lineage": self.lineage, **readers, **ended, **skips}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.counts, self.lineage = list(state["counts"]), state["lineage"]
+        self.counts = list(state["counts"])
+        self.lineage = state["lineage"]
         self.owners = ShardOwners(list(state["readers"]), list(state["missed"]))
         self.ended = list(state.get("ended", [False] * len(self.counts)))
-        self.skipped, self.skip_until = state.get("skipped", 0), list(state.get("skip_until", [0] * len(self.counts)))
+        self.skipped = state.get("skipped", 0)
+        self.skip_until = list(state.get("skip_until", [0] * len(self.counts)))
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -208,7 +212,9 @@ class Batches:
         shard: int = 0,
         iterate: Callable[[Any], Iterator[Any]] = iter,
     ) -> None:
-        self._dataloader, self.shard, self._iterate = dataloader, shard, iterate
+        self._dataloader = dataloader
+        self.shard = shard
+        self._iterate = iterate
         self.drawn = self.began = count
         self.ended = False
         self._marks = dict(marks or {})
@@ -236,7 +242,9 @@ class Batches:
     def rewind_and_end(self, position: Position) -> None:
         """Return to the start of a step that ran out of data. An exhausted dataloader's state would start an epoch."""
         self._dataloader.load_state_dict(copy.deepcopy(position.state))
-        self.drawn, self.ended, self._iterator = position.drawn, True, None
+        self.drawn = position.drawn
+        self.ended = True
+        self._iterator = None
 
     @property
     def marks(self) -> dict[int, Any]:
@@ -268,7 +276,8 @@ class Batches:
         self._marks = {mark: state for mark, state in self._marks.items() if mark <= count}
         if not self._marks:
             raise RuntimeError(f"no position in the data is known at or before batch {count}.")
-        self.drawn, self.ended = max(self._marks), False
+        self.drawn = max(self._marks)
+        self.ended = False
         require_readers(self._marks[self.drawn], self._readers)
         self._dataloader.load_state_dict(copy.deepcopy(self._marks[self.drawn]))
         self._iterator = None
@@ -301,7 +310,9 @@ class Shards:
         positions: KnownPositions | None = None,
     ) -> None:
         self.own = self.present = own
-        self._consumed, self._load, self._positions = consumed, load, positions or KnownPositions()
+        self._consumed = consumed
+        self._load = load
+        self._positions = positions or KnownPositions()
         self._others: dict[int, Batches] = {}
         self._needs_seek: set[int] = set()
         """Shards whose dataloader must seek before it is read."""
@@ -337,7 +348,9 @@ class Shards:
 
     def rejoin(self) -> None:
         """After healing, continue this replica's shard at the position in the peer's state."""
-        self.present, own, self._ahead = self.own, self.own.shard, {}
+        self.present = self.own
+        own = self.own.shard
+        self._ahead = {}
         self._seek(self.own)
         # Batches that we read before we own the shard again do not count.
         self._needs_seek = {*self._others, *(() if self._consumed.reads(own) else (own,))}
@@ -348,11 +361,13 @@ class Shards:
         """
         self.present.learn({position.drawn: position.state})
         self.present.seek(position.drawn)
-        self._ahead, self._needs_seek = {}, {self.own.shard, *self._others} - {self.present.shard}
+        self._ahead = {}
+        self._needs_seek = {self.own.shard, *self._others} - {self.present.shard}
 
     def begin_window(self) -> None:
         """Choose the shard of the next window."""
-        counts, own = self._consumed.counts, self.own.shard
+        counts = self._consumed.counts
+        own = self.own.shard
         owned = [shard for shard in self._consumed.owners.of(own) if not self._consumed.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
         self._positions.learn(
@@ -377,7 +392,8 @@ class Shards:
             trained: the saved result of ``trained``.
         """
         if trained:
-            self._ahead, self._needs_seek = dict(enumerate(trained)), {self.own.shard}
+            self._ahead = dict(enumerate(trained))
+            self._needs_seek = {self.own.shard}
         self.begin_window()
         if not trained:
             self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
@@ -392,7 +408,8 @@ class Shards:
         """Return to the position of ``state_dict`` without reading a batch."""
         for shard, marks in state["marks"].items():
             self._positions.learn({shard: self._positions.of(shard) | marks})
-        shard, own = state["shard"], self.own.shard
+        shard = state["shard"]
+        own = self.own.shard
         self._others = {} if shard == own else {shard: self._load(shard)}
         self.present = self._others.get(shard, self.own)
         self._needs_seek = set() if shard == own and self._consumed.reads(own) else {own}
@@ -403,7 +420,8 @@ class Shards:
 
     def _seek(self, batches: Batches) -> None:
         """Continue after the batches that are in the weights."""
-        shard, committed = batches.shard, self._consumed.counts[batches.shard]
+        shard = batches.shard
+        committed = self._consumed.counts[batches.shard]
         batches.learn(self._positions.of(shard))
         batches.seek(max(committed, self._ahead.pop(shard, 0)), lambda: self._positions.of(shard))
         batches.began = committed

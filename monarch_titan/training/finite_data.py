@@ -57,7 +57,10 @@ class FiniteData(SharedData):
         averages_gradients: bool,
     ) -> None:
         super().__init__(dataloader, loaders, context, consumed, drawn)
-        self._clock, self._device, self._sources, self._averages_gradients = clock, device, sources, averages_gradients
+        self._clock = clock
+        self._device = device
+        self._sources = sources
+        self._averages_gradients = averages_gradients
         self._loading_times = loading_times
 
     def parts(self) -> list[Part]:
@@ -81,10 +84,12 @@ class FiniteData(SharedData):
 
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         """Take one inner step, and set ``context.idle`` if it had no data."""
-        context, shard = self._context, self.batches.present
+        context = self._context
+        shard = self.batches.present
         context.idle = shard.ended or self.consumed.ended[shard.shard]
         if not context.idle:
-            start, batches = shard.position(), context.progress.loading(self._in_lockstep(shard))
+            start = shard.position()
+            batches = context.progress.loading(self._in_lockstep(shard))
             try:
                 for position in self._skip_ahead(batches):
                     start = position

@@ -93,7 +93,8 @@ class Loop:
 
     def step(self, train_step: TrainStep, batches: Iterator[Any], must_save_now: Callable[[], bool]) -> None:
         """Take the inner step that TorchTitan has counted, and the outer step if it completes a window."""
-        clock, sync = self.clock, self.sync
+        clock = self.clock
+        sync = self.sync
         upstream.on_compilation(self.context.progress.note_compilation)
         with self.context.progress.step(), self._until_peers_leave():
             clock.begin_step()
@@ -159,13 +160,15 @@ class Loop:
 
     def _request(self) -> GlobalRequest:
         """Return this replica's request, merged over its ranks so that all of them send the same one."""
-        own, ordered = self.clock.submit(), self.context.end_requested
+        own = self.clock.submit()
+        ordered = self.context.end_requested
         request = replace(own, ends=own.ends or ordered, saves=own.saves or self.context.save_now, interrupts=ordered)
         return replace(request, steps_cut=self.sync.steps_cut).on_all_ranks(self.device)
 
     def _apply(self, result: SyncResult) -> None:
         """Report an attempt at an outer step. If it committed, apply its request and begin the next window."""
-        context, first_batch = self.context, self.data.first_batch
+        context = self.context
+        first_batch = self.data.first_batch
         if not result.committed:
             self._report(result, first_batch)
             return
@@ -248,7 +251,8 @@ class Loop:
         )
 
     def _report_finished(self) -> None:
-        context, clock = self.context, self.clock
+        context = self.context
+        clock = self.clock
         if context.rank == 0 and self.data.ended:
             context.report(DataEnded(replica=context.replica, step=clock.step))
         self.data.loaders.report_skipped_rows(at_end=True)

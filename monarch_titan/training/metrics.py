@@ -59,8 +59,12 @@ class StepReporter:
         loss_tokens: Callable[[], Any] = lambda: None,
         validated: Validations | None = None,
     ) -> None:
-        self._logger, self._context, self._window, self._loss_tokens = logger, context, window, loss_tokens
-        self._validated, self._write_failed = validated, False
+        self._logger = logger
+        self._context = context
+        self._window = window
+        self._loss_tokens = loss_tokens
+        self._validated = validated
+        self._write_failed = False
         self._float8 = Traffic()
         self.has_logged = False
         """Whether the metrics of any step have come."""
@@ -73,7 +77,8 @@ class StepReporter:
         """
         self._forward(metrics, step)
         if (validation_loss := metrics.get("validation_metrics/loss")) is not None:
-            loss, tokens = float(validation_loss), self._validated.tokens if self._validated else 0
+            loss = float(validation_loss)
+            tokens = self._validated.tokens if self._validated else 0
             self._context.report(Validation(replica=self._context.replica, step=step, loss=loss, loss_tokens=tokens))
             return
         if "time_metrics/end_to_end(s)" not in metrics:
@@ -126,7 +131,8 @@ class Traffic:
         """Return the traffic of each active path since the last call, in the format of ``Step.float8``."""
         deltas = {}
         for path in PATHS:
-            now, before = dataclasses.asdict(counter(path).total()), self._before.get(path, {})
+            now = dataclasses.asdict(counter(path).total())
+            before = self._before.get(path, {})
             self._before[path] = now
             deltas[path] = {name: round(value - before.get(name, 0), 4) for name, value in now.items()}
         return {path: {name: delta[name] for name in REPORTED} for path, delta in deltas.items() if delta["messages"]}

@@ -89,7 +89,8 @@ class Progress:
     """
 
     def __init__(self, policy: RecoveryPolicy, init_timeout_seconds: float = 0.0) -> None:
-        self._policy, self._init_timeout_seconds = policy, init_timeout_seconds
+        self._policy = policy
+        self._init_timeout_seconds = init_timeout_seconds
         self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
         # Start time and phase share a tuple, so that readers see both change atomically.
         self._phase = (time.monotonic(), Phase.PAUSE)
@@ -121,7 +122,8 @@ class Progress:
             self._switch(before)
 
     def _switch(self, account: Account) -> Account:
-        (since, before), now = self._account, time.monotonic()
+        since, before = self._account
+        now = time.monotonic()
         self._seconds[before] += now - since
         self._account = (now, account)
         return before
@@ -140,7 +142,8 @@ class Progress:
         begin = self._begin(Phase.STEP)
         with self.spending(Account.TRAINING):
             yield
-        duration, limit = self._begin(Phase.PAUSE) - begin - self._waited, self._step_limit()
+        duration = self._begin(Phase.PAUSE) - begin - self._waited
+        limit = self._step_limit()
         is_usual = self._warm and self._compiled_at < begin
         if is_usual and (limit is None or duration <= limit):  # a stalled step must not raise the limit
             self._recent.append(duration)
@@ -202,7 +205,9 @@ class Progress:
     def heartbeat(self) -> Heartbeat:
         """Return a heartbeat with the current phase and limits."""
         since, phase = self._phase
-        longest, pause, measured = max(self._recent, default=None), self.stall_limit, self._step_limit()
+        longest = max(self._recent, default=None)
+        pause = self.stall_limit
+        measured = self._step_limit()
         compiling = time.monotonic() - self._compiled_at
         allowed = max(self._policy.stall_timeout_seconds, self._init_timeout_seconds)
         if compiling <= allowed and phase is not Phase.PEERS:

@@ -44,7 +44,8 @@ class Randomness:
 
     def begin(self, replica: int, step: int) -> None:
         """Set the generators for the first step. Replica 0 of a new run keeps those of plain TorchTitan."""
-        loaded, self._waiting = self._waiting, None
+        loaded = self._waiting
+        self._waiting = None
         if loaded:
             set_random_state(loaded)
             self._has_iterated = True
@@ -57,7 +58,8 @@ class Randomness:
         Creating an iterator draws a random number. An uninterrupted run creates none after a resume or a seek.
         """
         before = random_state() if self._has_iterated else None
-        iterator, self._has_iterated = make(), True
+        iterator = make()
+        self._has_iterated = True
         if before is not None:
             set_random_state(before)
         return iterator

@@ -190,7 +190,8 @@ class Rank(titan.Adapter):
             return
         if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
             return
-        random, began = random_state(), time.monotonic()
+        random = random_state()
+        began = time.monotonic()
         with place.progress.waiting(Phase.PAUSE):
             batch = first_batch(build(0), Path(self.config.dump_folder).parent)
             if on_all_ranks(batch is not None, self.device):
@@ -316,7 +317,8 @@ class Rank(titan.Adapter):
 
     def take_step(self, inner_step: TrainStep) -> None:
         """Take one inner step, and the outer step if it completes a window."""
-        clock, loop = self.clock, self.loop
+        clock = self.clock
+        loop = self.loop
         inner_step = functools.partial(self._inner_step, inner_step)
         if loop is not None:
             loop.step(inner_step, self.steps.feed.own, self._overridable("must_save_now"))
@@ -419,7 +421,8 @@ class Rank(titan.Adapter):
 
     def must_save_now(self) -> bool:
         """Return whether a checkpoint is requested after this step. All ranks call this and get the same answer."""
-        vote, context = self._save_vote, self.context
+        vote = self._save_vote
+        context = self.context
         return bool(vote and context and vote.decide(context.save_now))
 
     def log(self, **values: float) -> None:

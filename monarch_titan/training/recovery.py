@@ -67,8 +67,13 @@ class Recovery:
         slots: RankSlots,
         rejoin: Rejoin | None,
     ) -> None:
-        self._context, self._monarch, self._clock, self._table = context, monarch, clock, table
-        self._sync, self._slots, self._window = sync, slots, rejoin
+        self._context = context
+        self._monarch = monarch
+        self._clock = clock
+        self._table = table
+        self._sync = sync
+        self._slots = slots
+        self._window = rejoin
         self._passed_over = dict(context.sources.missing)
         self._awaited: NextQuorum | None = None
         """The last source, from choosing it until a quorum has healed this replica."""
@@ -139,7 +144,8 @@ class Recovery:
     # The sources -----------------------------------------------------------------------------------------------------
 
     def _own_copy(self, source: OwnCopy) -> None:
-        context, heals = self._context, self._context.sources.heals
+        context = self._context
+        heals = self._context.sources.heals
         places = self._on_all_hosts(context.replica, source.location)
         if not places:
             raise Unusable("missing on some ranks")
@@ -169,7 +175,8 @@ class Recovery:
             labels = _with_state_of(slowest(peers.values()), places)
         if not labels:
             raise Unusable("none is from the current window")
-        server, wanted = self._rejoin().server, {part.name for part in self._table.select(Use.WINDOW)}
+        server = self._rejoin().server
+        wanted = {part.name for part in self._table.select(Use.WINDOW)}
 
         def read() -> contextlib.AbstractContextManager[Received]:
             address = None
@@ -181,13 +188,16 @@ class Recovery:
         self._enter_with(read, source, source.replica)
 
     def _running_peer(self, source: Peers) -> None:
-        rejoin, transfer, problem = self._rejoin(heals=True), 0.0, Unusable(WINDOW_OVER)
+        rejoin = self._rejoin(heals=True)
+        transfer = 0.0
+        problem = Unusable(WINDOW_OVER)
         for attempt, notice in enumerate(NOTICE_SECONDS):
             peers = self._joinable(rejoin.peers())
             steps = {peer: snapshot_step(status, notice=notice, transfer=transfer) for peer, status in peers.items()}
             if not (offers := [(peer, step) for peer, step in steps.items() if step is not None]):
                 raise Unusable(WINDOW_OVER)
-            (peer, step), begin = offers[attempt % len(offers)], time.monotonic()
+            peer, step = offers[attempt % len(offers)]
+            begin = time.monotonic()
             try:
                 return self._enter_with(functools.partial(self._order, peer, step), source, peer)
             except Unusable as error:
@@ -207,7 +217,8 @@ class Recovery:
 
     def _joinable(self, peers: dict[int, PeerStatus]) -> dict[int, PeerStatus]:
         """Return the peers whose window this replica can enter, at least one."""
-        replica, fixed = self._context.replica, self._monarch.global_batch == "fixed"
+        replica = self._context.replica
+        fixed = self._monarch.global_batch == "fixed"
         obstacles = {peer: obstacle(status, replica, fixed_batch=fixed) for peer, status in peers.items()}
         if all(obstacles.values()):
             raise Unusable(next(iter(obstacles.values()), NO_ANSWER))
@@ -236,7 +247,8 @@ class Recovery:
         """Yield this rank's state if all ranks have received theirs."""
         with contextlib.ExitStack() as stack:
             with self._context.progress.waiting():
-                received, problem = Received({}, ""), ""
+                received = Received({}, "")
+                problem = ""
                 try:
                     received = stack.enter_context(read())
                 except OSError as error:
@@ -250,7 +262,8 @@ class Recovery:
 
     def _enter_with(self, read: Reading, source: Source, peer: int) -> None:
         """Enter the peers' window with a peer's snapshot, unless that window has ended meanwhile."""
-        rejoin, replica = self._rejoin(), self._context.replica
+        rejoin = self._rejoin()
+        replica = self._context.replica
         with self._on_all_ranks(read) as received:
             if rejoin.have_left(received.parts[MANAGER]["step"]):
                 raise Unusable("the peers have taken an outer step during the transfer")
@@ -263,7 +276,8 @@ class Recovery:
 
     def _continue(self, peer: int | None, transport: str) -> None:
         """Tell the controller of the state that was loaded, and catch up with running peers."""
-        context, outer_step = self._context, self._sync.outer_step
+        context = self._context
+        outer_step = self._sync.outer_step
         if self._sync.has_peers:
             context.report(StateAdopted(**context.ids(), outer_step=outer_step, lineage=self._sync.lineage))
         if context.sources.heals:

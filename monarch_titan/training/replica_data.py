@@ -26,7 +26,8 @@ class ReplicaData:
     """The data of a replica without peers: one dataloader, over which TorchTitan iterates."""
 
     def __init__(self, dataloader: Any, loaders: Loaders) -> None:
-        self._dataloader, self.loaders = dataloader, loaders
+        self._dataloader = dataloader
+        self.loaders = loaders
         self._to_skip = 0
 
     def parts(self) -> list[Part]:
@@ -49,7 +50,8 @@ class ReplicaData:
 
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         """Take a step with the next batches. ``batches`` is TorchTitan's iterator over the dataloader."""
-        count, self._to_skip = self._to_skip, 0
+        count = self._to_skip
+        self._to_skip = 0
         if count:
             start = Position(shard=0, drawn=0, state=self._dataloader.state_dict())
             deque(self.loaders.skip(batches, count, start, self._dataloader.state_dict), maxlen=0)
@@ -111,7 +113,8 @@ class SharedData(ReplicaData):
         self, dataloader: Any, loaders: Loaders, context: ReplicaContext, consumed: CommittedBatches, drawn: int
     ) -> None:
         super().__init__(dataloader, loaders)
-        self._context, self.consumed = context, consumed
+        self._context = context
+        self.consumed = consumed
         iterate = functools.partial(loaders.iterate, context.replica)
         own = Batches(dataloader, drawn, context.positions.of(context.replica), context.replica, iterate)
         self.batches = Shards(own, consumed, self._take_over, context.positions)
@@ -141,7 +144,8 @@ class SharedData(ReplicaData):
     def resume(self, checkpoint: Path, outer_step: int) -> None:
         # A replica that fails before its next outer step continues from here.
         self.report_position(outer_step, self.batches.own.position())
-        marks, known = read_positions(checkpoint, dist.get_rank()), self._context.positions
+        marks = read_positions(checkpoint, dist.get_rank())
+        known = self._context.positions
         for shard, positions in marks.items():
             known.learn({shard: {**known.of(shard), **positions}})
         self.batches.resume(marks, self._trained)
@@ -160,7 +164,8 @@ class SharedData(ReplicaData):
 
     def report_skipped(self, end: Position, reason: str) -> None:
         """Report the uncommitted batches of the present shard up to a position as skipped."""
-        first, marks = self.consumed.counts[end.shard], self.batches.present.marks
+        first = self.consumed.counts[end.shard]
+        marks = self.batches.present.marks
         known = marks[max((count for count in marks if count <= first), default=min(marks))]
         self.loaders.report_skipped_batches(Position(shard=end.shard, drawn=first, state=known), end, reason)
 

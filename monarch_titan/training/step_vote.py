@@ -16,7 +16,9 @@ class StepVote:
     """A sequence of decisions that are the same on all ranks that share ``store``."""
 
     def __init__(self, store: dist.Store, rank: int, name: str = "step_vote") -> None:
-        self._store, self._rank, self._name = store, rank, name
+        self._store = store
+        self._rank = rank
+        self._name = name
         self._count = 0
 
     def is_decided(self) -> bool:

@@ -45,7 +45,8 @@ def shard_like(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     """
     if not isinstance(tensor, DTensor):
         return shard
-    mesh, placements = tensor.device_mesh, tensor.placements
+    mesh = tensor.device_mesh
+    placements = tensor.placements
     return DTensor.from_local(shard, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride())
 
 

@@ -36,8 +36,11 @@ def quiet_libraries() -> Generator[None]:
 
     TorchTitan 0.3 logs to the root logger, and warns about one of its own defaults for every new configuration.
     """
-    root, pytree, null_handler = logging.getLogger(), logging.getLogger("torch.utils._pytree"), logging.NullHandler()
-    level, checkpointer = pytree.level, logging.getLogger("torchtitan.components.checkpointer.base")
+    root = logging.getLogger()
+    pytree = logging.getLogger("torch.utils._pytree")
+    null_handler = logging.NullHandler()
+    level = pytree.level
+    checkpointer = logging.getLogger("torchtitan.components.checkpointer.base")
 
     def worth_reading(record: logging.LogRecord) -> bool:
         return not str(record.msg).startswith("initial_load_model_only=True has no effect")

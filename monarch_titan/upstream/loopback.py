@@ -8,7 +8,8 @@ import socket
 import sys
 from typing import Any
 
-LOOPBACK, LOOPBACK_INTERFACE = "127.0.0.1", "lo" if sys.platform == "linux" else "lo0"
+LOOPBACK = "127.0.0.1"
+LOOPBACK_INTERFACE = "lo" if sys.platform == "linux" else "lo0"
 
 
 def bind_to_loopback() -> None:

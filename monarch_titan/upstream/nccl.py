@@ -85,9 +85,12 @@ def connect_nccl(store: Any, rank: int, size: int, *, timeout: timedelta, name: 
     import torch
 
     dist: Any = torch.distributed
-    device, options = torch.device("cuda", torch.cuda.current_device()), dist.ProcessGroupNCCL.Options()
-    options.config.blocking, options._timeout = False, timeout
-    options.group_name, options.global_ranks_in_group = name, ranks
+    device = torch.device("cuda", torch.cuda.current_device())
+    options = dist.ProcessGroupNCCL.Options()
+    options.config.blocking = False
+    options._timeout = timeout
+    options.group_name = name
+    options.global_ranks_in_group = ranks
     limit_nccl_connecting(timeout.total_seconds())
     binding = {"device_id": device} if _nccl_is_rewritten() else {}
     backend = dist.ProcessGroupNCCL(store, rank, size, options, **binding)

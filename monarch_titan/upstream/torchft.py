@@ -58,7 +58,9 @@ class QuorumClient:
         formed: Callable[[list[str]], None],
         ask: Callable[[Callable[[], Any]], Any] = operator.call,
     ) -> None:
-        self._attempt, self._formed, self._ask = lighthouse_attempt, formed, ask
+        self._attempt = lighthouse_attempt
+        self._formed = formed
+        self._ask = ask
         self.quorum_id = self.group_id = 0
         self.heal = False
         self._client = manager._client
@@ -72,7 +74,10 @@ class QuorumClient:
 
         Otherwise each rank would open a store of its own for its handle, on all interfaces.
         """
-        group, name, rank, size = manager._pg, manager._replica_id, manager._group_rank, manager._group_world_size
+        group = manager._pg
+        name = manager._replica_id
+        rank = manager._group_rank
+        size = manager._group_world_size
         number_of = importlib.import_module("torchft.manager").extract_trailing_digits
 
         def configure(group_id: int, _handles: list[str]) -> None:
@@ -81,7 +86,8 @@ class QuorumClient:
             store = f"{last.store_address}/torchft/{group_id}/{rank}"
             group.configure(store, name or "0", last.replica_rank, last.replica_world_size, group_id, rank, size, ranks)
 
-        group.get_reconfigure_handle, manager._reconfigure_pg = str, configure
+        group.get_reconfigure_handle = str
+        manager._reconfigure_pg = configure
 
     def _quorum(self, **request: Any) -> types.SimpleNamespace:
         result = self._ask(functools.partial(self._client._quorum, **request))

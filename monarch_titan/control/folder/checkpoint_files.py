@@ -236,9 +236,11 @@ def verified(folder: Path, *, read: bool = True, hashes: Hashes | None = None) -
 
 def verify(folder: Path, manifest: RankManifest, name: str, *, read: bool = True, hashes: Hashes | None = None) -> None:
     """Raise FileDamaged unless a file matches its manifest."""
-    path, (size, sha256) = folder / name, manifest.files.get(name, (-1, ""))
+    path = folder / name
+    size, sha256 = manifest.files.get(name, (-1, ""))
     try:
-        status, hashes = path.stat(), {} if hashes is None else hashes
+        status = path.stat()
+        hashes = {} if hashes is None else hashes
         key = status.st_dev, status.st_ino, sha256
         if (same := status.st_size == size) and read and (status.st_nlink == 1 or key not in hashes):
             hashes[key] = _sha256(path)

@@ -183,7 +183,8 @@ def _intact_parts(
     # Parts from the same run are equal, unless a replica has saved without the outer step that its peers committed.
     state = max(groups, key=lambda state: (state[0][0], len(groups[state])))
     for replica, other in sorted((replica, each) for each in groups.keys() - {state} for replica in groups[each]):
-        reason, folder = "a different run" if other[0][0] == state[0][0] else "an earlier outer step", folders[replica]
+        reason = "a different run" if other[0][0] == state[0][0] else "an earlier outer step"
+        folder = folders[replica]
         ignored.append(f"{folder.parent.name}/{folder.name}/step-{step}: from {reason} than the other parts")
     manifest = next(iter(groups[state].values()))
     parts = {replica: step_folder(folders[replica], step) for replica in groups[state]}
@@ -223,7 +224,8 @@ def set_aside(folders: Sequence[Path], step: int) -> list[str]:
     for folder in folders:
         newer = [step_folder(folder, saved) for saved in sorted(_steps(folder)) if saved > step]
         if newer := [part for part in newer if not is_half_written(part)]:
-            steps, aside = ", ".join(part.name for part in newer), move_aside(newer)
+            steps = ", ".join(part.name for part in newer)
+            aside = move_aside(newer)
             messages.append(f"{folder.parent.name}/{folder.name}: {steps}, newer than step {step}, now in {aside.name}")
     return messages
 
@@ -256,7 +258,8 @@ def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collecti
         return point
     if (parts := parts_to_load(folders, point, replicas))[0] in replicas:
         return dataclasses.replace(point, replicas=parts)
-    heir, holder = min(replicas), parts[0]
+    heir = min(replicas)
+    holder = parts[0]
     source, target = (step_folder(folders[replica], point.step) for replica in (holder, heir))
     note = f"replica {heir} loads the checkpoint of replica {holder}"
     if target.exists() and not is_half_written(target):
@@ -296,7 +299,8 @@ def ledger(folders: Sequence[Path], point: ResumePoint) -> DataLedger:
 def _positions(folder: Path, point: ResumePoint) -> dict[int, dict[int, dict[int, Any]]]:
     """Return rank -> shard -> batches drawn -> state from the newest usable step up to a checkpoint; empty if none."""
     for saved in sorted((saved for saved in _steps(folder) if saved <= point.step), reverse=True):
-        part, positions = step_folder(folder, saved), {}
+        part = step_folder(folder, saved)
+        positions = {}
         try:
             first = read_manifest(part, 0)
             layout = first.replicas, first.ranks, read_options(part).get(DATA_LAYOUT, 0)

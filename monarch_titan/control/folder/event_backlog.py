@@ -22,7 +22,8 @@ class EventBacklog:
     """A rank's events of the last ``seconds``. Monarch does not tell which of them were delivered. Thread-safe."""
 
     def __init__(self, folder: Path, seconds: float) -> None:
-        self._path, self._seconds = folder / "hosts" / f"{secrets.token_hex(8)}.events", seconds
+        self._path = folder / "hosts" / f"{secrets.token_hex(8)}.events"
+        self._seconds = seconds
         self._events: deque[Event] = deque()
         self._lock = threading.Lock()
 
@@ -35,7 +36,8 @@ class EventBacklog:
     def write(self) -> None:
         """Move the events to this rank's file. They are dropped if the disk is full."""
         with self._lock:
-            events, self._events = self._events, deque()
+            events = self._events
+            self._events = deque()
         if events:
             with contextlib.suppress(OSError), self._path.open("a", encoding="utf-8") as file:
                 file.writelines(to_json(event) + "\n" for event in events)
@@ -45,7 +47,8 @@ def merge_backlogs(folder: Path) -> None:
     """Append the events that ``events.jsonl`` lacks, in order of time, and remove the ranks' files."""
     if not (files := list(folder.glob("hosts/*.events"))):
         return
-    log, times = RunFolder(folder).events, {}
+    log = RunFolder(folder).events
+    times = {}
     with contextlib.suppress(OSError), log.open("a+b") as logged:  # a gap in the history must not prevent a restart
         for line in (line for file in files for line in file.read_bytes().splitlines()):
             with contextlib.suppress(ValueError):  # the rank was killed while writing

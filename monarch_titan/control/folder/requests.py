@@ -46,7 +46,8 @@ class Interrupted(KeyboardInterrupt):
 
     def __init__(self, number: signal.Signals, reason: str = "") -> None:
         super().__init__(reason or number.name)
-        self.signal, self.exit_code = number, 128 + number
+        self.signal = number
+        self.exit_code = 128 + number
 
 
 @contextlib.contextmanager
@@ -68,7 +69,8 @@ def lock_folder(folder: Path, wait: float = 0) -> Generator[None]:
 
 
 def _acquire(lock: int, folder: Path, wait: float) -> None:
-    deadline, announced = time.monotonic() + wait, False
+    deadline = time.monotonic() + wait
+    announced = False
     while True:
         try:
             return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -155,9 +157,11 @@ def _answer(request: Path, handle: Callable[[dict[str, Any]], str]) -> None:
     question = json.loads(request.read_text(encoding="utf-8"))
     request.unlink()
     try:
-        kind, reply = "answer", handle(question)
+        kind = "answer"
+        reply = handle(question)
     except Refused as refused:
-        kind, reply = "refused", str(refused)
+        kind = "refused"
+        reply = str(refused)
     write_atomically(request.with_suffix(".answer"), json.dumps({kind: reply}))
 
 
@@ -168,7 +172,8 @@ async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], 
         end: requests a clean stop and returns whether that is possible. If not, or on a second signal, the run is
             cancelled.
     """
-    loop, task = asyncio.get_running_loop(), asyncio.ensure_future(run)
+    loop = asyncio.get_running_loop()
+    task = asyncio.ensure_future(run)
     received: list[signal.Signals] = []
     echo_until = 0.0
 

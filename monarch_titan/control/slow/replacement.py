@@ -41,8 +41,12 @@ class Replacement:
         ending: Callable[[], bool],
         log: Callable[[Event], None],
     ) -> None:
-        self._records, self._spares, self._changes = records, spares, changes
-        self._starts_spare, self._ending, self._log = starts_spare, ending, log
+        self._records = records
+        self._spares = spares
+        self._changes = changes
+        self._starts_spare = starts_spare
+        self._ending = ending
+        self._log = log
 
     def _stays_slow(self, record: ReplicaRecord) -> bool:
         moves_anyway = record.attempt.leaving is LeaveReason.TIME_LIMIT

@@ -45,7 +45,9 @@ class Stragglers:
     """Follows the replicas' arrival at the end of each window."""
 
     def __init__(self, records: Sequence[ReplicaRecord], policy: RecoveryPolicy, log: Callable[[Event], None]) -> None:
-        self._records, self._policy, self._log = records, policy, log
+        self._records = records
+        self._policy = policy
+        self._log = log
         self._windows: dict[int, _Window] = {}
         self._in_a_row = Counter[tuple[int, str]]()
         """Replica and cause -> windows in a row in which it was slow enough for a report."""
@@ -95,7 +97,9 @@ class Stragglers:
         return max(((self._policy.window_factor or WINDOW_FACTOR) - 1) * usual, MIN_GRACE_SECONDS)
 
     def _judge(self, times: WindowTimed, usual: WindowTimed) -> None:
-        record, seconds, expected = self._records[times.replica], times.training_seconds, usual.training_seconds
+        record = self._records[times.replica]
+        seconds = times.training_seconds
+        expected = usual.training_seconds
         if record.attempt.number != times.attempt:
             return
         self._report(times, "training", seconds, expected, seconds > self._policy.straggler_factor * expected, IN_A_ROW)

@@ -69,7 +69,8 @@ class AgentConnection:
     """One end of the connection. Sends heartbeats until it is closed."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._heartbeats = asyncio.create_task(self._send_heartbeats())
         self.last_received = asyncio.get_running_loop().time()
         """The event loop's time at the last message or heartbeat."""
@@ -100,7 +101,8 @@ class AgentConnection:
                 if reading.done():
                     if not (data := reading.result()).endswith(b"\n"):
                         raise ConnectionClosed("connection lost")
-                    before, self.last_received = self.last_received, asyncio.get_running_loop().time()
+                    before = self.last_received
+                    self.last_received = asyncio.get_running_loop().time()
                     if self.last_received - before >= PROBE_AFTER_SECONDS:
                         self.steady_since = self.last_received
                     return data
@@ -168,7 +170,8 @@ class ControllerEndpoint:
             first = await connection.receive()
             if "word" in first:
                 return first if hmac.compare_digest(first["word"], self.token) else None
-            theirs, ours = first["challenge"], secrets.token_hex(16)
+            theirs = first["challenge"]
+            ours = secrets.token_hex(16)
             connection.send(challenge=ours, proof=self._proof("controller", theirs, ours))
             if not hmac.compare_digest((await connection.receive())["proof"], self._proof("agent", theirs, ours)):
                 return None

@@ -211,7 +211,8 @@ class AgentLauncher:
         task = asyncio.current_task()
         assert task is not None
         self._connections.add(task)
-        connection, resumed = AgentConnection(reader, writer), False
+        connection = AgentConnection(reader, writer)
+        resumed = False
         try:
             if (hello := await self._endpoint().admit(connection)) is None:
                 return
@@ -261,7 +262,8 @@ class AgentLauncher:
                 self._note_unfit(slot, ready["unfit"])
                 return
             ready["probe"] = Probe(*ready["probe"])
-            lease, worker = Lease(self._folder, name), (ready["address"], ready["port"])
+            lease = Lease(self._folder, name)
+            worker = (ready["address"], ready["port"])
             session = HostSession(connection, self._watch, name=name, lease=lease, worker=worker)
             host = Host(name=hello["host"], hostname=hello["hostname"], connection=session, **ready)
             self.table.note_ready(slot, host)

@@ -25,7 +25,8 @@ from monarch_titan import upstream
 AUTHORITY, HOST = (x509.Name.from_rfc4514_string(f"CN=monarch_titan {name}") for name in ("run", "host"))
 
 # The authority ends with the controller, so a certificate need not expire, and the clocks of hosts need not agree.
-VALID_FROM, VALID_UNTIL = datetime.datetime(2000, 1, 1), datetime.datetime(9999, 12, 31)
+VALID_FROM = datetime.datetime(2000, 1, 1)
+VALID_UNTIL = datetime.datetime(9999, 12, 31)
 
 
 # Monarch's transport lasts as long as the process, also through several runs. So do these two.
@@ -60,7 +61,8 @@ def _issued(signer: Ed25519PrivateKey, address: str) -> Generator[dict[str, str]
     Monarch reads the files for each connection. They are in this process's memory, where only the same user can open
     them, and where neither a full disk nor a cleaner of old temporary files ends a long run.
     """
-    key, pem = Ed25519PrivateKey.generate(), serialization.Encoding.PEM
+    key = Ed25519PrivateKey.generate()
+    pem = serialization.Encoding.PEM
     contents = (
         _certificate(HOST, key, signer, x509.SubjectAlternativeName([_name(address)])).public_bytes(pem),
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),

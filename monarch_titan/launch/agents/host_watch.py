@@ -32,7 +32,8 @@ class HostWatch:
     """
 
     def __init__(self, timeout: float, log: Callable[[Event], None]) -> None:
-        self.timeout, self._log = timeout, log
+        self.timeout = timeout
+        self._log = log
         self.sessions: dict[str, HostSession] = {}
         self._cut_off_since: float | None = None
 
@@ -83,7 +84,10 @@ class HostSession(Session):
         self, connection: AgentConnection, hosts: HostWatch, *, name: str, lease: Lease, worker: tuple[str, int]
     ) -> None:
         super().__init__(connection)
-        self._hosts, self._name, self._lease, self._worker = hosts, name, lease, worker
+        self._hosts = hosts
+        self._name = name
+        self._lease = lease
+        self._worker = worker
         hosts.sessions[name] = self
 
     @property
@@ -117,7 +121,8 @@ class HostSession(Session):
 
     async def _judge(self, since: float) -> str | None:
         """Return why a host that has been silent ``since`` then is lost, or None once it is heard again."""
-        hosts, witnessed = self._hosts, 0.0
+        hosts = self._hosts
+        witnessed = 0.0
         while self.connection.last_received == since:
             error = await probe(*self._worker)
             if self.connection.last_received != since:
@@ -125,7 +130,8 @@ class HostSession(Session):
             refused = isinstance(error, ConnectionRefusedError)
             if refused and self.reading.done() and self.reading.result():
                 return "connection lost"
-            unreachable, witnesses = error is not None and not refused, hosts.witnesses(since)
+            unreachable = error is not None and not refused
+            witnesses = hosts.witnesses(since)
             # If the witnesses were interrupted too, our own link was down, and the hosts return one by one.
             steady = hosts.is_half(sum(witness.steady_since <= since for witness in witnesses))
             if (steady and (unreachable or self.silence > SILENCE_SECONDS)) or witnessed >= REJOIN_SECONDS:

@@ -110,7 +110,11 @@ class AgentSession(Session):
         save: Callable[[str], Awaitable[None]],
     ) -> None:
         super().__init__(connection)
-        self._endpoint, self._name, self._lease, self._timeout, self._save = endpoint, name, lease, timeout, save
+        self._endpoint = endpoint
+        self._name = name
+        self._lease = lease
+        self._timeout = timeout
+        self._save = save
         self._short_timeout = False
 
     def shorten_timeout(self) -> None:

@@ -81,7 +81,8 @@ class DataNetwork:
     async def _decide(
         self, interfaces: dict[Probe, list[Interface]], names: Mapping[Probe, str]
     ) -> tuple[dict[Probe, Interface], str]:
-        self.obstacle, self.unreached = "", set()
+        self.obstacle = ""
+        self.unreached = set()
         control = {host: initial_interface(own, None, host.address) for host, own in interfaces.items()}
         if all(len(own) == 1 for own in interfaces.values()):
             return control, "the only interface that is up"
@@ -92,7 +93,8 @@ class DataNetwork:
         connected = {host for network in networks for host in network.members}
         if not (complete := [network for network in networks if network.members.keys() == connected]):
             return control, "the route to the controller: no other network connects all hosts"
-        chosen, partial = fastest(complete), [network for network in networks if network not in complete]
+        chosen = fastest(complete)
+        partial = [network for network in networks if network not in complete]
         if (better := fastest([chosen, *partial])) is not chosen:
             self.unreached = connected - better.members.keys()
             missing = ", ".join(sorted(names[host] for host in self.unreached))

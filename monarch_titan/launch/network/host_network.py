@@ -79,7 +79,8 @@ class HostNetwork:
         # The default choice avoids a network that misses a host, but NCCL still uses it.
         unreached = [host for host in probes(members) if host in self.choice.unreached]
         if not faulty and 0 < 2 * len(unreached) <= len(members):
-            faulty, result = unreached, self.choice.obstacle
+            faulty = unreached
+            result = self.choice.obstacle
         if faulty:
             self._exclude([probes(members)[host] for host in faulty], f"link test: {result}")
         return f"{cause}; link test: {result}", bool(faulty)

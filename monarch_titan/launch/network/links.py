@@ -34,7 +34,8 @@ WITNESSES = 2
 def rounds(hosts: int) -> list[list[Pair]]:
     """Return the rounds of a round-robin tournament, in each of which a host has at most one peer."""
     circle = hosts - 1 + hosts % 2
-    count, schedule = min(circle, MAX_ROUNDS), []
+    count = min(circle, MAX_ROUNDS)
+    schedule = []
     for turn in (number * circle // count for number in range(count)):
         pairs = [(turn, circle), *(((turn + k) % circle, (turn - k) % circle) for k in range(1, circle // 2 + 1))]
         schedule.append([(min(pair), max(pair)) for pair in pairs if max(pair) < hosts])
@@ -61,7 +62,8 @@ class LinkReport:
 
     def suspects(self) -> dict[Pair, str]:
         """Describe each link that is broken or far worse than the median."""
-        median, found = self.median() or Link(), {}
+        median = self.median() or Link()
+        found = {}
         for pair, link in sorted(self.links.items()):
             if link.error:
                 found[pair] = f"no connection ({link.error})"
@@ -75,7 +77,8 @@ class LinkReport:
 
     def faults(self) -> tuple[dict[int, str], dict[Pair, str]]:
         """Describe the hosts with mostly bad links, and the remaining bad links. If all are bad, no host stands out."""
-        bad, hosts = self.suspects(), {}
+        bad = self.suspects()
+        hosts = {}
         tested = Counter(itertools.chain(*self.links))
         while bad and (hosts or len(bad) < len(self.links)):
             ((host, count),) = Counter(itertools.chain(*bad)).most_common(1)
@@ -100,12 +103,14 @@ class LinkTest:
     """One test of the links between hosts, which are given with their names."""
 
     def __init__(self, hosts: Mapping[Probe, str]) -> None:
-        self._hosts, self._report = list(hosts), LinkReport(list(hosts.values()))
+        self._hosts = list(hosts)
+        self._report = LinkReport(list(hosts.values()))
         self._addresses: list[str] = []
 
     async def run(self, *, timed: bool = True) -> LinkReport:
         """Find broken links and, with ``timed``, measure the others."""
-        report, schedule = self._report, rounds(len(self._hosts))
+        report = self._report
+        schedule = rounds(len(self._hosts))
         self._addresses = await asyncio.gather(*(host.ask("data address") for host in self._hosts))
         report.silent = {host for host, address in enumerate(self._addresses) if not address}
         # Broken links are found all at once, or each round would wait for a timeout.
@@ -128,7 +133,8 @@ class LinkTest:
         counts = Counter(itertools.chain(*suspects))
         suspects = sorted(suspects, key=lambda pair: counts[pair[0]] + counts[pair[1]])  # likeliest noise first
         for _ in range(REPEATED_ROUNDS):
-            pairs, busy = [], set[int]()
+            pairs = []
+            busy = set[int]()
             for pair in suspects:
                 if busy.isdisjoint(pair):
                     pairs.append(pair)
@@ -151,7 +157,8 @@ class LinkTest:
                 results |= links
         for pair, reverse in zip(forward, backward, strict=True):
             if pair in results and reverse in results:
-                one, other = results[pair], results[reverse]
+                one = results[pair]
+                other = results[reverse]
                 earlier = self._report.links.get(pair, Link())
                 # Other traffic only makes a link look worse, so the best measurement counts.
                 latency = min(one.latency, other.latency, earlier.latency or math.inf)

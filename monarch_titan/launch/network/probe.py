@@ -20,8 +20,11 @@ from monarch_titan.store.connection import Connection
 STREAMS = 4
 """Parallel TCP connections of a throughput measurement."""
 
-WARMUP_SECONDS, TRANSFER_SECONDS = 0.1, 0.2
-MIN_PINGS, MAX_PINGS, PING_SECONDS = 4, 10, 0.1
+WARMUP_SECONDS = 0.1
+TRANSFER_SECONDS = 0.2
+MIN_PINGS = 4
+MAX_PINGS = 10
+PING_SECONDS = 0.1
 BLOCK_BYTES = 2**18
 
 GREETING_BYTES = 2**16
@@ -84,7 +87,8 @@ def measure(peer: Probe, *, timed: bool) -> Link:
     """Test the link from a peer to this host. With ``timed``, also measure its throughput."""
     try:
         with peer.connect("echo", LINK_SECONDS) as (connection, _):
-            address, trips = connection.getsockname()[0], list[float]()
+            address = connection.getsockname()[0]
+            trips = list[float]()
             while len(trips) < (MAX_PINGS if sum(trips) < PING_SECONDS else MIN_PINGS):
                 trips.append(_round_trip(connection))
         streams = [start(lambda: _download(peer)) for _ in range(STREAMS if timed else 0)]
@@ -111,7 +115,8 @@ def _download(peer: Probe) -> float:
 
 def _receive(connection: socket.socket, buffer: bytearray, seconds: float) -> float:
     """Receive for a fixed time, however slow the link is, and return the bits per second."""
-    began, received = time.perf_counter(), 0
+    began = time.perf_counter()
+    received = 0
     with contextlib.suppress(TimeoutError):
         while (left := began + seconds - time.perf_counter()) > 0:
             connection.settimeout(left)

@@ -29,7 +29,8 @@ from monarch_titan.launch.contracts import job_log
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.import_path import imported
 
-RUNNING, CANCELLED = "running", "it was cancelled"
+RUNNING = "running"
+CANCELLED = "it was cancelled"
 POLL_SECONDS = 2.0
 
 REFUSED = 2

@@ -66,7 +66,9 @@ class Kubernetes:
     """
 
     def __init__(self, options: Options, run: str, api: Any = None) -> None:
-        self._options, self._run, self._client = options, label(run), api
+        self._options = options
+        self._run = label(run)
+        self._client = api
         self.frees_single_hosts = not options.kueue_queue
         """Kueue admits and places a Job as a whole."""
         self._failing_since: dict[str, float] = {}
@@ -125,7 +127,8 @@ class Kubernetes:
 
     def manifest(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> dict[str, Any]:
         """Build the Job that runs a command on ``hosts`` hosts."""
-        options, job = self._options, f"{self._run}-{label(name)}"
+        options = self._options
+        job = f"{self._run}-{label(name)}"
         template = pod_template(options)
         pod = template["spec"]
         pod["containers"][0] |= {"name": "host", "command": with_image_python(command)}
@@ -255,7 +258,8 @@ def pod_template(options: Options) -> dict[str, Any]:
 
 def _user_template(path: str) -> dict[str, Any]:
     """Return the template in the user's file, which may be a whole Pod or PodTemplate. Raises ConfigError."""
-    option, content = "monarch.kubernetes.template", "a pod template"
+    option = "monarch.kubernetes.template"
+    content = "a pod template"
     template = without_empty(read_mapping(path, option, content))
     kind = template.get("kind", "Pod")
     template = template.get("template", {}) if kind == "PodTemplate" else template

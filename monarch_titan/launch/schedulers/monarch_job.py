@@ -30,7 +30,8 @@ class MonarchJobs:
     requests_gpus = False
 
     def __init__(self, options: Options, folder: Path) -> None:
-        self._options, self._folder = options, folder
+        self._options = options
+        self._folder = folder
         self._keepers: dict[str, asyncio.subprocess.Process] = {}
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
@@ -49,7 +50,8 @@ class MonarchJobs:
         return [self._options.python or command[0], *command[1:]]
 
     async def pending_reason(self, job: str) -> str:
-        record, keeper = Record(self._folder, job), self._keepers.get(job)
+        record = Record(self._folder, job)
+        keeper = self._keepers.get(job)
         if record.is_kept() if keeper is None else keeper.returncode is None:
             return "" if record.stage() == job_keeper.RUNNING else "Monarch's job has no hosts yet"
         refused = keeper is not None and keeper.returncode == job_keeper.REFUSED

@@ -39,7 +39,8 @@ class SkyPilot:
     """
 
     def __init__(self, options: Options, run: str) -> None:
-        self._options, self._run = options, run
+        self._options = options
+        self._run = run
         self._launches: dict[str, Future[Any]] = {}
 
     @property

@@ -71,7 +71,8 @@ class Slurm:
 
     def __init__(self, options: Options, folder: Path, gpus: int = 0, *, outlives_nodes: bool = False) -> None:
         self._no_kill = ["--no-kill"] if outlives_nodes else []
-        self._options, self._folder = options, folder
+        self._options = options
+        self._folder = folder
         directives = re.findall(r"^#SBATCH(.*)", expand_variables(options.setup, "monarch.slurm.setup"), re.MULTILINE)
         arguments = " ".join([f"--gres={options.gres}", *options.arguments, *directives])
         self._flags = " ".join(directives), " ".join(options.arguments)
@@ -86,7 +87,8 @@ class Slurm:
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
         if self._unconfirmed:  # such a job may use up the user's limit of submitted jobs
             await self._listing("")
-        gpus, sbatch = self._gpus, self._sbatch(name, hosts, exclude)
+        gpus = self._gpus
+        sbatch = self._sbatch(name, hosts, exclude)
         setup = expand_variables(self._options.setup, "monarch.slurm.setup")
         try:
             output = await _run(*sbatch, text=self._script(command, setup), keep=USER_DEFAULTS)
@@ -147,7 +149,8 @@ class Slurm:
         return "".join(f"{line}\n" for line in ("#!/bin/bash", setup, run) if line)
 
     async def pending_reason(self, job: str) -> str:
-        listing, number = await self._listing(job), job.partition(";")[0]
+        listing = await self._listing(job)
+        number = job.partition(";")[0]
         if listing.error is not None:
             raise CommandFailed(listing.error)
         if number not in listing.jobs:  # SLURM forgets a job some minutes after its end
@@ -165,7 +168,8 @@ class Slurm:
         """Return a recent listing of this job's cluster. Sites limit the rate of SLURM's commands."""
         number, _, cluster = job.partition(";")
         async with self._lock:
-            now, last = asyncio.get_running_loop().time(), self._listings.get(cluster)
+            now = asyncio.get_running_loop().time()
+            last = self._listings.get(cluster)
             if last is not None and last.time > self._submitted:
                 started = number in last.jobs and last.jobs[number][0] not in QUEUED
                 if now - last.time < poll_interval(0 if started else now - self._submitted):

@@ -36,7 +36,9 @@ class Ssh:
     requests_gpus = False
 
     def __init__(self, options: Options, folder: Path) -> None:
-        self._options, self._folder, self._started = options, folder, time.monotonic()
+        self._options = options
+        self._folder = folder
+        self._started = time.monotonic()
         self.own_hosts = options.names
         previous = ControllerEndpoint.read(folder)
         taken = {name for job in (previous.jobs.values() if previous else ()) for name in _hosts_of(job)}

@@ -131,7 +131,8 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
     require_version(previous)
     view = installed.checkpoint_format(config)
     view.check_changes(previous)
-    current, excluded = recorded(config), view.options.exclude_from_loading
+    current = recorded(config)
+    excluded = view.options.exclude_from_loading
     if "dataloader" not in excluded:
         dataset = "dataloader.dataset"
         _require_same(dataset, previous.get(dataset), current[dataset], _from_beginning())
@@ -152,7 +153,9 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
 
 def _require_same(option: str, previous: Any, current: Any, remedy: str) -> None:
     if None not in (previous, current) and previous != current:
-        option, before, value = option_name(option), json.dumps(previous), json.dumps(current)
+        option = option_name(option)
+        before = json.dumps(previous)
+        value = json.dumps(current)
         raise ConfigError.must(option, f"be {before}, as when the checkpoint was written", f"{value}: {remedy}")
 
 
@@ -169,7 +172,8 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     ``previous`` and ``config`` are as in ``check_changes``.
     """
     view = installed.checkpoint_format(config)
-    excluded, option = view.options.exclude_from_loading, option_name(EXCLUDED)
+    excluded = view.options.exclude_from_loading
+    option = option_name(EXCLUDED)
     notes = [f"{part} is not loaded and is reset; remove it from {option} at the next start" for part in excluded]
     if "lr_scheduler" in excluded:
         left = installed.titan_options(config).steps - resume_point.step
@@ -200,11 +204,9 @@ def _lr_jump_notes(schedule: Any, previous: Mapping[str, Any], current: Mapping[
     ends = [options["lr_scheduler"].get("total_steps") or options["training.steps"] for options in (previous, current)]
     if ends[0] == ends[1] or None in ends:
         return []
-    before, planned, after = (
-        _lr_factor(schedule, previous, ends[0], step - 1),
-        _lr_factor(schedule, previous, ends[0], step),
-        _lr_factor(schedule, current, ends[1], step),
-    )
+    before = _lr_factor(schedule, previous, ends[0], step - 1)
+    planned = _lr_factor(schedule, previous, ends[0], step)
+    after = _lr_factor(schedule, current, ends[1], step)
     if min(before, planned) * (1 - LR_JUMP) <= after <= max(before, planned) * (1 + LR_JUMP):
         return []
     return [

@@ -14,8 +14,10 @@ from monarch_titan.titan.trained_model import own_parts
 
 def check_degrees(options: TitanOptions) -> None:
     """Check the degrees against the ranks of one replica."""
-    degrees, monarch = options.config.parallelism, options.config.monarch
-    path, world = "parallelism", monarch.ranks_per_replica
+    degrees = options.config.parallelism
+    monarch = options.config.monarch
+    path = "parallelism"
+    world = monarch.ranks_per_replica
     names = ("data_parallel_replicate", "tensor_parallel", "pipeline_parallel", "context_parallel", "expert_parallel")
     at_least(1, degrees, path, *(f"{name}_degree" for name in names))
     shard = degrees.data_parallel_shard_degree
@@ -24,7 +26,8 @@ def check_degrees(options: TitanOptions) -> None:
     others = options.dp_replicate * options.cp * options.tp * options.pp
     shards = world // others if shard == -1 else shard
     if others * shards != world:
-        hosts, procs = monarch.hosts_per_replica, monarch.procs_per_host
+        hosts = monarch.hosts_per_replica
+        procs = monarch.procs_per_host
         factors = {name: getattr(degrees, f"{name}_degree") for name in names[:-1]}
         factors = {name: degree for name, degree in factors.items() if degree > 1}
         if shard != -1:
@@ -75,12 +78,14 @@ def check_stage_count(options: TitanOptions, parts: list[list[str]] | None) -> N
     """Check the number of pipeline stages. ``parts`` lists the modules of each stage, if the user chose them."""
     from torch.distributed.pipelining.schedules import PipelineScheduleSingle, get_schedule_class
 
-    degrees, pp = options.config.parallelism, options.pp
+    degrees = options.config.parallelism
+    pp = options.pp
     if parts is not None:
         rule = f"have a multiple of pipeline_parallel_degree ({pp}) parts"
         require(len(parts) % pp == 0, installed.option_name("parallelism.module_fqns_per_model_part"), rule, len(parts))
     elif degrees.pipeline_parallel_layers_per_stage is None:
-        layers, schedule = len(options.model.layers), degrees.pipeline_parallel_schedule
+        layers = len(options.model.layers)
+        schedule = degrees.pipeline_parallel_schedule
         stages = pp if issubclass(get_schedule_class(schedule), PipelineScheduleSingle) else 2 * pp
         # The embedding and the head count as layers, and may have a stage each.
         ends = degrees.pipeline_parallel_first_stage_less_layers + degrees.pipeline_parallel_last_stage_less_layers
@@ -111,7 +116,8 @@ def check_chunked_loss(config: Any) -> None:
 def check_on_cpu(options: TitanOptions, checkpointer: Any, gpu_modules: list[Any]) -> None:
     """Refuse options that need a GPU, and models with one of the classes ``gpu_modules``."""
     require(not options.offloads, "training.enable_cpu_offload", "be false without a GPU to offload from", True)
-    mode, rule = getattr(checkpointer, "async_mode", None), 'be "async" or "disabled" without a GPU'
+    mode = getattr(checkpointer, "async_mode", None)
+    rule = 'be "async" or "disabled" without a GPU'
     require(mode != "async_with_pinned_mem", installed.option_name("checkpoint.async_mode"), rule, mode)
     for part in module_configs(options, *gpu_modules):
         kind = type(part).__qualname__.removesuffix(".Config")

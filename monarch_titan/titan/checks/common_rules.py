@@ -40,7 +40,8 @@ def check_intervals(options: TitanOptions) -> None:
     positive(config.comm, "comm", "init_timeout_seconds", "train_timeout_seconds")
     if not builds_known(options.schedule):
         return
-    schedule, path = options.schedule, installed.option_name("lr_scheduler")
+    schedule = options.schedule
+    path = installed.option_name("lr_scheduler")
     at_least(0, schedule, path, "warmup_steps")
     rule = f"be at least training.steps ({config.training.steps}), or the learning rate falls below zero"
     enough = schedule.total_steps is None or schedule.total_steps >= config.training.steps
@@ -111,7 +112,8 @@ def check_buildable(converters: Callable[[], Iterable[Any]]) -> None:
 
 def check_dispatch(options: TitanOptions, kinds: ModuleType) -> None:
     """Check ``float8_comm.expert_dispatch``. ``kinds`` is TorchTitan's module of token dispatchers."""
-    config, path = options.config, "float8_comm.expert_dispatch"
+    config = options.config
+    path = "float8_comm.expert_dispatch"
     dispatchers = [part for _, part, *_ in options.model.traverse(kinds.LocalTokenDispatcher.Config)]
     require(bool(dispatchers), path, f"be false for {options.model_name}, which has no experts", True)
     for dispatcher in dispatchers:
@@ -145,7 +147,8 @@ def _require_fitting_tokenizer(options: TitanOptions) -> None:
     config = options.config
     if (tokenizer := build_tokenizer(config)) is None:
         return
-    ids, vocab_size = max(tokenizer.get_vocab().values()) + 1, getattr(options.model, "vocab_size", None)
+    ids = max(tokenizer.get_vocab().values()) + 1
+    vocab_size = getattr(options.model, "vocab_size", None)
     rule = f"hold a tokenizer with at most the {vocab_size} tokens of the model's vocabulary"
     if vocab_size is not None and ids > vocab_size:
         raise ConfigError.must("hf_assets_path", rule, f"{config.hf_assets_path!r} with {ids}")
@@ -205,8 +208,10 @@ def schedule_notes(options: TitanOptions) -> list[str]:
     """Return a note if the warm-up takes the whole run or shortens the decay."""
     if not builds_known(options.schedule):
         return []
-    schedule, steps = options.schedule, options.steps
-    total, warmup = schedule.total_steps or steps, schedule.warmup_steps
+    schedule = options.schedule
+    steps = options.steps
+    total = schedule.total_steps or steps
+    warmup = schedule.warmup_steps
     if warmup >= steps:
         return [
             f"lr_scheduler.warmup_steps = {warmup}: the learning rate only rises in this run of {steps} steps "
@@ -275,7 +280,8 @@ def separator_notes(config: TrainerConfig, first_ids: Mapping[str, Counter[int]]
     except ConfigError:  # check_tokenizer reports it
         return []
     added = library.get_added_tokens_decoder() if library else {}
-    special, notes = [number for number, token in added.items() if token.special], []
+    special = [number for number, token in added.items() if token.special]
+    notes = []
     for file, counts in first_ids.items() if special else ():
         if counts[other := max(special, key=counts.__getitem__)] > 1 and not counts[tokenizer.eos_id]:
             notes.append(

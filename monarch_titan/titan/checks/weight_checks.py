@@ -29,7 +29,8 @@ FLOATS = ("F16", "BF16", "F32", "F64")
 SCALES = ("_scale_inv", "_scales")
 """Endings of the names of the scales of quantized weights."""
 
-HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
+HEAD = "lm_head.weight"
+EMBEDDING = "model.embed_tokens.weight"
 
 
 def initial_weights(config: TrainerConfig) -> str | None:
@@ -80,8 +81,10 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
 def check_continued(config: TrainerConfig, step: Path) -> None:
     """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
     Reader(step).read_metadata()
-    options, now = read_options(step), recorded(config)
-    previous, current = options.get("torchtitan"), now["torchtitan"]
+    options = read_options(step)
+    now = recorded(config)
+    previous = options.get("torchtitan")
+    current = now["torchtitan"]
     names = ("module", "config", "flavor", "model", "revision")
     same = not previous or all(previous.get(name, "") == current.get(name, "") for name in names)
     check_routing(config, step)
@@ -142,7 +145,8 @@ def _difference(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
 
 
 def _compare(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
-    view, model = installed.checkpoint_format(config), installed.meta_model(config).whole
+    view = installed.checkpoint_format(config)
+    model = installed.meta_model(config).whole
     expected = view.published(model.state_dict()) if in_hf else model.state_dict()
     reader = view.published_reader(folder) if in_hf else installed.checkpoint_reader(folder, [model])
     stored = reader.read_metadata().state_dict_metadata
@@ -193,7 +197,8 @@ def _prediction_layers(folder: Path) -> range:
 
 def _check_files(option: str, folder: Path, *, in_hf: bool) -> None:
     """Raise ConfigError if the folder lacks the expected files, with a hint based on its content."""
-    files, got = {file.name for file in folder.glob("*.safetensors")}, repr(str(folder))
+    files = {file.name for file in folder.glob("*.safetensors")}
+    got = repr(str(folder))
     if in_hf:
         if not files:
             raise ConfigError.must(option, "be a folder with safetensors", got)

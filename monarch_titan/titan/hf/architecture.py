@@ -45,14 +45,16 @@ QUANTIZATION = {"deepseek_v3": "fp8", "gpt_oss": "mxfp4"}
 MAX_LAYERS, MAX_EXPERTS, MAX_SIZE = 1024, 2**14, 2**25
 """Limits of ``config.json``, far above any published model. The last is for all other sizes."""
 
-FULL, SLIDING = "full_attention", "sliding_attention"
+FULL = "full_attention"
+SLIDING = "sliding_attention"
 
 
 class Fields:
     """An object of ``config.json``. Every method raises ConfigError with the field and its value."""
 
     def __init__(self, values: Mapping[str, Any], prefix: str = "") -> None:
-        self.values, self._prefix = values, prefix
+        self.values = values
+        self._prefix = prefix
 
     def get(self, name: str, default: Any = None) -> Any:
         return default if self.values.get(name) is None else self.values[name]
@@ -72,7 +74,8 @@ class Fields:
         return float(value)
 
     def choice(self, name: str, default: Any, *others: Any) -> Any:
-        value, allowed = self.get(name, default), [default, *others]
+        value = self.get(name, default)
+        allowed = [default, *others]
         self.require(value in allowed, name, f"be {' or '.join(map(json.dumps, allowed))} for TorchTitan's model")
         return value
 
@@ -102,8 +105,10 @@ class Architecture(Fields):
         self.module = MODULES[self.kind]
         for name, value in FIXED[self.module].items():
             self.choice(name, value)
-        self.dim, self.layers = self.size("hidden_size"), self.size("num_hidden_layers", most=MAX_LAYERS)
-        self.vocab_size, self.context = self.size("vocab_size"), self.size("max_position_embeddings")
+        self.dim = self.size("hidden_size")
+        self.layers = self.size("num_hidden_layers", most=MAX_LAYERS)
+        self.vocab_size = self.size("vocab_size")
+        self.context = self.size("max_position_embeddings")
         self.eps = self.number("rms_norm_eps", 1e-5 if self.kind == "gpt_oss" else 1e-6)
         self.tied = bool(self.choice("tie_word_embeddings", False, True))
         self.windows = self._windows()
@@ -121,7 +126,8 @@ class Architecture(Fields):
         """Return the number of routed experts in a layer, and the number that each token uses."""
         names = ("n_routed_experts", "num_local_experts", "num_experts")
         name = next((name for name in names if name in self.values), "num_local_experts")
-        experts, active = self.size(name, most=MAX_EXPERTS), self.size("num_experts_per_tok")
+        experts = self.size(name, most=MAX_EXPERTS)
+        active = self.size("num_experts_per_tok")
         self.require(active <= experts, "num_experts_per_tok", f"be at most {name} ({experts})")
         return experts, active
 
@@ -164,7 +170,8 @@ class Architecture(Fields):
 
     def is_quantized(self) -> bool:
         """Return whether the weights are quantized. Raises ConfigError if TorchTitan cannot dequantize them."""
-        table, method = self.table("quantization_config"), QUANTIZATION.get(self.kind)
+        table = self.table("quantization_config")
+        method = QUANTIZATION.get(self.kind)
         if table.values:
             rule = f'be "{method}"' if method else f"be absent: TorchTitan loads only unquantized {self.kind} weights"
             table.require(method is not None and table.get("quant_method") == method, "quant_method", rule)

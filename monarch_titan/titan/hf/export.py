@@ -114,9 +114,12 @@ class Export:
             tokenizer, dtype: default to the configured ones.
             record: the checkpoint's ``model_record``, if it is at hand. If it is empty, ``config`` was trained.
         """
-        view, assets, options = installed.checkpoint_format(config), config.hf_assets_path, read_options(checkpoint)
+        view = installed.checkpoint_format(config)
+        assets = config.hf_assets_path
+        options = read_options(checkpoint)
         record = options.get(RECORD) if record is None else record
-        model, record = view.model, record or model_record(view.model)[RECORD]
+        model = view.model
+        record = record or model_record(view.model)[RECORD]
         if "lm_head" in record["adapters"] and _is_tied(model):  # the head differs from the embedding now
             model = copy.copy(model)
             model.enable_weight_tying = False
@@ -257,7 +260,8 @@ class Export:
 
     def on_all_ranks(self) -> None:
         """Export with all ranks of a replica. An I/O error on any rank raises CheckpointException on all."""
-        rank, ranks = dist.get_rank(), dist.get_world_size()
+        rank = dist.get_rank()
+        ranks = dist.get_world_size()
         _run_collectively(self.begin if rank == 0 else None)
         _run_collectively(functools.partial(self.write, rank, ranks))
         _run_collectively(self.finish if rank == 0 else None)
@@ -268,7 +272,8 @@ class Export:
 
     def _reader(self) -> Reader:
         """Return a reader of the checkpoint, which an older TorchTitan may have written."""
-        then, now = written_by(read_options(self.checkpoint)), versions.torchtitan()
+        then = written_by(read_options(self.checkpoint))
+        now = versions.torchtitan()
         if then > now:
             raise ConfigError(f"torchtitan must be 0.{then} to export {str(self.checkpoint)!r}, got 0.{now}.")
         if then == now:
@@ -454,7 +459,8 @@ def is_exportable(config: Any, notes: list[str] | None = None, previous: ResumeP
     Args:
         notes: receives a line about the obstacle for any other run.
     """
-    options, run = installed.titan_options(config), Path(config.dump_folder)
+    options = installed.titan_options(config)
+    run = Path(config.dump_folder)
     if not options.checkpoints:
         return False
     notes = [] if notes is None else notes

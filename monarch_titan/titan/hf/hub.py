@@ -26,7 +26,8 @@ TOKENIZER_FILES = (
     *("tokenizer.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json", "vocab.json", "merges.txt"),
     *(TEMPLATE_FILE, "chat_template.json", f"{MORE_TEMPLATES}/*.jinja"),
 )
-TOKENIZER_CONFIG, GENERATION_CONFIG = "tokenizer_config.json", "generation_config.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+GENERATION_CONFIG = "generation_config.json"
 INDEX = "model.safetensors.index.json"
 SMALL_FILES = ("config.json", TOKENIZER_CONFIG, GENERATION_CONFIG, INDEX, *TOKENIZER_FILES)
 
@@ -78,7 +79,8 @@ def fetch(base: Base, *, weights: bool, shared: Path | None = None) -> Path:
     cache = model_folder(base)
     if is_local(base.model):
         return cache
-    folder, needed = cache if shared is None else shared / cache.name, _weight_files(cache) if weights else []
+    folder = cache if shared is None else shared / cache.name
+    needed = _weight_files(cache) if weights else []
     try:
         copy_files(cache, folder, [*SMALL_FILES, *needed])
     except OSError as error:

@@ -98,7 +98,8 @@ def save_tokenizer(
         vocab_size: the rows of its embedding.
     """
     if isinstance(tokenizer, ByteTokenizer):
-        library, settings = byte_library(vocab_size), {}
+        library = byte_library(vocab_size)
+        settings = {}
     else:
         library = library_of(tokenizer)
         settings = read_json(assets / TOKENIZER_CONFIG)
@@ -141,7 +142,8 @@ def _adding_begin(library: Any, begin: int | None) -> Any:
 
     if begin is None or begin in library.encode("a").ids:
         return None
-    adding, token = Tokenizer.from_str(library.to_str()), library.id_to_token(begin)
+    adding = Tokenizer.from_str(library.to_str())
+    token = library.id_to_token(begin)
     template = processors.TemplateProcessing(single=[token, "$A"], special_tokens=[(token, begin)])
     adding.post_processor = processors.Sequence([*filter(None, [library.post_processor]), template])
     return adding

@@ -48,7 +48,9 @@ def resized(template: Any, file: Architecture, builder: Builder) -> Any:
             layer.attention.qk_norm.eps = file.eps
     embedding = {"weight": skip_param_init} if file.tied else builder.parts.embedding_init
     head = builder.parts.linear_init if file.module == "qwen3" else builder.parts.head_init(file.dim)
-    replace, dim, words = dataclasses.replace, file.dim, file.vocab_size
+    replace = dataclasses.replace
+    dim = file.dim
+    words = file.vocab_size
     return replace(
         template,
         dim=dim,
@@ -62,7 +64,8 @@ def resized(template: Any, file: Architecture, builder: Builder) -> Any:
 
 
 def _llama(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
-    heads, width = file.heads(), file.size("intermediate_size")
+    heads = file.heads()
+    width = file.size("intermediate_size")
     layers = builder.parts.llama_layers(n_layers=file.layers, n_heads=heads["n_heads"], hidden_dim=width, **shared)
     for layer in layers:  # TorchTitan's function has no argument for the size of a head
         layer.attention = make_gqa_config(
@@ -94,7 +97,8 @@ def _qwen_moe(file: Architecture, builder: Builder, shared: dict[str, Any]) -> l
     for moe in map(moe_of, layers):
         moe.router.route_norm = file.choice("norm_topk_prob", False, True)
         moe.load_balance_coeff = None  # transformers has no routing bias here, so the export would lose it
-    step, listed = file.size("decoder_sparse_step", 1), file.get("mlp_only_layers", [])
+    step = file.size("decoder_sparse_step", 1)
+    listed = file.get("mlp_only_layers", [])
     file.require(isinstance(listed, list), "mlp_only_layers", "be a list")
     if indices := [index for index in range(file.layers) if index in listed or (index + 1) % step]:
         dense = _qwen(file, builder, shared)
@@ -103,8 +107,11 @@ def _qwen_moe(file: Architecture, builder: Builder, shared: dict[str, Any]) -> l
 
 
 def _deepseek(file: Architecture, builder: Builder, shared: dict[str, Any]) -> list[Any]:
-    (experts, active), heads = file.experts(), file.size("num_attention_heads")
-    dense, groups, chosen = file.size("first_k_dense_replace", least=0), file.size("n_group"), file.size("topk_group")
+    experts, active = file.experts()
+    heads = file.size("num_attention_heads")
+    dense = file.size("first_k_dense_replace", least=0)
+    groups = file.size("n_group")
+    chosen = file.size("topk_group")
     file.choice("num_key_value_heads", heads)
     file.require(dense < file.layers, "first_k_dense_replace", f"be below num_hidden_layers ({file.layers})")
     file.require(experts % groups == 0 and groups < experts, "n_group", f"divide {experts} experts into equal groups")

@@ -20,7 +20,8 @@ SHARED_FOLDER = "published_model"
 
 def check_published(config: TrainerConfig) -> None:
     """Raise ConfigError for an option that contradicts ``torchtitan.model``."""
-    base, options = config.torchtitan, installed.titan_options(config)
+    base = config.torchtitan
+    options = installed.titan_options(config)
     if not base.model:
         return
     file = Architecture(hub.model_folder(base))

@@ -155,7 +155,8 @@ def _qwen(model: Any) -> dict[str, Any]:
 def _deepseek(model: Any) -> dict[str, Any] | None:
     experts = [layer for layer in model.layers if moe_of(layer) is not None]
     dense = [layer for layer in model.layers if moe_of(layer) is None]
-    attention, moe = model.layers[0].attention, moe_of(experts[0])
+    attention = model.layers[0].attention
+    moe = moe_of(experts[0])
     if not has_sigmoid(moe.router):
         return None  # with softmax it is DeepSeek-V2's router, which has no bias to balance the load
     width = _expert_width(moe)
@@ -183,7 +184,8 @@ def _deepseek(model: Any) -> dict[str, Any] | None:
 
 
 def _gpt_oss(model: Any) -> dict[str, Any]:
-    attention, moe = model.layers[0].attention, moe_of(model.layers[0])
+    attention = model.layers[0].attention
+    moe = moe_of(model.layers[0])
     windows = [layer.attention.sliding_window_size for layer in model.layers]
     return {
         **_common(model, "gpt_oss", "GptOssForCausalLM"),

@@ -141,7 +141,8 @@ def _published_config(base: Base) -> Any:
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {message_of(error)}") from error
     config = _default_config(spec, _registry(file.module))
-    config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
+    config.hf_assets_path = str(folder)
+    config.dataloader = LocalTextDataLoader.Config()
     config.training.disable_cuda_graphs = True  # as on TorchTitan 0.4; they would rule out expert parallelism
     return config
 

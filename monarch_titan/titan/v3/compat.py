@@ -75,7 +75,8 @@ def take_microbatches(schedule: Any) -> None:
     """
     if "arg_mbs" in inspect.signature(schedule.step).parameters:
         return
-    step, run = schedule.step, schedule._step_microbatches
+    step = schedule.step
+    run = schedule._step_microbatches
 
     def step_microbatches(*, arg_mbs: Any = None, kwarg_mbs: Any = None, target_mbs: Any = None, **options: Any) -> Any:
         def run_given(_args: Any, _kwargs: Any, _targets: Any, *rest: Any, **options: Any) -> Any:

@@ -47,7 +47,8 @@ class MetaModel(BaseMetaModel):
             yield Part(rank=rank, coordinates=_coordinates(dims), modules=modules, schedule=schedule)
 
     def _split(self, dims: ParallelDims) -> tuple[list[Any], Any]:
-        config, spec = self.config, self.config.model_spec
+        config = self.config
+        spec = self.config.model_spec
         arguments = {
             "parallel_dims": dims,
             "training": config.training,

@@ -26,7 +26,8 @@ def use_muon(config: TrainerConfig) -> None:
 
 def _add(container: Any, parts: Sequence[torch.nn.Module]) -> Any:
     division = muon.divide(parts, container.param_groups)
-    given, default_decay = division.source.optimizer_kwargs, 0.01 if division.source.optimizer_name == "AdamW" else 0.0
+    given = division.source.optimizer_kwargs
+    default_decay = 0.01 if division.source.optimizer_name == "AdamW" else 0.0
     rates = {"lr": given["lr"], "weight_decay": given.get("weight_decay", default_decay)}
     arguments = muon.ARGUMENTS | rates | {"fused": False, "foreach": False}
     first = ParamGroupConfig(pattern=division.pattern, optimizer_name="DistMuon", optimizer_kwargs=arguments)

@@ -34,7 +34,8 @@ def apply_options(config: Any, given: SourcedValue) -> Any:
         config = copy.copy(config)
         config.training = dataclasses.replace(config.training, disable_cuda_graphs=True)
     refuse_names_of_0_4(config, given)
-    content, modes = given.plain(), checkpointing_modes()
+    content = given.plain()
+    modes = checkpointing_modes()
     if (mode := lookup(content, "activation_checkpoint.mode")) not in (None, *modes):
         where = given.value["activation_checkpoint"].value["mode"].where
         choices = ", ".join(f'"{name}"' for name in modes)

@@ -57,14 +57,16 @@ def check_parallelism(config: TrainerConfig) -> None:
 
 
 def _check_shapes(config: TrainerConfig, dims: ParallelDims) -> None:
-    training, sequence_parallel = config.training, config.parallelism.enable_sequence_parallel
+    training = config.training
+    sequence_parallel = config.parallelism.enable_sequence_parallel
     divisor = (dims.tp if sequence_parallel else 1) * (2 * dims.cp if dims.cp > 1 else 1)
     rule = f"be divisible by {divisor} for tensor_parallel_degree ({dims.tp}) and context_parallel_degree ({dims.cp})"
     require(training.seq_len % divisor == 0, "training.seq_len", rule, training.seq_len)
     if chunks := loss_chunks(config):
         rule = f"be divisible by loss.num_chunks ({chunks}) * context_parallel_degree ({dims.cp})"
         require(training.seq_len % (chunks * dims.cp) == 0, "training.seq_len", rule, training.seq_len)
-    batch, ranks = training.local_batch_size, dims.dp_replicate * dims.dp_shard
+    batch = training.local_batch_size
+    ranks = dims.dp_replicate * dims.dp_shard
     rule = f"be -1 or a multiple of training.local_batch_size ({batch}) * data-parallel ranks in a replica ({ranks})"
     size = training.global_batch_size
     # TorchTitan takes any negative number for "no accumulation".
@@ -73,7 +75,8 @@ def _check_shapes(config: TrainerConfig, dims: ParallelDims) -> None:
 
 def _check_model(config: TrainerConfig) -> None:
     """Run the model's checks, such as the maximum sequence length and tied weights in a pipeline."""
-    spec, backend = config.model_spec, config.parallelism.spmd_backend
+    spec = config.model_spec
+    backend = config.parallelism.spmd_backend
     needs_spmd_types = spec.name == "muse_glimmer"
     rule = f'be "spmd_types" for {spec.name}, which needs this backend and torch 2.14 or newer'
     require(not needs_spmd_types or backend == "spmd_types", "parallelism.spmd_backend", rule, backend)
@@ -87,7 +90,8 @@ def _check_model(config: TrainerConfig) -> None:
 def _check_experts(config: TrainerConfig) -> None:
     from torchtitan.models.common.token_dispatcher import LocalTokenDispatcher
 
-    degrees, path = config.parallelism, "parallelism"
+    degrees = config.parallelism
+    path = "parallelism"
     if degrees.expert_parallel_degree == 1:
         return
     check_expert_count(titan_options(config), LocalTokenDispatcher)
@@ -103,14 +107,18 @@ def _check_experts(config: TrainerConfig) -> None:
 def _check_context_parallel(config: TrainerConfig) -> None:
     from torchtitan.models.common.attention import FlexAttention, VarlenAttention
 
-    degrees, path, spec = config.parallelism, "parallelism", config.model_spec
-    degree, balancer = degrees.context_parallel_degree, degrees.context_parallel_load_balancer
+    degrees = config.parallelism
+    path = "parallelism"
+    spec = config.model_spec
+    degree = degrees.context_parallel_degree
+    balancer = degrees.context_parallel_load_balancer
     unsupported = spec.name in ("kimi_k2_5", "qwen3_5") or bool(module_configs(titan_options(config), VarlenAttention))
     rule = f"be 1 for {spec.name} {spec.flavor}, whose attention TorchTitan cannot divide along the sequence"
     require(not unsupported, f"{path}.context_parallel_degree", rule, degree)
     rule = 'be "headtail", "ptrr" or null'
     require(balancer in (None, "headtail", "ptrr"), f"{path}.context_parallel_load_balancer", rule, balancer)
-    masks, key = ("basic_mask", "sliding_window_mask"), degrees.context_parallel_ptrr_mask_key
+    masks = ("basic_mask", "sliding_window_mask")
+    key = degrees.context_parallel_ptrr_mask_key
     rule = f'be one of {", ".join(masks)} for {spec.name} with context_parallel_load_balancer "ptrr"'
     valid = spec.name != "gpt_oss" or balancer != "ptrr" or key in masks
     require(valid, f"{path}.context_parallel_ptrr_mask_key", rule, key)
@@ -123,7 +131,9 @@ def _check_context_parallel(config: TrainerConfig) -> None:
 def _check_pipeline_parallel(config: TrainerConfig, dims: ParallelDims) -> None:
     from torchtitan.distributed.activation_checkpoint import SelectiveAC
 
-    path, spec, schedule = "parallelism", config.model_spec, config.parallelism.pipeline_parallel_schedule
+    path = "parallelism"
+    spec = config.model_spec
+    schedule = config.parallelism.pipeline_parallel_schedule
     _check_stages(config, dims.pp)
     try:
         compat.check_pipeline(config, dims)
@@ -144,8 +154,11 @@ def _check_stages(config: TrainerConfig, pp: int) -> None:
     """Check the pipeline rules for which torch's messages are unclear."""
     from torch.distributed.pipelining.schedules import Schedule1F1B, get_schedule_class
 
-    degrees, path, batch = config.parallelism, "parallelism", config.training.local_batch_size
-    micro, schedule = degrees.pipeline_parallel_microbatch_size, degrees.pipeline_parallel_schedule
+    degrees = config.parallelism
+    path = "parallelism"
+    batch = config.training.local_batch_size
+    micro = degrees.pipeline_parallel_microbatch_size
+    schedule = degrees.pipeline_parallel_schedule
     rule = f"be a positive divisor of training.local_batch_size ({batch})"
     require(micro >= 1 and batch % micro == 0, f"{path}.pipeline_parallel_microbatch_size", rule, micro)
     if degrees.pipeline_parallel_schedule_csv:

@@ -30,7 +30,8 @@ def compiles_model(config: TrainerConfig) -> bool:
 
 def enabled_converters(config: TrainerConfig) -> list[Any]:
     """Return TorchTitan's configurations of the enabled converters."""
-    tables, compiled = config.torchtitan.converters, compiles_model(config)
+    tables = config.torchtitan.converters
+    compiled = compiles_model(config)
     return list(enabled_tables(tables, CONVERTERS, lambda name: _defaults(name, compiled)).values())
 
 

@@ -64,4 +64,5 @@ def with_loss(router: Any, weight: float, step_tokens: int) -> Any:
 
 def use_sigmoid(router: Any) -> None:
     if router.score_func == "softmax":
-        router.score_func, router.route_norm = "sigmoid", True
+        router.score_func = "sigmoid"
+        router.route_norm = True

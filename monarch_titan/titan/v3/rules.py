@@ -48,7 +48,8 @@ def _check_optimizer(config: TrainerConfig) -> None:
     """Check the arguments of each parameter group by passing them to its optimizer."""
     for index, group in enumerate(config.optimizer.param_groups):
         path = f"optimizer.param_groups.{index}"
-        name, arguments = group.optimizer_name, group.optimizer_kwargs
+        name = group.optimizer_name
+        arguments = group.optimizer_kwargs
         require(name in OPTIMIZERS, f"{path}.optimizer_name", f"be one of {', '.join(OPTIMIZERS)}", name)
         check_pattern(f"{path}.pattern", group.pattern)
         require("lr" in arguments, f"{path}.optimizer_kwargs", "hold lr", arguments)

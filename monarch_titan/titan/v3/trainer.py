@@ -205,7 +205,8 @@ class Adapter(BaseAdapter):
         return round(metrics["throughput(tps)"] * seconds * self.parallel_dims.world_size), seconds
 
     def full_step_tokens(self) -> int:
-        training, dims = self.config.training, self.parallel_dims
+        training = self.config.training
+        dims = self.parallel_dims
         sequences = self.gradient_accumulation_steps * training.local_batch_size * dims.dp_replicate * dims.dp_shard
         return sequences * training.seq_len
 

@@ -104,7 +104,8 @@ def extend_config(config: Any, extend: Callable[[type, type], Any]) -> Any:
 def disable_cuda_graphs(config: Any) -> None:
     """Switch CUDA graphs off in place. They are off by default, and always with replicas."""
     config.training = copy.copy(config.training)
-    config.training.disable_cuda_graphs, config.training.cuda_graph_per_microbatch_group = True, False
+    config.training.disable_cuda_graphs = True
+    config.training.cuda_graph_per_microbatch_group = False
     config.optim = dataclasses.replace(config.optim, enable_cuda_graph=False)
 
 
@@ -133,10 +134,12 @@ def _refuse_short_name(module: str) -> None:
 
 def _model(package: str, flavor: str, choices: dict[str, Any]) -> Any:
     """Return the model that the package's ``build_model_config`` builds for the flavor."""
-    module, name = package and importlib.import_module(package), short_name(package)
+    module = package and importlib.import_module(package)
+    name = short_name(package)
     if (build := getattr(module, "build_model_config", None)) is None:
         raise ConfigError.about("torchtitan.flavor", f"{name} has no build_model_config, so it has no flavors.")
-    offered, accepted = {"parallelism": ParallelismConfig()} | choices, inspect.signature(build).parameters
+    offered = {"parallelism": ParallelismConfig()} | choices
+    accepted = inspect.signature(build).parameters
     try:
         return build(flavor, **{key: value for key, value in offered.items() if key in accepted})
     except KeyError as error:
@@ -169,7 +172,8 @@ def _published_model(template: Any, file: Architecture, *, seq_len: int, paralle
         deepseek={"router_score_func": Sigmoid.Config()},
     )
     model = resized(template, file, builder)
-    model.max_context_length, model.local_compile_regions = seq_len, []
+    model.max_context_length = seq_len
+    model.local_compile_regions = []
     return model
 
 
@@ -186,7 +190,8 @@ def _published_config(base: Base, choices: dict[str, Any]) -> Any:
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError.about("torchtitan.model", f"{base.model} cannot be made: {message_of(error)}") from error
     config = _from_preset(Preset(), model)
-    config.hf_assets_path, config.dataloader = str(folder), LocalTextDataLoader.Config()
+    config.hf_assets_path = str(folder)
+    config.dataloader = LocalTextDataLoader.Config()
     return config
 
 

@@ -26,7 +26,8 @@ class CheckpointFormat:
     OPTIMIZER_PARTS = (OPTIMIZER, LR_SCHEDULER)  # TorchTitan refuses the first without the second
 
     def __init__(self, config: Any) -> None:
-        self._config, self.model = config, config.model
+        self._config = config
+        self.model = config.model
 
     @property
     def options(self) -> Any:
@@ -54,7 +55,8 @@ class CheckpointFormat:
             ) from error
 
     def to_record(self) -> object:
-        config, data = self._config, titan_options(self._config).data
+        config = self._config
+        data = titan_options(self._config).data
         workers = getattr(config.dataloader, "num_workers", None)
         return {name: getattr(config, name) for name in ("torchtitan", "training", "fault_tolerance", "debug")} | {
             "optimizer": {"param_groups": [_param_group(each) for each in config.optim.optimizer.optimizers]},
@@ -67,7 +69,8 @@ class CheckpointFormat:
         return {VERSION: 4, EMA: self._config.optim.ema is not None}
 
     def check_changes(self, previous: Mapping[str, Any]) -> None:
-        excluded, grain = self.options.exclude_from_loading, isinstance(self._config.dataloader, GrainDataLoader.Config)
+        excluded = self.options.exclude_from_loading
+        grain = isinstance(self._config.dataloader, GrainDataLoader.Config)
         if written_by(previous) == 3 and grain and DATALOADER not in excluded:
             raise ConfigError(LOST_POSITION, option="checkpointer.exclude_from_loading")
         if self._config.optim.ema is not None and not previous.get(EMA) and EMA not in excluded:

@@ -75,7 +75,8 @@ def without_device_assertions() -> Generator[None]:
     import torch
 
     module: Any = torch
-    original, module._assert_async = module._assert_async, lambda *_: None
+    original = module._assert_async
+    module._assert_async = lambda *_: None
     try:
         yield
     finally:
@@ -161,7 +162,8 @@ def check_pipeline(config: Any) -> None:
     """
     from torchtitan.distributed import pipeline_parallel as pipeline
 
-    options, pp = config.parallelism, config.parallelism.pipeline_parallel_degree
+    options = config.parallelism
+    pp = config.parallelism.pipeline_parallel_degree
     sizes = pipeline._get_pipeline_metadata(cast("ParallelismContext", SimpleNamespace(pp=pp)), options, config.model)
     parts = options.pipeline_parallel_module_fqns_per_model_part or pipeline._generate_llm_fqn_per_model_part(*sizes)
     stages = [

@@ -93,8 +93,10 @@ def _checkpointer(config: Any, settings: Settings) -> Any:
 
 
 def _validator(config: Any, settings: Settings) -> Any:
-    path, preset = "validator.enable", defaults_of_0_3(config.torchtitan)
-    enable, section = settings.value(path, kind=bool), copy.copy(config.validator)
+    path = "validator.enable"
+    preset = defaults_of_0_3(config.torchtitan)
+    enable = settings.value(path, kind=bool)
+    section = copy.copy(config.validator)
     if section is None:
         rule = "be false for this model, unless the configuration function makes a validator"
         settings.require(not enable or hasattr(config.model, "layers"), path, rule)
@@ -109,8 +111,10 @@ def _validator(config: Any, settings: Settings) -> Any:
 
 def _loader(loader: Any, settings: Settings, section: str) -> Any:
     """Return the loader for ``dataset`` and ``dataset_path``. They stay in ``settings`` if they are its fields."""
-    dataset, folder = f"{section}.dataset", f"{section}.dataset_path"
-    present, local = datasets.name_and_path(loader), isinstance(loader, LocalTextDataLoader.Config)
+    dataset = f"{section}.dataset"
+    folder = f"{section}.dataset_path"
+    present = datasets.name_and_path(loader)
+    local = isinstance(loader, LocalTextDataLoader.Config)
     name = settings.value(dataset, present[0], str)
     kept = {option: getattr(loader, option) for option in ("repeat", "num_mtp_layers") if hasattr(loader, option)}
     if name == LOCAL_TEXT:

@@ -23,11 +23,13 @@ class FiniteClipper:
     """
 
     def __init__(self, clipper: Any, loss_and_step: Callable[[], tuple[torch.Tensor, int]]) -> None:
-        self._clipper, self._loss_and_step = clipper, loss_and_step
+        self._clipper = clipper
+        self._loss_and_step = loss_and_step
         self._pending: deque[tuple[int, torch.Tensor, torch.Event | None]] = deque()
 
     def clip_grad_norm_(self, *arguments: Any, **keywords: Any) -> torch.Tensor:
-        norm, (loss, step) = self._clipper.clip_grad_norm_(*arguments, **keywords), self._loss_and_step()
+        norm = self._clipper.clip_grad_norm_(*arguments, **keywords)
+        loss, step = self._loss_and_step()
         finite = torch.stack([loss.isfinite().all(), norm.isfinite().all().to(loss.device)])
         on_host = finite.to("cpu", non_blocking=True)  # into pinned memory
         self._pending.append(

@@ -28,7 +28,8 @@ class MetaModel(BaseMetaModel):
         self.config.parallelism.fsdp_symm_mem_scope = None
         self.config.parallelism.save_parallelism_folder = None
         with as_config_errors():
-            self.dims, self.config.model = self._context(), model_to_train(self.config)
+            self.dims = self._context()
+            self.config.model = model_to_train(self.config)
             import_overrides(self.config)
             self.whole = self._build()
 

@@ -18,7 +18,8 @@ from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
     """Return a rank's peak activation bytes under ``activation_remat``: the saved ones, and one recomputed block."""
-    policy, parallelism = config.activation_remat, config.parallelism
+    policy = config.activation_remat
+    parallelism = config.parallelism
     sharded = parallelism.enable_sequence_parallel
     kept = None if policy is None else functools.partial(saved_elements, policy=policy, sequence_parallel=sharded)
     fused = "fused_binary_activation" in config.model.local_compile_regions
@@ -44,7 +45,8 @@ def _tokens(config: TrainerConfig) -> int:
 
 def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
     """Return the bytes of a rank's optimizer state and moving averages. The first matching optimizer is used."""
-    ema, total = config.optim.ema, 0
+    ema = config.optim.ema
+    total = 0
     averages = 0 if ema is None or ema.offload_to_cpu else len(ema.decays) + len(ema.half_life_fractions)
     for name, parameter in parameters:
         optimizer = next((each for each in config.optim.optimizer.optimizers if re.search(each.pattern, name)), None)
@@ -52,6 +54,7 @@ def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Ten
             states = OPTIMIZER_STATES.get(compat.owner(type(optimizer)).__name__, 2)
             size = 2 if getattr(optimizer, "moment_dtype", "") == "bfloat16" else parameter.element_size()
             if config.torchtitan.optimizer == "muon" and is_matrix(name, parameter):
-                states, size = OPTIMIZER_STATES["DistMuon"], parameter.element_size()
+                states = OPTIMIZER_STATES["DistMuon"]
+                size = parameter.element_size()
             total += local(parameter).numel() * (states * size + averages * parameter.element_size())
     return total

@@ -47,7 +47,8 @@ def package_of(model: Any) -> str:
 
 def model_name(model: Any) -> str:
     """Return a name such as ``llama3 8B``. A model does not know its flavor, so its size is compared with each."""
-    package, size = package_of(model), _size(model)
+    package = package_of(model)
+    size = _size(model)
     name = type(model).__qualname__.removesuffix(".Config")
     if package.startswith("torchtitan.models."):
         name = package.removeprefix("torchtitan.models.")
@@ -120,7 +121,8 @@ def tokens_per_rank(config: Any) -> int:
 
 def use_dispatcher(model: Any, backend: str, tokens: int) -> None:
     """Switch to the dispatcher that ``torchtitan.moe_comm_backend`` names, for ``tokens`` per rank."""
-    option, present = "torchtitan.moe_comm_backend", parts(model, token_dispatcher.LocalTokenDispatcher)
+    option = "torchtitan.moe_comm_backend"
+    present = parts(model, token_dispatcher.LocalTokenDispatcher)
     require(backend in DISPATCHERS, option, f"be one of {', '.join(DISPATCHERS)} on TorchTitan 0.4", backend)
     require(bool(present) or backend == "standard", option, "be empty for a model without experts", backend)
     kind = DISPATCHERS[backend]

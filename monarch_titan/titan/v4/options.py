@@ -85,7 +85,8 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
             table += f"{name}."
         else:
             raise  # an option of another class, such as the other kind of loader
-        path, where = names.name_in_0_4(table + name), lookup(given, table + name, error).where
+        path = names.name_in_0_4(table + name)
+        where = lookup(given, table + name, error).where
         if path == unknown and error.suggestion:  # it may be a field of a user's class
             known.add(error.suggestion.removeprefix(unknown.removesuffix(name)))
         if is_within(path, unknown) and (near := closest(name, known)):
@@ -98,7 +99,8 @@ def _suggesting_all_names(given: SourcedValue) -> Generator[None]:
 
 def _built_for(base: Any, length: int, parallelism: Any) -> Any:
     """Return a copy of ``base`` with its own model, built for a context length and a parallelism."""
-    config, choices = copy.copy(base), {}
+    config = copy.copy(base)
+    choices = {}
     if length != base.training.max_context_length:
         choices["seq_len"] = length
     # A function validates its result, so it gets only the options that shape a model and that these depend on.
@@ -138,7 +140,8 @@ def _apply_sections(config: Any, settings: Settings, given: SourcedValue) -> Non
 
 def _transform(config: Any, switches: dict[str, bool | None], capacity: int) -> None:
     """Change the model in place for the finished options. Its dispatchers were built for ``capacity`` tokens."""
-    preset, tokens = preset_of(config.torchtitan) or Preset(), models.tokens_per_rank(config)
+    preset = preset_of(config.torchtitan) or Preset()
+    tokens = models.tokens_per_rank(config)
     tables = config.torchtitan.converters
     implied = {name: copy.deepcopy(table) | tables.get(name, {}) for name, table in preset.converters.items()}
     config.torchtitan = dataclasses.replace(config.torchtitan, converters=tables | implied)
@@ -154,7 +157,8 @@ def _transform(config: Any, switches: dict[str, bool | None], capacity: int) -> 
 
 def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> list[OptionStatus]:
     """Return the status of each key under 0.4's names. ``rows`` describes ``given`` without them."""
-    settings, result = translate(base, given), []
+    settings = translate(base, given)
+    result = []
     for row in rows:
         if not row.new or row.new.partition(".")[0] in SECTIONS:
             result.append(row)
@@ -162,7 +166,8 @@ def renamed_rows(base: Any, given: SourcedValue, rows: list[OptionStatus]) -> li
         key = row.new
         while "." in key and key not in settings.paths and key not in settings.reasons:
             key = key.rpartition(".")[0]  # an item of a list
-        outcomes, reason = dict(_outcome(settings, path) for path in settings.paths[key]), settings.reasons.get(key, "")
+        outcomes = dict(_outcome(settings, path) for path in settings.paths[key])
+        reason = settings.reasons.get(key, "")
         result += [
             dataclasses.replace(row, new=path, value=value, reason=row.reason or reason)
             for path, value in outcomes.items()
@@ -188,8 +193,10 @@ def _outcome(settings: Settings, path: str) -> tuple[str, Any]:
 def native_paths(module: str = "llama3", flavor: str = "debugmodel") -> frozenset[str]:
     """Return the dotted paths of the options of a language model, in the names of both versions."""
     config = base_config(Base(module="llama3", flavor="debugmodel"))
-    config.checkpointer, config.validator = components.CheckpointManager.Config(), components.Validator.Config()
-    keys, config.model = extra_keys(config), None
+    config.checkpointer = components.CheckpointManager.Config()
+    config.validator = components.Validator.Config()
+    keys = extra_keys(config)
+    config.model = None
     loaders = {"dataloader": components.LocalTextDataLoader.Config()}
     sections = {name: section() for name, section in SECTIONS.items()}
     new = {*paths(config), *paths(keys), *paths(sections | loaders | {"validator": loaders})}

@@ -49,9 +49,11 @@ def check_parallelism(config: TrainerConfig) -> None:
 
 
 def _check_batch(view: TitanOptions) -> None:
-    training, degrees = view.config.training, view.config.parallelism
+    training = view.config.training
+    degrees = view.config.parallelism
     at_least(1, degrees, "parallelism", "num_pp_microbatches")
-    tokens, step = training.num_tokens_per_microbatch_per_dp_rank, training.num_tokens_per_train_step
+    tokens = training.num_tokens_per_microbatch_per_dp_rank
+    step = training.num_tokens_per_train_step
     halves = 2 if view.cp > 1 and degrees.context_parallel_load_balancer is not None else 1
     divisor = (view.tp if degrees.enable_sequence_parallel else 1) * view.cp * halves
     rule = f"give a multiple of {divisor} tokens for tensor ({view.tp}) and context ({view.cp}) parallelism"
@@ -91,10 +93,8 @@ def _check_sharding(view: TitanOptions) -> None:
 def _check_context_parallel(view: TitanOptions) -> None:
     kinds = {compat.owner(type(part)) for part in common.module_configs(view, InnerAttention)}
     if any(issubclass(kind, AllGatherKVFlex) for kind in kinds):
-        tokens, block = (
-            view.config.training.num_tokens_per_microbatch_per_dp_rank,
-            view.cp * upstream.CONTEXT_PARALLEL_BLOCK,
-        )
+        tokens = view.config.training.num_tokens_per_microbatch_per_dp_rank
+        block = view.cp * upstream.CONTEXT_PARALLEL_BLOCK
         rule = f"give a multiple of {block} tokens for context_parallel_degree ({view.cp}) with flex attention"
         require(tokens % block == 0, MICROBATCH, rule, tokens)
     if any(issubclass(kind, Ulysses) for kind in kinds):
@@ -104,7 +104,8 @@ def _check_context_parallel(view: TitanOptions) -> None:
 
 def _check_pipeline_parallel(view: TitanOptions) -> None:
     degrees = view.config.parallelism
-    schedule, count = degrees.pipeline_parallel_schedule, degrees.num_pp_microbatches
+    schedule = degrees.pipeline_parallel_schedule
+    count = degrees.num_pp_microbatches
     rule = f"be 1 for {view.model_name}, which TorchTitan cannot cut into stages"
     supported = compat.owner(type(view.model)).supports_pipeline_parallel
     require(supported, "parallelism.pipeline_parallel_degree", rule, view.pp)

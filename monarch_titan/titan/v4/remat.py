@@ -52,7 +52,8 @@ def all_elements(layer: Any, *, sequence_parallel: bool, fused: bool) -> float:
     This adds to the common count: gathered inputs, norms of each head, and the intermediate results of activations
     that are longer than SwiGLU, unless they are ``fused`` by compilation.
     """
-    total, tp = block(layer, sequence_parallel=sequence_parallel).everything, tp_degree(layer)
+    total = block(layer, sequence_parallel=sequence_parallel).everything
+    tp = tp_degree(layer)
     for module in layer.modules():
         if sequence_parallel and _gathers(module):
             total += hidden_size(layer) * (1 - 1 / tp)
@@ -67,7 +68,8 @@ def all_elements(layer: Any, *, sequence_parallel: bool, fused: bool) -> float:
 
 def saved_elements(layer: nn.Module, policy: Any, *, sequence_parallel: bool) -> float:
     """Return the elements per token that a sharded block keeps until its backward pass."""
-    hidden, tp = hidden_size(layer), tp_degree(layer)
+    hidden = hidden_size(layer)
+    tp = tp_degree(layer)
     residual = hidden / tp if sequence_parallel else hidden
     regions = _regions(layer, policy, hidden, residual, tp)
     return residual + sum(elements for region, elements in regions if _saves(policy, region))
@@ -94,7 +96,8 @@ def _regions(layer: Any, policy: Any, hidden: int, residual: float, tp: int) -> 
 
 
 def _expert_regions(name: str, moe: Any, policy: Any, tp: int) -> Iterator[tuple[str, float]]:
-    w13, rows = moe.routed_experts.w13, moe.router.top_k / tp
+    w13 = moe.routed_experts.w13
+    rows = moe.router.top_k / tp
     returned = f"{name}.w2.grouped_mm"
     if sharded_dim(w13.weight, "ep") is not None:
         yield f"{name}.token_dispatcher.dispatch", rows * w13.in_features

@@ -16,4 +16,5 @@ def with_loss(router: Any, weight: float, step_tokens: int) -> Any:
 
 def use_sigmoid(router: Any) -> None:
     if isinstance(router.score_func, Softmax.Config):
-        router.score_func, router.route_norm = Sigmoid.Config(), True
+        router.score_func = Sigmoid.Config()
+        router.route_norm = True

@@ -34,7 +34,8 @@ def check_training(config: TrainerConfig) -> None:
         _check_optimizers(config)
     _check_data(config)
     check_convertible(config)
-    known, regions = compat.compile_region_names(), config.model.local_compile_regions
+    known = compat.compile_region_names()
+    regions = config.model.local_compile_regions
     # An override is imported only in the trainers, and may add regions.
     valid = set(regions) <= set(known) or has_own_overrides(config)
     require(valid, REGIONS, f"name only {', '.join(known)}", regions)
@@ -55,7 +56,8 @@ def _check_optimizers(config: TrainerConfig) -> None:
 
 
 def _check_data(config: TrainerConfig) -> None:
-    view, tokens = titan_options(config), config.training.num_tokens_per_microbatch_per_dp_rank
+    view = titan_options(config)
+    tokens = config.training.num_tokens_per_microbatch_per_dp_rank
     if any(each is not None and each.name == LOCAL_TEXT for each in (view.data, view.validation_data)):
         samples_per_microbatch(tokens, view.seq_len)
     reason = "with several data-parallel ranks, which TorchTitan 0.4 does not let read to the end of its datasets"
@@ -90,7 +92,8 @@ def check_tokenizer(config: TrainerConfig) -> None:
 
 def notes(config: TrainerConfig) -> list[str]:
     """Return a line for each option of TorchTitan's that is valid and may not have the expected effect."""
-    lines, view = [], titan_options(config)
+    lines = []
+    view = titan_options(config)
     if view.may_use_gpus and config.fault_tolerance.enable:
         lines.append(common_rules.NO_GRAPHS)
     if (count := config.parallelism.num_pp_microbatches) > 1 and view.pp == 1:

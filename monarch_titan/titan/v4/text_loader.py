@@ -71,8 +71,10 @@ class LocalTextDataLoader(BaseDataLoader):
         num_tokens_per_microbatch: int,
         **_: object,
     ) -> None:
-        self.dp_rank, self.dp_world_size = dp_rank, dp_world_size
-        self.max_num_documents, self._mtp_layers = config.max_num_documents, config.num_mtp_layers
+        self.dp_rank = dp_rank
+        self.dp_world_size = dp_world_size
+        self.max_num_documents = config.max_num_documents
+        self._mtp_layers = config.num_mtp_layers
         self.texts = open_texts(config, tokenizer, max_context_length, dp_rank, dp_world_size, infinite=config.repeat)
         self._batches = StatefulDataLoader(
             self.texts,
@@ -89,7 +91,8 @@ class LocalTextDataLoader(BaseDataLoader):
 
     def _microbatch(self, batch: Sample) -> TokenizedTrainingMicrobatch:
         inputs, labels = batch
-        positions, labels = inputs["positions"].flatten(), labels.flatten()
+        positions = inputs["positions"].flatten()
+        labels = labels.flatten()
         padding = padding_of(positions, labels)
         targets, routed = get_mtp_token_counts(
             target_mask=labels != IGNORED, positions=positions, padding_mask=padding, num_mtp_layers=self._mtp_layers

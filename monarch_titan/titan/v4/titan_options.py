@@ -40,7 +40,8 @@ def _local_batch(config: Any) -> int:
 
 
 def _global_batch(config: Any) -> int:
-    step, tokens = config.training.num_tokens_per_train_step, config.training.num_tokens_per_microbatch_per_dp_rank
+    step = config.training.num_tokens_per_train_step
+    tokens = config.training.num_tokens_per_microbatch_per_dp_rank
     return step * _microbatch(config) // tokens if step > 0 else -1
 
 

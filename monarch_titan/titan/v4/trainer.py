@@ -147,7 +147,8 @@ class Adapter(BaseAdapter):
 
     @contextlib.contextmanager
     def building(self, config: Any) -> Generator[None]:
-        self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
+        self._unlogged_tokens = 0
+        self._logged_at = time.perf_counter()
         self.recorded_options = recorded(config)
         """The options to store with checkpoints. ``config`` itself changes during training."""
         self.enclose("engine_cls", self._build_engine)
@@ -201,7 +202,8 @@ class Adapter(BaseAdapter):
             config.checkpointer.last_save_model_only |= config.checkpointer.last_save_in_hf
         if type(config.validator) is Validator.Config and config.validator.steps == -1:
             # Its constructor refuses -1 for several ranks, which could hang. MonarchTrainer ends them together.
-            config.validator, self._validates_all = replace(config.validator, steps=1), True
+            config.validator = replace(config.validator, steps=1)
+            self._validates_all = True
         return {TRAIN_STATE: self.train_state(), DATALOADER: self.dataloader}
 
     # The trainer of 0.3 ----------------------------------------------------------------------------------------------
@@ -270,12 +272,15 @@ class Adapter(BaseAdapter):
 
     def logged_window(self, metrics: dict[str, Any]) -> tuple[int, float]:
         # The times in ``metrics`` omit an outer step or a checkpoint that follows a logged step.
-        tokens, since = self._unlogged_tokens, self._logged_at
-        self._unlogged_tokens, self._logged_at = 0, time.perf_counter()
+        tokens = self._unlogged_tokens
+        since = self._logged_at
+        self._unlogged_tokens = 0
+        self._logged_at = time.perf_counter()
         return tokens, self._logged_at - since
 
     def full_step_tokens(self) -> int:
-        dims, tokens = self.parallel_dims, self.config.training.num_tokens_per_microbatch_per_dp_rank
+        dims = self.parallel_dims
+        tokens = self.config.training.num_tokens_per_microbatch_per_dp_rank
         return tokens * self.step_batches() * dims.dp_replicate * dims.dp_shard
 
     def step_batches(self) -> int:
@@ -324,7 +329,8 @@ class Adapter(BaseAdapter):
 
     def check_last_step(self) -> None:
         if not self._clock_started:  # loading and healing do not count as time of the first steps
-            self._clock_started, self._logged_at = True, time.perf_counter()
+            self._clock_started = True
+            self._logged_at = time.perf_counter()
         self._require_finite(wait=self.step >= self.config.training.steps)
 
     def _require_finite(self, *, wait: bool) -> None:

@@ -83,9 +83,12 @@ class BackgroundSaves:
         retire: Callable[[int], None],
         capture: Callable[[Tensors], CapturedState],
     ) -> None:
-        self._context, self._saved, self._retire = context, saved, retire
+        self._context = context
+        self._saved = saved
+        self._retire = retire
         self._capture_state = capture
-        self._sync, self._copies = saved.sync, saved.copies
+        self._sync = saved.sync
+        self._copies = saved.copies
         self._seals = Seals(context.run_folder.path, saved.options, context.positions, context.rank)
         self._running: Future[CheckpointException | None] | None = None
         self._activity = Activity()
@@ -96,7 +99,8 @@ class BackgroundSaves:
     def start(self, step: int, folder: Path) -> None:
         """Start to save, after the save before has ended. A failure is reported, and its files are removed."""
         self.wait()
-        self._paused, self._paused_since = 0.0, time.monotonic()
+        self._paused = 0.0
+        self._paused_since = time.monotonic()
         staged = self._copies.for_checkpoint()
         write = self._prepare(step, folder, staged, last=False)
 
@@ -120,7 +124,8 @@ class BackgroundSaves:
     def write_now(self, step: int, folder: Path) -> None:
         """Save the last step. Raises CheckpointException on all ranks."""
         self.wait()
-        self._paused, self._paused_since = 0.0, time.monotonic()
+        self._paused = 0.0
+        self._paused_since = time.monotonic()
         running = self._running = tasks.start(self._prepare(step, folder, None, last=True), "checkpoint")
         self.wait()
         if (failure := running.result()) is not None:
@@ -131,7 +136,8 @@ class BackgroundSaves:
         if (running := self._running) is None:
             return
         self._paused_since = self._paused_since or time.monotonic()
-        deadline, activity = time.monotonic() + (seconds or float("inf")), self._activity
+        deadline = time.monotonic() + (seconds or float("inf"))
+        activity = self._activity
 
         def waits() -> bool:
             return not wait([running], POLL_SECONDS).done and time.monotonic() < deadline
@@ -147,14 +153,16 @@ class BackgroundSaves:
             running.result()
 
     def _end_pause(self) -> None:
-        self._paused, self._paused_since = self._paused_seconds(), None
+        self._paused = self._paused_seconds()
+        self._paused_since = None
 
     def _paused_seconds(self) -> float:
         return self._paused + (0.0 if (since := self._paused_since) is None else time.monotonic() - since)
 
     def _shares(self, folder: Path, activity: Activity) -> Shares:
         """Return this rank's shares among the members of the last quorum."""
-        context, (quorum, members) = self._context, self._sync.savers()
+        context = self._context
+        quorum, members = self._sync.savers()
         members = members or {context.replica: context.attempt}
         savers = [
             Saver(
@@ -181,13 +189,17 @@ class BackgroundSaves:
         self, step: int, folder: Path, staged: tuple[Snapshot, Future[Written]] | None, *, last: bool
     ) -> Callable[[], CheckpointException | None]:
         """Capture the state, and return the function that writes it. That returns its failure, on all ranks."""
-        began, activity, group = self._paused_since or 0.0, Activity(), self._group
+        began = self._paused_since or 0.0
+        activity = Activity()
+        group = self._group
         equal = self._sync.equal_tensors() if staged is None else staged[0].equal
         reader = _live if staged is None else functools.partial(_staged, *staged)
         captured = self._capture_state(Tensors(sharing=self._sharing(equal, last=last), equal=equal, reader=reader))
         shares = self._shares(folder, activity)
-        rest, offered = self._capture(last=last), pickle.dumps(self._saved.data.marks_for_peers())
-        self._activity, device = activity, self._saved.device
+        rest = self._capture(last=last)
+        offered = pickle.dumps(self._saved.data.marks_for_peers())
+        self._activity = activity
+        device = self._saved.device
 
         def write() -> CheckpointException | None:
             if device.type != "cpu":
@@ -225,7 +237,8 @@ class BackgroundSaves:
         if not self._sync.has_peers:
             return lambda *_: Sharing.OWN
         buffers = {identity(local(buffer)) for model in self._saved.model_parts for buffer in model.buffers()}
-        equal_models, equal_optimizers = self._sync.peers_have_same_model(last=last), self._sync.averages_gradients
+        equal_models = self._sync.peers_have_same_model(last=last)
+        equal_optimizers = self._sync.averages_gradients
         once = Sharing.ANY if self._saved.monarch.save_inner_optimizer == "once" else Sharing.OWN
 
         def sharing(path: tuple[Any, ...], tensor: torch.Tensor) -> Sharing:
@@ -241,7 +254,8 @@ class BackgroundSaves:
         return sharing
 
     def _capture(self, *, last: bool) -> Capture:
-        saved, sync = self._saved, self._sync
+        saved = self._saved
+        sync = self._sync
         manifest = RankManifest(
             replica=self._context.replica,
             start=self._context.start,
@@ -270,7 +284,8 @@ def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) 
     if (index := snapshot.index(tensor)) is None:
         copy = tensor.detach().to("cpu", copy=True)
         return lambda: copy
-    dtype, shape = tensor.dtype, tensor.shape
+    dtype = tensor.dtype
+    shape = tensor.shape
     return lambda: written.result().memory.tensor(written.result().blocks[index]).view(dtype).view(shape)
 
 

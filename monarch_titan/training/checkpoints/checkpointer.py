@@ -149,7 +149,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
         reader = self.__reader or installed.checkpoint_reader(folder, self.__saved.model_parts)
         stored = reader.read_metadata().state_dict_metadata
         keys = [key.removeprefix(f"{REPLICA}.") for key in stored if key.startswith(f"{REPLICA}.")]
-        state, manifest = table.template(keys, with_data_position=self.__loads_positions), read_manifest(folder, 0)
+        state = table.template(keys, with_data_position=self.__loads_positions)
+        manifest = read_manifest(folder, 0)
         with torch.no_grad():
             dcp.load({REPLICA: state}, storage_reader=reader, planner=self.__planner(folder))
             table.load(Use.CHECKPOINT, state)
@@ -355,7 +356,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
                     titan.record_routing(step_folder(Path(states), step), folder)
                     sync_paths(folder, *folder.parents[:2])  # torch has synchronised the files, and not their names
         finally:
-            self.folder, self.last_save_in_hf = states, in_hf
+            self.folder = states
+            self.last_save_in_hf = in_hf
 
     def __export(self, step: int, folder: Path) -> bool:
         """Export the model for ``transformers``. Returns False, after a report, if it would be another model."""

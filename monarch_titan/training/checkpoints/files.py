@@ -35,7 +35,8 @@ logger = logging.getLogger(__name__)
 WRITE_BYTES = 2**23
 SYNC_BYTES = 2**28
 """Bytes after which a file is synchronised. At its end alone, that could take so long that it looks like a hang."""
-FIRST_POLL_SECONDS, LONGEST_POLL_SECONDS = 0.02, 1.0
+FIRST_POLL_SECONDS = 0.02
+LONGEST_POLL_SECONDS = 1.0
 NOTE = ".note"
 """Ending of the small files in which a rank tells its peers about its share and its data positions."""
 
@@ -97,8 +98,11 @@ class _HashingFile:
     """Hashes and counts the bytes on their way to a file."""
 
     def __init__(self, file: BinaryIO, activity: Activity) -> None:
-        self._file, self._activity = file, activity
-        self.size, self.sha256, self._synced = 0, hashlib.sha256(), 0
+        self._file = file
+        self._activity = activity
+        self.size = 0
+        self.sha256 = hashlib.sha256()
+        self._synced = 0
         self.error: OSError | None = None
         """The first error, which ``torch.save`` would hide behind one of its own."""
 
@@ -132,7 +136,8 @@ def write_file(path: Path, items: Sequence[Item], activity: Activity) -> File:
     with path.open("xb") as stream:  # an existing file could be a link to a peer's
         file = _HashingFile(stream, activity)
         for item in items:
-            start, value = file.size, item.value()
+            start = file.size
+            value = item.value()
             try:
                 if isinstance(value, bytes):
                     file.write(value)
@@ -184,7 +189,8 @@ class Shares:
         """Write or link all files, and return each with its items. Raises OSError."""
         small = [item for item in own if item.for_controller]
         large = [item for item in own if not item.for_controller]
-        began, shares = time.monotonic(), divide(common, len(self.savers))
+        began = time.monotonic()
+        shares = divide(common, len(self.savers))
         files: list[tuple[File | None, Sequence[Item]]] = []
         files.append((self._write_own_share(shares[self.own]), shares[self.own]))  # first: the peers wait for it
         files.append((write_file(self._path(self.own, "0.distcp"), large, self.activity), large))
@@ -231,7 +237,8 @@ class Shares:
         """Link to a peer's share. Returns None if there is none to use."""
         if not (items and note and note["file"]):
             return None
-        file, reason = File(**note["file"]), "a peer's is not the same"
+        file = File(**note["file"])
+        reason = "a peer's is not the same"
         link = self.savers[self.own].folder / file.name
         if note["contents"] == _contents(items):
             try:

@@ -20,8 +20,10 @@ from monarch_titan.runtime.timeouts import FINAL_SAVE_SECONDS
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.tensors import from_rank_0
 
-POLL_SECONDS, NAME_SECONDS = 0.1, 1.0
-CLAIMS, DONE = ".model_writers", "done"
+POLL_SECONDS = 0.1
+NAME_SECONDS = 1.0
+CLAIMS = ".model_writers"
+DONE = "done"
 
 
 def save_once(folder: Path, context: ReplicaContext, occasion: str, write: Callable[[], None]) -> None:

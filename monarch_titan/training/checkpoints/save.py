@@ -73,7 +73,8 @@ class CapturedState(dcp.DefaultSavePlanner):
         self._reports = reports
         plain = {name: part.state_dict() if isinstance(part, Stateful) else part for name, part in state.items()}
         super().set_up_planner(plain, is_coordinator=dist.get_rank() == 0)
-        plan, others = super().create_local_plan(), self._left_to_other_ranks()
+        plan = super().create_local_plan()
+        others = self._left_to_other_ranks()
         self._local_plan = replace(plan, items=[item for item in plan.items if item.index.fqn not in others])
         whole = (item.index for item in self._local_plan.items if item.type is not WriteItemType.SHARD)
         self._compared = [index for index in whole if dist.get_world_size() > 1 and by_rank(self.mappings[index.fqn])]
@@ -81,7 +82,8 @@ class CapturedState(dcp.DefaultSavePlanner):
         """Equal tensors have the same Item."""
         known: dict[Hashable, tuple[Item, Sharing]] = {}
         for request in self._local_plan.items:
-            name, value = request.index.fqn, self.lookup_object(request.index)
+            name = request.index.fqn
+            value = self.lookup_object(request.index)
             if request.type is WriteItemType.BYTE_IO:
                 is_position = name.startswith((COMMITTED, TRAINED, LOADER))
                 item = Item(name=name, value=_captured(value), for_controller=is_position)
@@ -91,7 +93,8 @@ class CapturedState(dcp.DefaultSavePlanner):
             else:
                 tensor = tensors.equal.get(identity(value), value)
                 if (key := identity(tensor)) not in known:
-                    sharing, read = tensors.sharing(self.mappings[name], value), tensors.reader(tensor)
+                    sharing = tensors.sharing(self.mappings[name], value)
+                    read = tensors.reader(tensor)
                     known[key] = (
                         Item(name=name, value=read, size=tensor.nbytes, equal=sharing is Sharing.EQUAL),
                         sharing,
@@ -136,7 +139,9 @@ class _Writer(dcp.FileSystemWriter):
 
     def __init__(self, folder: Path, shares: Shares, positions: bytes) -> None:
         super().__init__(folder)
-        self._folder, self._shares, self._positions = folder, shares, positions
+        self._folder = folder
+        self._shares = shares
+        self._positions = positions
         self.files: list[File] = []
 
     def write_data(self, plan: SavePlan, planner: SavePlanner) -> torch.futures.Future[list[WriteResult]]:

@@ -51,7 +51,9 @@ class Seals:
     """
 
     def __init__(self, run: Path, options: dict[str, Any], known: KnownPositions, rank: int = 0) -> None:
-        self._run, self._options, self._known = run, options, known
+        self._run = run
+        self._options = options
+        self._known = known
         self._run_files = _read_run_files(RunFolder(run), options) if rank == 0 else {}
         """Read now, because a user may edit them for the next start."""
         self._last: Marks = {}
@@ -63,7 +65,8 @@ class Seals:
             files: the rank's data files.
             offered: the pickled ``Marks`` of its peers.
         """
-        manifest, self._last = capture.manifest, self._all_shards(capture, offered)
+        manifest = capture.manifest
+        self._last = self._all_shards(capture, offered)
         names = [write_positions(folder, manifest.rank, self._last)]
         if manifest.rank == 0:
             names += [".metadata", write_options(folder, self._options), *self._write_run_files(folder)]
@@ -73,7 +76,8 @@ class Seals:
 
     def _all_shards(self, capture: Capture, offered: Sequence[bytes]) -> Marks:
         """Add the committed position of each shard that others read, or else the closest one before it."""
-        marks, others = pickle.loads(capture.marks), [self._last, *map(pickle.loads, offered)]
+        marks = pickle.loads(capture.marks)
+        others = [self._last, *map(pickle.loads, offered)]
         for shard, count in enumerate(capture.committed):
             found = self._known.of(shard)
             for each in others:

@@ -58,7 +58,8 @@ class Meter:
     """
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], device: torch.device, sync_steps: int) -> None:
-        self._optimizers, self._device = optimizers, device
+        self._optimizers = optimizers
+        self._device = device
         self._copies = min(map(copies_of, self._parameters()), default=1)
         self._steps: list[tuple[StepLoss, torch.Tensor]] = []
         """The loss of each step, and the norm of this rank's gradients."""

@@ -128,7 +128,8 @@ def judge(trained: Mapping[int, Window], others: Mapping[int, Window], past: Pas
         return Verdict({})
     # Only the lowest two of each figure can be a reference. Without this, the work would grow with members squared.
     lowest = {replica for name in LIMITS for replica in _lowest_two(trained, name)}
-    alone, beside_peers = {}, {}
+    alone = {}
+    beside_peers = {}
     for replica, window in {**trained, **others}.items():
         peers = [trained[peer].figures for peer in lowest - {replica}]
         alone[replica] = excess(window, past, [], has_user_code=has_user_code)
@@ -176,7 +177,8 @@ def damage(found: Excess, own: Figures, past: Past) -> Excess:
 
 def limits(window: Window, past: Past, peers: list[Figures], *, has_user_code: bool) -> dict[str, float]:
     """Return the limit of each figure that has a reference. The update has a loose one without."""
-    (shard, own), found = window, {}
+    shard, own = window
+    found = {}
     for name, rule in LIMITS.items():
         factor, margin = rule
         witnesses = peers

@@ -57,7 +57,8 @@ class Board:
 
     def __init__(self, release: Callable[[Label], None], at_end: Callable[[], bool]) -> None:
         self.at_end = at_end
-        self._release, self._lock = release, threading.RLock()
+        self._release = release
+        self._lock = threading.RLock()
         self._status: PeerStatus | None = None
         self._in_window: Order | None = None
         self._in_quorums: dict[int, Order] = {}

@@ -14,7 +14,9 @@ class Contents:
     """Captures the state of a rank between two steps."""
 
     def __init__(self, table: StateTable, sync: Sync, model_parts: list[torch.nn.Module]) -> None:
-        self._table, self._sync, self._model_parts = table, sync, model_parts
+        self._table = table
+        self._sync = sync
+        self._model_parts = model_parts
 
     def is_sound(self) -> bool:
         """Return whether this rank's parameters are finite and the replica is no outlier. All ranks call this."""

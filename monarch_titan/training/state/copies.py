@@ -66,9 +66,15 @@ class Copies:
         *,
         has_user_code: bool,
     ) -> None:
-        self._context, self._monarch, self._clock, self._sync = context, monarch, clock, sync
-        self._device, self._has_user_code = device, has_user_code
-        self._writer, self._slots, self._contents = writer, writer.slots, contents
+        self._context = context
+        self._monarch = monarch
+        self._clock = clock
+        self._sync = sync
+        self._device = device
+        self._has_user_code = has_user_code
+        self._writer = writer
+        self._slots = writer.slots
+        self._contents = contents
         self._host = context.rank // self._monarch.procs_per_host
         self._location: CopyLocation | None = None
         self._numbers = itertools.count()
@@ -80,8 +86,11 @@ class Copies:
         """Its transfers to other hosts."""
         self._complete_slot = 0
         """The slot that was complete before it."""
-        self._failures, self._steps, self._automatic = 0, 0, 1
-        self._began, self._cost = time.monotonic(), 0.0
+        self._failures = 0
+        self._steps = 0
+        self._automatic = 1
+        self._began = time.monotonic()
+        self._cost = 0.0
         self._estimates: deque[int] = deque(maxlen=SAMPLES)
         self._taken_at: int | None = None
         """Step of the last copy."""
@@ -100,11 +109,13 @@ class Copies:
         Validation and ``should_continue_training`` follow. A user's code there may change the state, so it has to wait
         for the snapshot, and a copy that is due after it is still taken.
         """
-        steps, changes = self._steps, self._has_user_code
+        steps = self._steps
+        changes = self._has_user_code
         self._steps += 1
         staged = self._take(hold=True) if self._slots.keeps_copies and not self._sync.exchanging else None
         if staged is None or changes:
-            self._steps, self._taken_at = steps, None
+            self._steps = steps
+            self._taken_at = None
         elif steps + 1 < (self._monarch.recovery.copy_interval or 0):
             self._steps = steps + 1  # the copies of a fixed interval stay at their steps
         if staged is None:
@@ -146,7 +157,10 @@ class Copies:
         cost = checking + time.monotonic() - began
         if self._location is None and not self._prepare(snapshot):
             return None
-        self._steps, self._began, self._cost, self._taken_at = 0, began, cost, self._clock.step
+        self._steps = 0
+        self._began = began
+        self._cost = cost
+        self._taken_at = self._clock.step
         return snapshot, self._start(snapshot, slot, hold=hold)
 
     def _agree(self, sound: bool) -> int | None:
@@ -166,7 +180,8 @@ class Copies:
         any_busy, any_failed, any_wrong, estimate, *read = votes
         if any_busy:
             return None
-        self._written, self._sends = None, []
+        self._written = None
+        self._sends = []
         if any_failed:
             self._note_failure(error)
         elif work:
@@ -185,14 +200,17 @@ class Copies:
         if written.result().label.step == self._clock.step:  # that of a checkpoint: no step has been timed
             return 0
         self._cost += self._writer.take_delay()
-        cost, step = self._cost, (time.monotonic() - self._began) / self._steps
+        cost = self._cost
+        step = (time.monotonic() - self._began) / self._steps
         if self._sync.interval == 1:
             cost *= self._sync.rank_and_size[1]  # each step also waits for the peers' copies
         return automatic_interval(cost, step)
 
     def _prepare(self, snapshot: Snapshot) -> bool:
         """Free this host's outdated copies, and learn the stores of the other hosts. Returns whether copies fit."""
-        monarch, per_host, copies = self._monarch, self._monarch.procs_per_host, self._monarch.recovery.copies
+        monarch = self._monarch
+        per_host = self._monarch.procs_per_host
+        copies = self._monarch.recovery.copies
         hosts = {(self._host - offset) % monarch.hosts_per_replica for offset in range(1 + copies)}
         self._slots.keep_only([rank for rank in range(monarch.ranks_per_replica) if rank // per_host in hosts])
         size = self._contents.full_bytes(snapshot, at_outer_steps=monarch.recovery.copy_interval is None)

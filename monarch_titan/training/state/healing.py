@@ -23,9 +23,11 @@ Modules = Sequence[torch.nn.Module]
 
 def trainer_parts(model_parts: Modules, optimizers: Any, lr_schedulers: Stateful, train_state: Stateful) -> list[Part]:
     """Return the parts for the objects that TorchTitan's checkpointer gets under these names."""
-    transient, held = _transient_buffers(model_parts), set(map(id, frozen_parameters(model_parts, optimizers)))
+    transient = _transient_buffers(model_parts)
+    held = set(map(id, frozen_parameters(model_parts, optimizers)))
     frozen = {name for name, parameter in _named_parameters(model_parts) if id(parameter) in held}
-    parameters, buffers = partial(_model_parameters, model_parts), partial(_buffers, model_parts)
+    parameters = partial(_model_parameters, model_parts)
+    buffers = partial(_buffers, model_parts)
     return [
         # Within a window, a healing replica starts from the global parameters instead.
         _tensors("parameters", Use.QUORUM | Use.OWN_COPY, partial(parameters, lambda name: name not in frozen), live),

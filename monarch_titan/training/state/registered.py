@@ -29,7 +29,8 @@ class Registered:
     """
 
     def __init__(self, states: MutableMapping[str, Any], known: Collection[str] = ()) -> None:
-        self._states, self._known = states, known
+        self._states = states
+        self._known = known
         self._adopted = set(self.names())
         self._waiting: dict[str, Any] = {}
         """Copies of the saved values whose objects are not registered yet."""

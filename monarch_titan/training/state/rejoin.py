@@ -59,9 +59,16 @@ class Rejoin:
         consumed: CommittedBatches,
         wait_seconds: float,
     ) -> None:
-        self._manager, self._clock, self._sync, self._table = manager, clock, sync, table
-        self._batches, self._consumed, self._wait_seconds = batches, consumed, wait_seconds
-        self._context, self.server, self._board = manager.context, manager.server, manager.server.board
+        self._manager = manager
+        self._clock = clock
+        self._sync = sync
+        self._table = table
+        self._batches = batches
+        self._consumed = consumed
+        self._wait_seconds = wait_seconds
+        self._context = manager.context
+        self.server = manager.server
+        self._board = manager.server.board
         self._peers = self._context.sources.peers(self._context.rank)
         """The peers that have answered all requests so far."""
         self.following = False

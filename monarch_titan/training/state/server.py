@@ -54,19 +54,18 @@ class StateServer(CheckpointTransport[Any]):
     def __init__(
         self, writer: SnapshotWriter, hostname: str, timeout: timedelta, at_end: Callable[[], bool] = lambda: False
     ) -> None:
-        self.writer, self._slots, self._hostname, self._timeout = (
-            writer,
-            writer.slots,
-            hostname,
-            timeout.total_seconds(),
-        )
+        self.writer = writer
+        self._slots = writer.slots
+        self._hostname = hostname
+        self._timeout = timeout.total_seconds()
         self.board = Board(self._slots.release, at_end)
         self.quorum_id = 0
         """The quorum whose members now heal from each other."""
         self._stand_ins: StandIns = dict
         self.transport = ""
         """The way by which the last quorum's state has arrived."""
-        self._served, self._received = contextlib.ExitStack(), contextlib.ExitStack()
+        self._served = contextlib.ExitStack()
+        self._received = contextlib.ExitStack()
         self._name = secrets.token_hex(8)  # after a restart, another rank may listen on the same port
         verbs = {"status": self._status, "step": self._before_step, "quorum": self._in_quorum, "rdma": self._offer}
         checked = {verb: functools.partial(self._answer, answer) for verb, answer in verbs.items()}

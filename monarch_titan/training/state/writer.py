@@ -50,7 +50,8 @@ def open_slots(context: ReplicaContext, monarch: Monarch) -> RankSlots:
         logger.warning(reason)
         context.report(FallbackUsed(hosts=[context.hostname], subject=subject, reason=reason))
 
-    rdma, transport = None, monarch.state_transport
+    rdma = None
+    transport = monarch.state_transport
     if context.actor is not None and transport != "tcp" and monarch.data_shards > 1:
         rdma = Rdma(transport, context.actor, limited)
     store = socket_path(os.environ.get("XDG_RUNTIME_DIR", ""))
@@ -63,7 +64,8 @@ class SnapshotWriter:
     """Starts snapshots, and keeps training from changing their tensors too early."""
 
     def __init__(self, context: ReplicaContext, monarch: Monarch) -> None:
-        self.slots, self._progress = open_slots(context, monarch), context.progress
+        self.slots = open_slots(context, monarch)
+        self._progress = context.progress
         self._idle = threading.Event()
         """Set when the last snapshot has ended."""
         self._idle.set()
@@ -81,7 +83,9 @@ class SnapshotWriter:
             label: that of a copy. Without one, the snapshot goes to the spare slot, and is held.
             hold: keep it unchanged until ``slots.release``.
         """
-        before, read, slots = self._idle, Future[torch.Event | None](), self.slots
+        before = self._idle
+        read = Future[torch.Event | None]()
+        slots = self.slots
         idle = self._idle = threading.Event()
         pinned = threading.Event()
 
@@ -118,7 +122,8 @@ class SnapshotWriter:
 
     def wait(self) -> None:
         """Wait until the trainer's tensors may change."""
-        reads, self._read = self._read, []
+        reads = self._read
+        self._read = []
         if not reads:
             return
         with self._progress.waiting(Phase.PAUSE):
@@ -128,7 +133,8 @@ class SnapshotWriter:
                 self._delay += time.monotonic() - began
                 return
             stream = torch.accelerator.current_stream()
-            began_at, ended_at = torch.Event(enable_timing=True), torch.Event(enable_timing=True)
+            began_at = torch.Event(enable_timing=True)
+            ended_at = torch.Event(enable_timing=True)
             began_at.record(stream)
             for event in filter(None, (read.result() for read in reads)):
                 stream.wait_event(event)
@@ -141,7 +147,8 @@ class SnapshotWriter:
 
     def take_delay(self) -> float:
         """Return the seconds by which snapshots have delayed training since the last call."""
-        seconds, self._delay = self._delay, 0.0
+        seconds = self._delay
+        self._delay = 0.0
         while self._waits:
             began_at, ended_at = self._waits.pop()
             ended_at.synchronize()

@@ -256,7 +256,10 @@ class PeerSync(Sync):
     ) -> None:
         self._guard = guard or Guard(consumed)
         self._frozen = frozen
-        self._manager, self._clock, self._batches, self._consumed = manager, clock, batches, consumed
+        self._manager = manager
+        self._clock = clock
+        self._batches = batches
+        self._consumed = consumed
         self._exchange = Exchange(manager, float8)
         self._in_quorum = False
         """Whether it has joined a quorum whose exchange has not started."""

@@ -44,12 +44,15 @@ class Communicator:
     """
 
     def __init__(self, group: ProcessGroup, timeout: timedelta) -> None:
-        self.rank, self.size = group.rank(), group.size()
+        self.rank = group.rank()
+        self.size = group.size()
         self._group: Any = group
-        self._timeout, self._handle = timeout, upstream.NcclHandle(group)
+        self._timeout = timeout
+        self._handle = upstream.NcclHandle(group)
         self.lost = threading.Event()
         """Set it when a member of the quorum has failed. An exchange that is over by then still counts."""
-        self._calling, self._aborting = threading.Lock(), threading.Lock()
+        self._calling = threading.Lock()
+        self._aborting = threading.Lock()
         self.failure = ""
         """Why the communicator was aborted. Text, because an exception's traceback would hold the buffers."""
         self._call_seconds = NCCL_REVOKE_SECONDS

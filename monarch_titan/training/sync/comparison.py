@@ -50,7 +50,8 @@ class Comparison:
     """Writes and checks the fingerprints of one rank's exchanges. ``consumed`` provides the replica and its lineage."""
 
     def __init__(self, manager: ReplicaManager, consumed: CommittedBatches) -> None:
-        self._manager, self._consumed = manager, consumed
+        self._manager = manager
+        self._consumed = consumed
         self.size = COLUMNS * len(consumed.counts)
         """Number of float32 elements in the all-reduce buffer."""
 

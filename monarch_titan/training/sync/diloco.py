@@ -112,8 +112,10 @@ class OuterSync(PeerSync):
     ) -> None:
         frozen = () if config.sync_frozen_parameters else frozen
         super().__init__(manager, clock, batches, consumed, float8, guard, Frozen(frozen, has_user_code=has_user_code))
-        self._config, self._saves_residuals = config, saves_residuals
-        self._alpha, self._delay = config.fragment_update_alpha, config.fragment_sync_delay
+        self._config = config
+        self._saves_residuals = saves_residuals
+        self._alpha = config.fragment_update_alpha
+        self._delay = config.fragment_sync_delay
         self.interval = self.window = config.interval
         # named_parameters() gives a tied parameter once; pipeline stages on one rank never share any.
         parameters: list[tuple[str, torch.Tensor]] = [
@@ -121,7 +123,8 @@ class OuterSync(PeerSync):
             for model in model_parts
             for name, parameter in model.named_parameters()
         ]
-        self._device, outer = parameters[0][1].device, outer_optimizer(config)
+        self._device = parameters[0][1].device
+        outer = outer_optimizer(config)
         left_out = set(map(id, frozen))
         self.fragments = [
             Fragment([each for each in part if id(each[1]) not in left_out], outer, self._device)
@@ -294,7 +297,8 @@ class OuterSync(PeerSync):
 
     def _shared_state(self, fragment: Fragment) -> SharedState:
         """Cover all fragments: before its turn, a wrong one could reach a checkpoint or a healing peer."""
-        (step, momentum), checksums = self._planned_end(), [each.checksum() for each in self.fragments]
+        step, momentum = self._planned_end()
+        checksums = [each.checksum() for each in self.fragments]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
         changed = checksums != [each.committed_checksum for each in self.fragments]
         checksum = sum(checksums) + quick_checksum(self._frozen.parameters)
@@ -349,7 +353,8 @@ class OuterSync(PeerSync):
         self._drop_if_wrong()
         if self._manager.alone:
             return
-        manager, furthest = self._manager, torch.tensor([self._clock.step], device=self._device)
+        manager = self._manager
+        furthest = torch.tensor([self._clock.step], device=self._device)
         with manager.waiting():
             manager.allreduce(furthest, reduce_op=ReduceOp.MAX).wait()
             if manager.on_all_ranks(manager.exchanged()):
@@ -424,7 +429,8 @@ class OuterSync(PeerSync):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from a checkpoint. Its tensors have already been loaded in place."""
-        self._steps, count = state.get("steps", 0), len(self.fragments)
+        self._steps = state.get("steps", 0)
+        count = len(self.fragments)
         contributes = state.get("contributes", [True])
         if len(contributes) != count:  # num_fragments has changed
             contributes = [all(contributes)] * count

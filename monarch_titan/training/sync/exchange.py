@@ -82,12 +82,14 @@ class Exchange:
         if self._config is None or not self.quantizes(numel):
             self._manager.allreduce(buffer, reduce_op=ReduceOp.SUM).wait()
             return PendingSum(buffer=buffer, bytes=buffer.nbytes)
-        values, exact = buffer[:numel], buffer[numel:]
+        values = buffer[:numel]
+        exact = buffer[numel:]
         pending = PendingSum(buffer=buffer, bytes=exact.nbytes, residual=residual)
 
         def run(wire: Wire | Regions) -> None:
             if isinstance(wire, Regions):
-                cpu_values, cpu_residual = values.cpu(), None if residual is None else residual.cpu()
+                cpu_values = values.cpu()
+                cpu_residual = None if residual is None else residual.cpu()
                 total = regions.all_reduce(cpu_values, cpu_residual, wire, self.format)
                 pending.bytes += total.sent
                 if residual is None:

@@ -9,10 +9,13 @@ import torch
 import torch.distributed as dist
 
 # Bit flags of an encoded request. 1 is added to mark the replica as present.
-ENDS, SAVES, INTERRUPTS = 1, 2, 4
+ENDS = 1
+SAVES = 2
+INTERRUPTS = 4
 
 # The bits above the flags hold ``steps_cut``, up to the largest integer that is exact in a float32.
-STEP, MAX_STEPS_CUT = 8, 2**21 - 1
+STEP = 8
+MAX_STEPS_CUT = 2**21 - 1
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -142,7 +142,8 @@ class GradientSync(PeerSync):
 
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
         """Yield the committed exchange, now that the optimizer has applied it."""
-        result, self._committed = self._committed, None
+        result = self._committed
+        self._committed = None
         if result is not None:
             yield result
 

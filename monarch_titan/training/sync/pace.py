@@ -27,9 +27,13 @@ class Pace:
     """
 
     def __init__(self, context: ReplicaContext, sync: Sync, *, may_cut: bool) -> None:
-        self._context, self._sync, self.may_cut = context, sync, may_cut
+        self._context = context
+        self._sync = sync
+        self.may_cut = may_cut
         self._vote = StepVote(upstream.replica_store(), dist.get_rank(), "window_vote") if may_cut else None
-        self._began, self._trained, self._cut = context.progress.accounts(), 0, 0
+        self._began = context.progress.accounts()
+        self._trained = 0
+        self._cut = 0
         self._warm = False
         """Whether a step came before this window. The first one compiles kernels, and says nothing about the pace."""
         self._cut_windows = 0
@@ -50,7 +54,9 @@ class Pace:
         self._trained += not self._context.idle
         if self._vote is None or self._sync.exchanging or self._sync.window_is_over:
             return
-        order, needed, limit = self._context.window_limit, 0.0, float("inf")
+        order = self._context.window_limit
+        needed = 0.0
+        limit = float("inf")
         if self._warm and self._trained:
             needed = self._seconds()[Account.TRAINING] * (1 + 1 / self._trained)
         if order is not None and order.outer_step == self._sync.outer_step:
@@ -66,7 +72,8 @@ class Pace:
 
     def end_window(self) -> None:
         """Report the times of the window if it shows the replica's pace, and begin to measure the next."""
-        seconds, interval = self._seconds(), self._sync.interval
+        seconds = self._seconds()
+        interval = self._sync.interval
         if self._warm and self._trained and self._trained + self._cut == interval:
             report = WindowTimed(
                 **self._context.ids(),
@@ -79,8 +86,11 @@ class Pace:
             )
             self._context.report(report)
         if self._trained:
-            self._warm, self._cut_windows = True, self._cut_windows + 1 if self._cut else 0
-        self._began, self._trained, self._cut = self._context.progress.accounts(), 0, 0
+            self._warm = True
+            self._cut_windows = self._cut_windows + 1 if self._cut else 0
+        self._began = self._context.progress.accounts()
+        self._trained = 0
+        self._cut = 0
 
     def note_commit(self) -> None:
         """Forget the steps that were left out, which the outer step has reported."""

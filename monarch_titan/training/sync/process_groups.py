@@ -75,7 +75,9 @@ class AbortableGloo(ProcessGroup):
 
     def __init__(self, timeout: timedelta, members: QuorumPeers, replicas_per_region: int = 0) -> None:
         super().__init__(0, 1)
-        self._timeout, self._members, self._replicas_per_region = timeout, members, replicas_per_region
+        self._timeout = timeout
+        self._members = members
+        self._replicas_per_region = replicas_per_region
         self._groups: list[ProcessGroup] = []
         self._running: list[_Collective] = []
         self._abandoned: list[tuple[Any, list[_Collective]]] = []
@@ -116,7 +118,8 @@ class AbortableGloo(ProcessGroup):
         return not objections
 
     def _wire(self, group: Any, *more: Any) -> Wire | Regions:
-        rank, size = group.parent.rank(), group.size()
+        rank = group.parent.rank()
+        size = group.size()
         if self._replicas_per_region:
             regions = self._members.regions(self._replicas_per_region)
             if 1 < len(regions) < size:
@@ -138,7 +141,8 @@ class AbortableGloo(ProcessGroup):
         running = [collective for collective in self._running if not collective.over()]
         if running:
             self._abandoned.append((self._groups, running))
-        self._groups, self._running = [], []
+        self._groups = []
+        self._running = []
 
     def size(self) -> int:
         return self._groups[0].size() if self._groups else 1
@@ -152,8 +156,10 @@ class _Collective(dist.Work):
 
     def __init__(self, parts: list[Any], members: QuorumPeers) -> None:
         super().__init__()
-        self._parts, self._members = parts, members
-        self.settled, self._running = threading.Event(), set(range(len(parts)))
+        self._parts = parts
+        self._members = members
+        self.settled = threading.Event()
+        self._running = set(range(len(parts)))
         for index, part in enumerate(parts):
             part.get_future().add_done_callback(lambda _, index=index: self._end(index))
 
@@ -214,7 +220,8 @@ class AbortableNCCL(ProcessGroup):
 
     def __init__(self, timeout: timedelta, members: QuorumPeers) -> None:
         super().__init__(0, 1)
-        self._timeout, self._members = timeout, members
+        self._timeout = timeout
+        self._members = members
         self._communicator: Communicator | None = None
 
     def configure(
@@ -233,7 +240,8 @@ class AbortableNCCL(ProcessGroup):
         self._communicator, timeout = None, self._timeout
 
         def connect() -> Communicator:
-            store, name = create_store_client(store_addr, timeout), f"quorum_{quorum_id}_rank_{group_rank}"
+            store = create_store_client(store_addr, timeout)
+            name = f"quorum_{quorum_id}_rank_{group_rank}"
             group = upstream.connect_nccl(store, rank, world_size, timeout=timeout, name=name, ranks=global_ranks or [])
             return Communicator(group, timeout)
 
@@ -347,7 +355,8 @@ class QuorumPeers:
     def enter(self, members: Sequence[str]) -> None:
         """Record the members of a new quorum."""
         with self._lock:
-            self._members, self._watchers = members, []
+            self._members = members
+            self._watchers = []
 
     def regions(self, replicas: int) -> list[list[int]]:
         """Group the ranks of the current quorum into regions of ``replicas`` consecutive replica numbers."""

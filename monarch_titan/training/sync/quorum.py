@@ -111,7 +111,8 @@ class ReplicaManager(torchft.Manager):
             init_sync=False,
             quorum_retries=LIGHTHOUSE_RETRIES,
         )
-        self.context, self.attempt = context, context.attempt
+        self.context = context
+        self.attempt = context.attempt
         self.client = upstream.QuorumClient(self, lambda: context.lighthouse_attempt, self._on_formed, self._ask)
         self.alone = False
         """Whether all ranks have given up their last quorum, see ``host.orphans``."""
@@ -217,7 +218,8 @@ class ReplicaManager(torchft.Manager):
 
     def _on_healed(self, held: bool) -> None:
         """Record that we have healed. TorchFT calls this first when it applies a peer's state."""
-        self.healed, self._peer_was_held = True, held
+        self.healed = True
+        self._peer_was_held = held
 
     def start_quorum(
         self,

@@ -114,7 +114,8 @@ class _EmulatedProduct(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        (rows, weight), (grad,) = ctx.saved_tensors, grads
+        rows, weight = ctx.saved_tensors
+        (grad,) = grads
         return _rounded(grad, -1) @ _rounded(weight, -1).t(), _rounded(rows, 0).t() @ _rounded(grad, 0)
 
 

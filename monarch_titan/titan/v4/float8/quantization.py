@@ -64,7 +64,8 @@ class Float8LinearConverter(titan.QuantizationConverter):
         """Convert a model's configuration in place. Layers with float32 outputs, such as routers, are left."""
         from monarch_titan.titan.v4.float8.float8_layers import REGION, Float8Linear
 
-        config, count = self.config, 0
+        config = self.config
+        count = 0
         for fqn, layer, parent, key in config.layers(model_config):
             small = AUTO_FILTER in config.filter_fqns and not compat.gains_from_float8(layer)
             if small or isinstance(layer, HiMidLoLinear.Config | Float8Linear.Config):

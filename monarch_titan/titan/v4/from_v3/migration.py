@@ -56,15 +56,18 @@ def as_in_0_3(model_config: Any, module: str, flavor: str) -> None:
     for rope in _parts(model_config, RoPE.Config):
         rope.scaling_factor = ROPE_SCALING
     for moe in _parts(model_config, MoE.Config):
-        moe.router.aux_loss, moe.load_balance_coeff = None, 1e-3
+        moe.router.aux_loss = None
+        moe.load_balance_coeff = 1e-3
         if module == "deepseek_v3" and flavor in ("debugmodel", "16B"):
-            moe.router.score_func, moe.router.route_norm = Softmax.Config(), False
+            moe.router.score_func = Softmax.Config()
+            moe.router.route_norm = False
     if module == "deepseek_v3":
         for norm in _parts(model_config, RMSNorm.Config):
             norm.eps = 1e-5
     if module in ("llama3", "deepseek_v3"):
         for layer in (*_parts(model_config, DenseFeedForward.Config), *_parts(model_config, RoutedExperts.Config)):
-            both, down = layer.w13.param_init["weight"], layer.w2.param_init["weight"]
+            both = layer.w13.param_init["weight"]
+            down = layer.w2.param_init["weight"]
             layer.w13.param_init = layer.w13.param_init | {"weight": functools.partial(_init_w3_like_w2, both, down)}
 
 
@@ -145,17 +148,21 @@ class _Fusion:
 
     def shape(self, shapes: Sequence[torch.Size]) -> torch.Size:
         """Return the shape of the fused tensor."""
-        first, rows = shapes[0], sum(shape[self.axis] for shape in shapes)
+        first = shapes[0]
+        rows = sum(shape[self.axis] for shape in shapes)
         return torch.Size([*first[: self.axis], *((2, rows // 2) if self.paired else (rows,)), *first[self.axis + 1 :]])
 
     def block(self, wanted: list[range], read: Callable[[int, list[range]], torch.Tensor]) -> torch.Tensor:
         """Return a block of the fused tensor. ``read(i, ranges)`` returns a block of the i-th old tensor."""
-        before, (span, *after) = wanted[: self.axis], wanted[self.axis :]
+        before = wanted[: self.axis]
+        span, *after = wanted[self.axis :]
         if self.paired:
-            groups, start = after.pop(0), span.start
+            groups = after.pop(0)
+            start = span.start
         else:
             size = sum(self.rows)
-            groups, start = range(span.start // size, -(-span.stop // size)), span.start % size
+            groups = range(span.start // size, -(-span.stop // size))
+            start = span.start % size
         spans = [range(groups.start * rows, groups.stop * rows) for rows in self.rows]
         fused = self.apply([read(index, [*before, rows, *after]) for index, rows in enumerate(spans)])
         return fused.narrow(self.axis, start, len(span))
@@ -201,7 +208,8 @@ class MigratingReader(Reader):
         super().__init__(folder)
         if "://" in str(folder):
             remote = dcp.FsspecReader(folder)  # type: ignore[attr-defined]
-            self.fs, self.path = remote.fs, remote.path
+            self.fs = remote.fs
+            self.path = remote.path
         self._changes = changes
         self._origins: dict[str, tuple[list[str], _Fusion | None]] = {}
         """New key -> its old keys, and their fusion."""
@@ -225,7 +233,8 @@ class MigratingReader(Reader):
             if name not in self._changes:
                 continue
             new, old, fusion = self._changes[name]
-            new_key, old_keys = prefix + new + suffix, [prefix + part + suffix for part in old]
+            new_key = prefix + new + suffix
+            old_keys = [prefix + part + suffix for part in old]
             if new_key in entries or not all(part in entries for part in old_keys):
                 continue
             parts = [entries.pop(part) for part in old_keys]
@@ -233,7 +242,8 @@ class MigratingReader(Reader):
                 size = fusion.shape([part.size for part in parts])
                 entries[new_key] = dataclasses.replace(entry, size=size, chunks=[_chunk([range(n) for n in size])])
             else:  # the parts of a fused parameter have equal step counts and options
-                entries[new_key], fusion = entry, None
+                entries[new_key] = entry
+                fusion = None
             self._origins[new_key] = (old_keys, fusion)
             *parents, leaf = paths.get(key, (key,))
             paths[new_key] = (*parents, leaf.replace(name, new))
@@ -256,12 +266,14 @@ class MigratingReader(Reader):
 
     def _read_block(self, keys: list[str], index: int, wanted: list[range]) -> torch.Tensor:
         """Read a block of the stored tensor ``keys[index]`` to the CPU."""
-        key, chunk = keys[index], _chunk(wanted)
+        key = keys[index]
+        chunk = _chunk(wanted)
         entry = super().read_metadata().state_dict_metadata[key]
         assert isinstance(entry, TensorStorageMetadata)
         if any(span.stop > size for span, size in zip(wanted, entry.size, strict=True)):
             raise ValueError(f"{key} has the shape {list(entry.size)} in the checkpoint, which is of another model.")
-        block, planner = torch.empty(chunk.sizes, dtype=entry.properties.dtype, device="cpu"), dcp.DefaultLoadPlanner()
+        block = torch.empty(chunk.sizes, dtype=entry.properties.dtype, device="cpu")
+        planner = dcp.DefaultLoadPlanner()
         planner.set_up_planner({key: block})
         items = create_read_items_for_chunk_list(key, entry, [chunk])
         plan = dcp.LoadPlan([dataclasses.replace(item, dest_index=MetadataIndex(key)) for item in items])

@@ -101,7 +101,8 @@ def take_optimizers(present: list[Any], settings: Settings) -> list[Any]:
     tables = settings.take(OPTIMIZERS)
     optimizers = []
     for index in range(len(tables or present)):
-        table, old = f"{OPTIMIZERS}.{index}", present[index] if index < len(present) else None
+        table = f"{OPTIMIZERS}.{index}"
+        old = present[index] if index < len(present) else None
         name = settings.value(f"{table}.name", "AdamW" if tables else name_of(old))
         rule = f"be {' or '.join(CLASSES)} on TorchTitan 0.4, unless the configuration function makes this optimizer"
         settings.require(name in (*CLASSES, name_of(old)), f"{table}.name", rule)

@@ -29,7 +29,8 @@ from monarch_titan.titan.v4.from_v3 import param_groups
 from monarch_titan.titan.v4.from_v3.presets import defaults_of_0_3, preset_of
 from monarch_titan.titan.v4.text_loader import LocalTextDataLoader
 
-LOCAL_BATCH, GLOBAL_BATCH = "training.local_batch_size", "training.global_batch_size"
+LOCAL_BATCH = "training.local_batch_size"
+GLOBAL_BATCH = "training.global_batch_size"
 PIPELINE_BATCH = "parallelism.pipeline_parallel_microbatch_size"
 
 GRAPHS_OFF = {
@@ -70,15 +71,19 @@ def _keys(given: SourcedValue) -> Iterator[tuple[str, SourcedValue]]:
 
 
 def _rename(base: Any, settings: Settings, key: str, item: SourcedValue) -> None:
-    value, path = item.plain(), names.name_in_0_4(key)
+    value = item.plain()
+    path = names.name_in_0_4(key)
     if key == "dataloader.infinite" and hasattr(base.dataloader, "infinite"):
         path = key  # a user's loader
     if value is None and path in ("checkpointer", "validator"):
-        path, item = f"{path}.enable", with_value(item, False)
+        path = f"{path}.enable"
+        item = with_value(item, False)
     elif value is None and path == "activation_remat":
-        path, item = f"{path}.mode", with_value(item, "none")
+        path = f"{path}.mode"
+        item = with_value(item, "none")
     elif value == {} and key == "checkpointer":
-        path, item = f"{path}.enable", with_value(item, True)
+        path = f"{path}.enable"
+        item = with_value(item, True)
     elif value is None and path == "parallelism.fsdp_symm_mem_scope":
         item = with_value(item, None)
     elif value == {} and (path != key or key in ("optimizer", "compile") or hasattr(base, key.partition(".")[0])):
@@ -191,7 +196,8 @@ def _microbatches(settings: Settings, tokens: int, count: int | None, length: in
 
 def _compile(base: Any, settings: Settings) -> None:
     """Convert ``[compile]`` to regions, and drop switches of the model that change nothing."""
-    enable, listed = "compile.enable", "compile.components"
+    enable = "compile.enable"
+    listed = "compile.components"
     for path in (REGIONS, listed):
         value = settings.value(path, [])
         valid = isinstance(value, list) and all(isinstance(each, str) for each in value)
