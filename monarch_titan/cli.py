@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from monarch_titan import titan, upstream, versions
-from monarch_titan.arguments import (
+from monarch_titan.commands.arguments import (
     PROGRAM,
     GroupedParser,
     Parser,
@@ -38,11 +38,11 @@ from monarch_titan.arguments import (
     reexec_in_utf8,
     write_new,
 )
+from monarch_titan.commands.recipes import add_recipe_commands
+from monarch_titan.commands.runs import add_run_commands
 from monarch_titan.errors import ConfigError
 from monarch_titan.launch.gpu_variables import set_gpu_environment
-from monarch_titan.recipe_commands import add_recipe_commands
 from monarch_titan.released import RENAMED_COMMANDS
-from monarch_titan.run_commands import add_run_commands
 from monarch_titan.titan import installed
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ def train(options: argparse.Namespace) -> int:
         return _train_as_rank(options)
     with _loaded_config(options, notes=options.dry_run, trains=not options.dry_run) as config:
         if options.dry_run:
-            from monarch_titan.preflight import planned
+            from monarch_titan.commands.preflight import planned
 
             print("\n\n".join(planned(config)) or "Everything would run on this host.")
             return 0
@@ -142,7 +142,7 @@ def manifests(options: argparse.Namespace) -> int:
 
     Pipe them to: kubectl apply -f -
     """
-    from monarch_titan.preflight import kubernetes_manifests
+    from monarch_titan.commands.preflight import kubernetes_manifests
 
     with _loaded_config(options, hardware="monarch.scheduler=kubernetes") as config:
         print(kubernetes_manifests(config, storage=options.storage), end="")
@@ -153,8 +153,8 @@ def validate(options: argparse.Namespace) -> int:
     """Check a configuration at full scale, without GPUs."""
     from rich.console import Console
 
+    from monarch_titan.commands.validate import print_validation, validate_options
     from monarch_titan.config.loader import find
-    from monarch_titan.validate import print_validation, validate_options
 
     given = find(options.config, options.overrides)
     with _loading_line():
@@ -214,7 +214,7 @@ def check(options: argparse.Namespace) -> int:
                 f"--table must be used without CONFIG, because it measures this host, got {options.config}."
             )
         with _loaded_config(options, notes=False) as config:
-            from monarch_titan.preflight import check_hosts
+            from monarch_titan.commands.preflight import check_hosts
 
             return check_hosts(config, options.output)
     from monarch_titan.gpu_check.check import check

@@ -7,7 +7,8 @@ TorchTitan's trainer trains it alone.
 import sys
 from dataclasses import fields, is_dataclass
 
-from monarch_titan import titan, trial
+from monarch_titan import titan
+from monarch_titan.commands import trial
 from monarch_titan.config.loader import load
 from monarch_titan.titan import installed
 

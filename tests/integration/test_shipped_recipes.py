@@ -10,11 +10,11 @@ from unittest import mock
 
 import pytest
 
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import to_toml
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.validate import validate_options
 
 pytestmark = [pytest.mark.integration, pytest.mark.both_versions]
 

@@ -15,6 +15,7 @@ from torchtitan.config.parallelism import ParallelismConfig
 from torchtitan.models import deepseek_v3, llama3
 from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config import recipes
 from monarch_titan.config.checks import check
 from monarch_titan.config.convert import convert
@@ -25,7 +26,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.contract import TitanOptions
 from monarch_titan.titan.names import CONTEXT, MICROBATCH, MICROBATCHES, OPTIMIZERS, STEP_BATCH
 from monarch_titan.titan.v4 import models
-from monarch_titan.validate import validate_options
 
 TESTS = Path(__file__).parents[1]
 OLD = '[torchtitan]\nmodule = "llama3"\nconfig = "llama3_debugmodel"\n'

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from monarch_titan.cli import main
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.loader import find
 from monarch_titan.titan.v3.options import native_paths
-from monarch_titan.validate import validate_options
 
 NEW = '[torchtitan]\nmodule = "monarch_titan"\nconfig = "llama3_debug_diloco"\n'
 OLD = '[model]\nname = "llama3"\nflavor = "debugmodel"\n'

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from monarch_titan import cli, titan
-from monarch_titan.arguments import GROUPS
+from monarch_titan.commands.arguments import GROUPS
 from monarch_titan.config.checks import check_here
 from monarch_titan.config.loader import load
 from monarch_titan.config.notes import mixture_notes

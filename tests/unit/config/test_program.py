@@ -12,6 +12,7 @@ import torchtitan.config
 
 import monarch_titan as mt
 from monarch_titan import prepare, titan
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load_given
 from monarch_titan.config.writer import REPLACED, require_same_code, to_toml
@@ -20,7 +21,6 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.options.sections import Monarch
 from monarch_titan.titan import installed
 from monarch_titan.training.callbacks import build_callbacks
-from monarch_titan.validate import validate_options
 from tests.support.checkpoints import seal
 from tests.support.programs import own_jobs
 

@@ -12,6 +12,7 @@ from tokenizers import Tokenizer, models, normalizers
 from monarch_titan import titan
 from monarch_titan.bucket.download import StoredStep
 from monarch_titan.cli import main
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
 from monarch_titan.config.writer import to_toml
@@ -23,7 +24,6 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan.hf.assets import use_copy
 from monarch_titan.titan.hf.hugging_face import byte_library
 from monarch_titan.titan.hf.vocabulary import Vocabulary
-from monarch_titan.validate import validate_options
 from tests.support.checkpoints import flip, previous, save, seal
 from tests.support.initial_weights import configured
 from tests.support.published import save_model

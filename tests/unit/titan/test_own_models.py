@@ -8,6 +8,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.checks import check
 from monarch_titan.config.loader import find, load, load_given
 from monarch_titan.errors import ConfigError
@@ -19,7 +20,6 @@ from monarch_titan.titan.compat import owner, transformers_unpatched
 from monarch_titan.titan.hf.backend import REPLACED_EXPERTS
 from monarch_titan.titan.hf.export import NO_EXPORT, Export, is_exportable
 from monarch_titan.titan.inspection import builds_known
-from monarch_titan.validate import validate_options
 from tests.support import own_models
 
 pytestmark = pytest.mark.both_versions

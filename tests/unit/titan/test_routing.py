@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from monarch_titan.commands.validate import validate_options
 from monarch_titan.config.earlier_starts import keep_defaults
 from monarch_titan.config.loader import find, load
 from monarch_titan.control.folder.checkpoint_files import write_options
@@ -11,7 +12,6 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.hf.export import NO_EXPORT, is_exportable
 from monarch_titan.titan.hf.transformers_config import has_sigmoid, moe_of
 from monarch_titan.titan.routing import LOSS_WEIGHT, check_routing, record_routing, with_routers
-from monarch_titan.validate import validate_options
 from tests.support import ROOT
 from tests.support.published import save_model
 

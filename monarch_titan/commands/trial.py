@@ -1,4 +1,4 @@
-"""A short training for ``check``: ``python -m monarch_titan.trial LAYERS RECIPE ...``.
+"""A short training for ``check``: ``python -m monarch_titan.commands.trial LAYERS RECIPE ...``.
 
 Under torchrun it runs TorchTitan's trainer alone, and writes the events of its steps as a run would.
 """

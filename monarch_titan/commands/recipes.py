@@ -6,7 +6,7 @@ import argparse
 import sys
 from typing import Any
 
-from monarch_titan.arguments import PROGRAM, add, choices, completed, model_options, recipe_names, write_new
+from monarch_titan.commands.arguments import PROGRAM, add, choices, completed, model_options, recipe_names, write_new
 from monarch_titan.config.toml_text import as_toml
 from monarch_titan.errors import ConfigError
 

@@ -10,7 +10,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from monarch_titan.arguments import PROGRAM, source_options
+from monarch_titan.commands.arguments import PROGRAM, source_options
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
 from monarch_titan.control.folder.checkpoints import read_config

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from monarch_titan.arguments import add, write_new
-from monarch_titan.branch_command import branch, branch_options
+from monarch_titan.commands.arguments import add, write_new
+from monarch_titan.commands.branch import branch, branch_options
+from monarch_titan.commands.export import export, export_options
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.export_command import export, export_options
 
 if TYPE_CHECKING:
     from monarch_titan.monitor.dashboard import Dashboard

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
-from monarch_titan.arguments import PROGRAM, source_options
+from monarch_titan.commands.arguments import PROGRAM, source_options
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import (
     CONFIG,

@@ -1,0 +1,1 @@
+"""The commands that ``cli.py`` dispatches to, and their argument parsing."""
