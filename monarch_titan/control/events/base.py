@@ -1,0 +1,59 @@
+"""The base class of all events, and their lines of JSON."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import json
+import math
+import re
+import time
+from dataclasses import dataclass, field
+from typing import Any, ClassVar
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Event:
+    """Base of everything written to ``events.jsonl``."""
+
+    kinds: ClassVar[dict[str, type[Event]]] = {}
+
+    time: float = field(default_factory=time.time)
+    """Seconds since the epoch, taken where the event happened."""
+
+
+def event_kind(cls: type[Event]) -> type[Event]:
+    """Register an event class under its name in snake case."""
+    Event.kinds[re.sub(r"(?<!^)(?=[A-Z])", "_", cls.__name__).lower()] = cls
+    return cls
+
+
+@functools.cache
+def _fields(cls: type[Event]) -> dict[str, Any]:
+    """Return the annotation of each field."""
+    return {each.name: each.type for each in dataclasses.fields(cls)}
+
+
+def to_json(event: Event) -> str:
+    """Return one line of ``events.jsonl``, without the newline."""
+    name = next(name for name, cls in Event.kinds.items() if cls is type(event))
+    body: dict[str, Any] = {key: getattr(event, key) for key in _fields(type(event))}
+    # JSON has no NaN and no infinity, which a loss can be. from_json reads both as NaN.
+    body = {
+        key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in body.items()
+    }
+    return json.dumps({"time": round(body.pop("time"), 3), "event": name, **body})
+
+
+def from_json(line: str) -> Event:
+    """Read back one line of ``events.jsonl``. Raises ValueError for an event this version does not know."""
+    body = json.loads(line)
+    cls = Event.kinds.get(name := body.pop("event"))
+    if cls is None:
+        raise ValueError(f"unknown event {name!r}; this version knows {', '.join(Event.kinds)}.")
+    known = _fields(cls)
+    body = {key: value for key, value in body.items() if key in known}
+    body.update({key: math.nan for key, value in body.items() if value is None and known[key] == "float"})
+    if "pids" in body:
+        body["pids"] = {int(rank): pid for rank, pid in body["pids"].items()}
+    return cls(**body)

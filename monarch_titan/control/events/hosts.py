@@ -1,0 +1,138 @@
+"""Events about hosts and the scheduler's jobs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from monarch_titan.control.events.base import Event, event_kind
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class HostsAwaited(Event):
+    """A job is waiting for hosts. Logged whenever the reason changes."""
+
+    job: str
+    """Name of the replica or spare that the job was submitted for."""
+    number: str
+    """The scheduler's job id."""
+    reason: str
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class HostsLent(Event):
+    """Hosts were allocated to a replica or spare."""
+
+    job: str
+    """Name of the replica or spare."""
+    number: str
+    """The scheduler's ids of their jobs, with commas between them."""
+    hosts: list[str]
+    devices: list[str] = field(default_factory=list)
+    """GPUs of each host, such as ``8 x MI325X``; empty if they were not checked."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class HostsChanged(Event):
+    """These hosts have a new entry in the run's table of hosts. Each start begins with an empty table."""
+
+    hosts: list[str]
+    state: str
+    """``checking``, ``free``, ``lent``, ``bad``, ``down``, or ``released`` to the scheduler."""
+    owner: str = ""
+    """The replica or spare that they are lent to, such as ``replica3``."""
+    reason: str = ""
+    failures: int = 0
+    """Failures of each of them in this start."""
+    paid: int = 1
+    """How many of the run's hosts each name stands for: 0 if the scheduler has it back, more if agents share it."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OutageBegan(Event):
+    """No replica can train for lack of storage or hosts. The run waits for up to ``limit_seconds``."""
+
+    reason: str
+    limit_seconds: float
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class JobsKept(Event):
+    """The controller ends at its time limit. The jobs with these ids wait ``seconds`` for the next controller."""
+
+    numbers: list[str]
+    seconds: float
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class JobsAwaited(Event):
+    """The run has ended, and waits until the scheduler has cancelled the jobs with these ids."""
+
+    numbers: list[str]
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class JobNotCancelled(Event):
+    """The controller has given up cancelling a job, which may still hold its hosts."""
+
+    number: str
+    """The scheduler's job id."""
+    reason: str
+
+    def describe(self) -> str:
+        """Return the line that a run and ``check`` print."""
+        return f"job {self.number} may still hold its hosts; cancelling it failed: {self.reason}"
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ControllerCutOff(Event):
+    """The controller hears fewer than half of its hosts. Replicas keep training, and their events arrive later."""
+
+    silent: int
+    hosts: int
+    timeout_seconds: float
+    """``monarch.controller_timeout_seconds``."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ControllerReconnected(Event):
+    """The controller hears at least half of its hosts again, after a cut of ``seconds``."""
+
+    seconds: float
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class HostsLeftOut(Event):
+    """These hosts are excluded from future allocations."""
+
+    hosts: list[str]
+    reason: str = "a replica failed there again and again"
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RdmaUnusable(Event):
+    """These hosts have RDMA cards that NCCL or RCCL cannot use. They train all the same."""
+
+    hosts: list[str]
+    reason: str
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class FallbackUsed(Event):
+    """These hosts train, but in a way that recovers more slowly or needs more memory."""
+
+    hosts: list[str]
+    subject: str
+    """``fork server``, ``pinned memory``, ``RDMA``, ``ROCm`` or ``bucket``."""
+    reason: str

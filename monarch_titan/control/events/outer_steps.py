@@ -1,0 +1,165 @@
+"""Events about outer steps and their checks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from monarch_titan.control.events.base import Event, event_kind
+
+WRONG_SUM = "the sum does not match what the members have sent"
+"""The beginning of ``OuterStep.error`` if the check of the sum has failed."""
+
+HAS_OUTLIER = "a member is an outlier"
+"""The error of an ``OuterStep`` that is repeated without that member's update."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Quorum(Event):
+    """A quorum was formed, seen by rank 0 of ``replica``."""
+
+    replica: int
+    quorum_id: int
+    participants: int
+    """Replicas in the quorum."""
+    healing: bool
+    """True when this replica took its state from a peer in this quorum."""
+    seconds: float
+    """Wall time from the request until the quorum formed, including healing."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OuterStep(Event):
+    """One synchronisation across replicas, seen by rank 0 of ``replica``."""
+
+    replica: int
+    outer_step: int
+    """Number of outer steps committed, this one included when ``committed``."""
+    step: int
+    """Inner step at which it happened."""
+    participants: int
+    committed: bool
+    contributed: bool
+    """False if this replica had just healed and contributed nothing to the average."""
+    seconds: float
+    """Wall time from the first byte sent until the new parameters are in place."""
+    bytes: int
+    """Payload of all ranks of this replica: the input of the all-reduce, or the bytes sent in FP8."""
+    error: str | None = None
+    """Reason that the outer step did not commit."""
+    first_batch: int = 0
+    """Batches of ``shard`` that had been drawn for rank 0 when its window began."""
+    training_seconds: float = 0.0
+    """Training time of rank 0 since the previous outer step, excluding waits for peers."""
+    seen_batches: list[int] = field(default_factory=list)
+    """Shard -> batches of rank 0's part of it that the global parameters have seen now. With more than 32
+    ``participants``, the file has an empty list where a line would repeat the last list of the same outer step."""
+    shard: int | None = None
+    """The shard read in this window: the replica's own, or that of an absent peer."""
+    weight: float = 1.0
+    """Share of its window's steps that the replica has trained. Masked labels lower its weight in the average further.
+    Always 1 in older files."""
+    steps_cut: int = 0
+    """Steps that it left out at the end of the window because it is slow."""
+    waiting_seconds: float = 0.0
+    """Time for which rank 0 has waited for its peers to join the quorum, before ``seconds``; 0 if it has healed."""
+    update_norm: float | None = None
+    """Norm of the difference between the replica's parameters and the global ones, over all ranks and the outer step's
+    fragment. None if it has not committed or contributed, and where gradients are averaged."""
+    skipped_batches: int = 0
+    """Those of all ``seen_batches`` that were skipped instead of trained."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class OutlierFound(Event):
+    """A replica's window has figures above their limits (``monarch.recovery.outliers``)."""
+
+    replica: int
+    step: int
+    """The last step of the window."""
+    shard: int
+    values: dict[str, float]
+    """Those of ``loss``, ``gradient_norm``, ``optimizer_norm``, ``largest_update`` and ``largest_weight``. With the
+    action ``differs``, it is ``median_gradient_norm``, which may also be below its limit."""
+    limits: dict[str, float]
+    in_all: bool
+    """Whether every replica that has trained this window sends this event: a spike."""
+    action: str
+    """``left out``; ``trained``; ``window undone``, to train its batches again; ``window dropped``, with its batches;
+    ``restored`` from the global parameters, after the last outer step; ``differs``, for a lasting difference from its
+    peers; or ``none`` if the run only reports."""
+    checkpoint: int | None = None
+    """If the window is trained: the last checkpoint before the rise, which is kept until the loss has returned."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class BatchesCleared(Event):
+    """A replica has trained an outlier's batches without becoming one."""
+
+    replica: int
+    shard: int
+    cause: str = "hosts"
+    """``data`` if its figures were close to the outlier's. Else ``hosts``, which is a strike against the outlier's
+    hosts, or ``unknown`` if an ordinary spike could explain the outlier."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class BatchesSkipped(Event):
+    """Batches of a shard count as read, although they are not in the weights."""
+
+    replica: int
+    shard: int
+    first_batch: int
+    """Batches of the shard before them; 0 without fault tolerance, where they are not counted."""
+    batches: int
+    """Their number for each rank."""
+    reason: str
+    """``outlier`` if the shard has made an outlier twice in a row, ``spike``, or ``monarch.skip_data``."""
+    places: list[str]
+    """For each source of ``local_text``, the files and positions between which rank 0 has read them."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class SpikePersisted(Event):
+    """Shards were skipped for ``steps`` steps in a row, so the run saves and fails. Each replica sends this."""
+
+    replica: int
+    steps: int
+    shards: list[int]
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ReplicaState(Event):
+    """Hashes of one rank's state, to compare replicas bit for bit (``monarch.compare_replicas``)."""
+
+    replica: int
+    rank: int
+    outer_step: int
+    step: int
+    healed: bool
+    """True when the state before this outer step came from a peer."""
+    global_parameters: str
+    outer_optimizer: str
+    optimizer: str
+    """Adam's moments and step counts as they entered the outer step."""
+    lr: float
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ReplicasDiffer(Event):
+    """Replicas have different states after an outer step."""
+
+    outer_step: int
+    rank: int
+    right: list[int]
+    """Replicas that continue; the others heal from them. Empty if that cannot be decided, and the run fails."""
+    wrong: list[int]
+    what: str = ""
+    """``history``, ``step``, ``outer settings`` or ``global parameters``; empty in older files."""

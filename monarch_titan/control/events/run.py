@@ -1,0 +1,158 @@
+"""Events about the run as a whole: its start, its lighthouse, its size and its end."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from monarch_titan.control.events.base import Event, event_kind
+
+TOO_FEW_REPLICAS = "too few replicas"
+"""The reason of a ``RunEnding`` that no user has asked for."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunStarted(Event):
+    """The controller is about to launch replicas."""
+
+    dump_folder: str
+    num_replicas: int
+    min_replicas: int
+    ranks_per_replica: int
+    steps: int
+    """Target number of inner steps per replica (``training.steps``)."""
+    method: str
+    """``none``, ``local_sgd`` or ``diloco``."""
+    sync_steps: int
+    device: str
+    """``cpu``, ``cuda`` or another of TorchTitan's device types; on a cluster, the scheduler."""
+    versions: dict[str, str]
+    """Package name -> version, for torch, torchtitan, torchft, torchmonarch and, since 0.2.0, monarch-titan."""
+    spares: int = 0
+    """Number of hot spares."""
+    rank_tokens: int = 0
+    """Tokens per step and rank; 0 in older files, and for models that take no tokens."""
+    notes: list[str] = field(default_factory=list)
+    """Notes on options whose effect may be surprising, one line each."""
+    exportable: bool = True
+    """Whether ``monarch-titan export`` can write the model for ``transformers``; true in older files."""
+    run_id: str = ""
+    """The same in all starts that continue each other's checkpoints; empty in older files."""
+    start_id: str = ""
+    """The id of this start, as in its checkpoints' manifests; empty in older files."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LighthouseStarted(Event):
+    """TorchFT's quorum server listens at ``address``, on its host's loopback; ``attempt`` counts its restarts."""
+
+    address: str
+    attempt: int
+    pid: int
+    host: str = ""
+    """Name of the cluster host that runs it; empty in a local run."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class LighthouseFailed(Event):
+    """The quorum server failed and restarts."""
+
+    cause: str
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Resumed(Event):
+    """A stopped run continues from a checkpoint, or found no intact one (``step`` is 0).
+
+    Another one follows if the ranks find that checkpoint damaged, and the run takes the one before.
+    """
+
+    step: int
+    outer_step: int
+    replicas: list[int]
+    """Replicas that have a part in the checkpoint. The others heal from them."""
+    ignored: list[str]
+    """Newer checkpoints that were skipped, with the reason, one line each."""
+    notes: list[str] = field(default_factory=list)
+    """Effects of options changed since the checkpoint was written, one line each."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Restarted(Event):
+    """No replica had a state any more, so the run continues from the newest saved one."""
+
+    source: str
+    """``copies`` in host memory, or a ``checkpoint``, whose ``step`` is 0 if none had been written yet."""
+    step: int
+    outer_step: int
+    replicas: list[int]
+    """Replicas that load this state. The others heal from them."""
+    stopped: list[int]
+    """Replicas that were waiting to heal, and start again without having failed."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Scaled(Event):
+    """The target number of replicas changed."""
+
+    from_replicas: int
+    to_replicas: int
+    reason: str
+    """Source of the request."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class FaultInjected(Event):
+    """A signal was sent on purpose (``monarch.faults``)."""
+
+    replica: int | None
+    """None for the lighthouse."""
+    rank: int | None
+    """None for the lighthouse and for the actor of a replica."""
+    step: int
+    pid: int
+    signal: str
+    """Its name, or ``weight damage`` with ``demo --damage``."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class CodeWarning(Event):
+    """A user's code may train otherwise than under torchrun. Reported once per start."""
+
+    reason: str
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ObserverFailed(Event):
+    """An observer raised or fell behind and receives no more events. Training continues."""
+
+    observer: str
+    error: str
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunEnding(Event):
+    """An early end was requested: all replicas save a checkpoint and stop after their current inner step."""
+
+    reason: str
+    """Source of the request, such as a signal."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RunFinished(Event):
+    """The last line of every run that could still write it."""
+
+    status: str
+    """``succeeded``, ``failed`` or ``interrupted``."""
+    seconds: float
+    reason: str = ""

@@ -1,0 +1,109 @@
+"""Events about steps, validations and data."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from monarch_titan.control.events.base import Event, event_kind
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Step(Event):
+    """One inner step, reported every ``metrics.log_freq`` steps."""
+
+    replica: int
+    step: int
+    loss: float
+    """Mean over the tokens of all ranks of the replica; ``null`` in the file when it is not finite."""
+    tokens: int
+    """Tokens trained by all ranks of the replica since its previous ``step`` event."""
+    seconds: float
+    """Wall time since the previous ``step`` event of this attempt."""
+    memory: float = 0.0
+    """Peak memory of the first rank in that time, in GiB: GPU memory, or process memory when training on a CPU."""
+    float8: dict[str, dict[str, float]] = field(default_factory=dict)
+    """Path of ``[float8_comm]`` inside the replica -> ``bytes`` that the first rank sent in FP8 since the previous
+    ``step`` event, their size ``plain_bytes`` in the original dtype, and the ``seconds`` it took."""
+    loss_tokens: int = 0
+    """Tokens in ``loss``, which are its weight in the run's loss; 0 if the trainer does not tell them."""
+    grad_norm: float | None = None
+    """Norm of the replica's gradients before clipping; ``null`` in the file when it is not finite."""
+    lr: float | None = None
+    """Learning rate of the first group of the first optimizer."""
+    mfu: float | None = None
+    """Model FLOPs utilization in percent, as TorchTitan estimates it. None on a CPU, and where TorchTitan has none."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Validation(Event):
+    """A replica ran validation after a step (``validator.enable``)."""
+
+    replica: int
+    step: int
+    loss: float
+    """Mean over the tokens that were validated; ``null`` in the file when it is not finite."""
+    loss_tokens: int = 0
+    """Their number with ``monarch.shard_validation``, which is the weight of ``loss`` in the run's; otherwise 0."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class ValidationSkipped(Event):
+    """A replica's validation has no result; training continues."""
+
+    replica: int
+    step: int
+    error: str
+    """Why its data could not be read. Empty if the data has no token for this replica."""
+    is_share: bool = False
+    """Whether no other replica reads that data (``monarch.shard_validation``)."""
+
+    @property
+    def leaves_gap(self) -> bool:
+        """Whether the mean of the other replicas would lack a part of the data."""
+        return self.is_share and bool(self.error)
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Metrics(Event):
+    """Custom metrics that a trainer logged on one rank."""
+
+    replica: int
+    step: int
+    values: dict[str, float]
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class RowsLeftOut(Event):
+    """A rank skipped unusable documents. Other ranks may report the same ones."""
+
+    replica: int
+    rows: list[int]
+    """Indices of the documents, in file order."""
+    more: int
+    """Number of documents skipped since the previous such event but not listed in ``rows``."""
+    why: list[str]
+    """File, line and reason for the first few documents."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DataWarning(Event):
+    """Rows are trained, but perhaps not as they are meant: a key is not used, for example. Reported once per start."""
+
+    reason: str
+    where: str
+    """The file and line of one such row."""
+
+
+@event_kind
+@dataclass(frozen=True, kw_only=True, slots=True)
+class DataEnded(Event):
+    """A replica finished because all shards of the data are trained."""
+
+    replica: int
+    step: int
