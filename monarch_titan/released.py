@@ -107,6 +107,9 @@ REPORTS = (
 
 MOVED_NAMES = {
     "monarch_titan.control.events": dict.fromkeys(REPORTS, "monarch_titan.control.reports"),
+    "monarch_titan.launch.agents.agent_connection": dict.fromkeys(
+        ("Host", "describe_gpus"), "monarch_titan.launch.agents.ready_host"
+    ),
     "monarch_titan.run": {"train": "monarch_titan.api"},
 }
 """Module -> a name that it used to define -> the module that defines it now."""

@@ -24,7 +24,7 @@ from monarch_titan.errors import one_line
 from monarch_titan.gpu_check import devices, nccl
 from monarch_titan.gpu_check.report import Finding
 from monarch_titan.host.host_check import SUM_REQUEST
-from monarch_titan.launch.agents.agent_connection import Host
+from monarch_titan.launch.agents.ready_host import Host
 from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.timeouts import CLUSTER_SUM_SECONDS, LINK_SECONDS

@@ -1,7 +1,7 @@
 """The wording of events: the lines that the terminal, the report and the dashboard show.
 
 To give an event a line in all three, add a case to :func:`notes_on`. If the event also changes the state of the run,
-add one to ``RunSummary._apply``. Routine events, such as steps, get no line: each view shows progress its own way.
+add one to ``RunState._apply``. Routine events, such as steps, get no line: each view shows progress its own way.
 """
 
 from __future__ import annotations
@@ -9,16 +9,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from monarch_titan.control import events
 from monarch_titan.monitor.formats import duration, first_line, plural, spaced
 from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
 from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, Failure, ReplicaSummary, State
-
-if TYPE_CHECKING:
-    from monarch_titan.monitor.summary import RunSummary
+from monarch_titan.monitor.run_state import RunState
 
 MAX_ROW_NOTES = 10
 """Number of skipped rows that get their own note. Further rows are only counted."""
@@ -76,7 +74,7 @@ class Note:
     """The same moment in seconds since the epoch."""
 
 
-def notes_on(event: events.Event, run: RunSummary) -> Lines:
+def notes_on(event: events.Event, run: RunState) -> Lines:
     """Yield the lines for an event. ``run`` is the state before the event."""
     if run.outage is not None and run.hours.ends_outage(event):
         yield "good", f"training continues after an outage of {duration(event.time - run.outage.time)}"
@@ -254,11 +252,11 @@ def notes_on(event: events.Event, run: RunSummary) -> Lines:
             yield "good", f"hosts are reachable again after {event.seconds:.0f} s"
 
 
-def _replica(run: RunSummary, number: int) -> ReplicaSummary:
+def _replica(run: RunState, number: int) -> ReplicaSummary:
     return run.replicas.get(number) or ReplicaSummary(replica=number)
 
 
-def outlier_line(event: events.OutlierFound, run: RunSummary) -> str:
+def outlier_line(event: events.OutlierFound, run: RunState) -> str:
     """Describe an outlier: its figures, what the run has done, and what the user can do."""
     figures = ", ".join(
         f"{name.replace('_', ' ')} {value:.3g} (limit {event.limits[name]:.3g})" for name, value in event.values.items()
@@ -280,7 +278,7 @@ def skip_option(checkpoint: int, step: int) -> str:
     return f"'monarch.skip_data=[{checkpoint},{step - checkpoint}]'"
 
 
-def _outer_step(event: events.OuterStep, run: RunSummary) -> Lines:
+def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
     replica = _replica(run, event.replica)
     if is_refused(event):
         if event.error != events.HAS_OUTLIER and run.outliers.is_new(event):  # an outlier has its own line
@@ -302,7 +300,7 @@ def _outer_step(event: events.OuterStep, run: RunSummary) -> Lines:
         yield "good", _return(event, replica, "healed from its peers" if replica.healed else "rejoined")
 
 
-def _resumed(event: events.Resumed, run: RunSummary) -> Lines:
+def _resumed(event: events.Resumed, run: RunState) -> Lines:
     for line in event.ignored:
         yield "warning", f"checkpoint not used: {line}"
     if not event.step:
@@ -315,7 +313,7 @@ def _resumed(event: events.Resumed, run: RunSummary) -> Lines:
         yield "warning", line
 
 
-def _replica_started(event: events.ReplicaStarted, run: RunSummary) -> Lines:
+def _replica_started(event: events.ReplicaStarted, run: RunState) -> Lines:
     first = not any(replica.attempts for replica in run.replicas.values())
     if first and run.started is not None and (tokens := run.started.rank_tokens):  # the first step may take minutes
         slow = run.started.device == "cpu" and tokens >= SLOW_CPU_TOKENS
@@ -325,7 +323,7 @@ def _replica_started(event: events.ReplicaStarted, run: RunSummary) -> Lines:
         yield "good", f"spare {event.spare} replaces replica {event.replica}"
 
 
-def _replica_failed(event: events.ReplicaFailed, run: RunSummary) -> str:
+def _replica_failed(event: events.ReplicaFailed, run: RunState) -> str:
     process = f"replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
     if event.rank is not None and len({host for each in run.replicas.values() for host in each.hosts}) > 1:
         process += f" on {_replica(run, event.replica).hosts[event.rank]}"
@@ -375,7 +373,7 @@ def _source(used: events.SourceUsed, step: int, after: str = "") -> str:
     return f"replica {used.replica} {how}{over} at step {step}{after}" + (f"; skipped {skipped}" if skipped else "")
 
 
-def _hosts_awaited(event: events.HostsAwaited, run: RunSummary) -> str:
+def _hosts_awaited(event: events.HostsAwaited, run: RunState) -> str:
     subject = f"{spaced(event.job)} is waiting for hosts"
     if event.job == "extra":
         subject = "waiting for an extra host"
@@ -385,7 +383,7 @@ def _hosts_awaited(event: events.HostsAwaited, run: RunSummary) -> str:
     return f"{subject}{job}: {event.reason}"
 
 
-def _hosts_changed(event: events.HostsChanged, run: RunSummary) -> Lines:
+def _hosts_changed(event: events.HostsChanged, run: RunState) -> Lines:
     before = {name: run.hosts.state_of(name) for name in event.hosts}
     if event.state == "down" and (gone := [name for name, state in before.items() if state != "down"]):
         reason = f": {first_line(event.reason)}" if event.reason else ""
@@ -400,7 +398,7 @@ def _hosts_are(names: list[str]) -> str:
     return f"{', '.join(names[:MAX_HOST_NAMES])}{more} {'is' if len(names) == 1 else 'are'}"
 
 
-def paragraph(failure: Failure, summary: RunSummary, *, earlier: bool = False) -> str:
+def paragraph(failure: Failure, summary: RunState, *, earlier: bool = False) -> str:
     """Describe a failure in prose: its location and cause, the peers' next commit, and the recovery time.
 
     Args:

@@ -194,7 +194,7 @@ class Tracker:
         """Open the writers at the first value, so that a run that fails before its first step leaves no files."""
         summary = self._summary
         options = installed.titan_options(self._config)
-        writers = []
+        writers: list[_TensorBoard | _WandB] = []
         summary.read_earlier_parts(RunFolder(self._folder).events)
         committed_before = summary.all_committed_tokens - summary.committed_tokens
         self._since = summary.started.time if summary.started else self._now, committed_before

@@ -13,13 +13,7 @@ from typing import Any
 from monarch_titan import upstream
 from monarch_titan.control.events import Event, FallbackUsed, HostsLent, JobsKept, RdmaUnusable
 from monarch_titan.launch.agents import certificates
-from monarch_titan.launch.agents.agent_connection import (
-    AgentConnection,
-    ConnectionLost,
-    ControllerEndpoint,
-    Host,
-    describe_gpus,
-)
+from monarch_titan.launch.agents.agent_connection import AgentConnection, ConnectionLost, ControllerEndpoint
 from monarch_titan.launch.agents.allocation import LentHosts
 from monarch_titan.launch.agents.host_table import HostTable, Slot
 from monarch_titan.launch.agents.host_watch import HostSession, HostWatch
@@ -27,6 +21,7 @@ from monarch_titan.launch.agents.job_queue import JobQueue
 from monarch_titan.launch.agents.leases import Lease
 from monarch_titan.launch.agents.lending import Lending
 from monarch_titan.launch.agents.ownership import claim
+from monarch_titan.launch.agents.ready_host import Host, describe_gpus
 from monarch_titan.launch.contracts import Scheduler, job_owner
 from monarch_titan.launch.network.host_network import HostNetwork
 from monarch_titan.launch.network.probe import Probe

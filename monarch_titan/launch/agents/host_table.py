@@ -10,7 +10,8 @@ from dataclasses import asdict, dataclass, field
 
 from monarch_titan.control.events import Event, HostsChanged, HostsLeftOut
 from monarch_titan.control.strikes import Strikes
-from monarch_titan.launch.agents.agent_connection import AgentConnection, Host
+from monarch_titan.launch.agents.agent_connection import AgentConnection
+from monarch_titan.launch.agents.ready_host import Host
 from monarch_titan.launch.contracts import job_owner
 from monarch_titan.runtime.tasks import ConditionSignal
 from monarch_titan.runtime.timeouts import EXCLUSION_SECONDS, MAX_SUSPECT_SECONDS, RECONNECT_SECONDS, SUSPECT_SECONDS

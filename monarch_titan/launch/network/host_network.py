@@ -6,7 +6,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterable
 
-from monarch_titan.launch.agents.agent_connection import Host
+from monarch_titan.launch.agents.ready_host import Host
 from monarch_titan.launch.network.data_network import DataNetwork
 from monarch_titan.launch.network.links import LinkTest, hosts_to_exclude, ring_is_broken
 from monarch_titan.launch.network.probe import Probe

@@ -9,8 +9,8 @@ from pathlib import Path
 from unittest import mock
 
 from monarch_titan.control.contracts import LaunchError
-from monarch_titan.launch.agents.agent_connection import Host
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
+from monarch_titan.launch.agents.ready_host import Host
 from monarch_titan.launch.contracts import JobEnded
 from monarch_titan.launch.schedulers.ssh import SSH_ERROR, Ssh
 from monarch_titan.options import schedulers

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from monarch_titan.launch.agents import agent_connection
-from monarch_titan.launch.agents.agent_connection import ControllerEndpoint, Host
+from monarch_titan.launch.agents import ready_host
+from monarch_titan.launch.agents.agent_connection import ControllerEndpoint
+from monarch_titan.launch.agents.ready_host import Host
 
 
 class AgentConnection:
@@ -58,7 +59,7 @@ def test_a_process_that_gets_the_id_of_a_dead_one_has_its_own_end():
 
 @pytest.mark.parametrize("reported", [None, 8])
 def test_a_host_that_does_not_say_how_it_ended_is_not_waited_for(monkeypatch, reported):
-    monkeypatch.setattr(agent_connection, "EXIT_CODE_SECONDS", 0.01)
+    monkeypatch.setattr(ready_host, "EXIT_CODE_SECONDS", 0.01)
 
     async def scenario(host):
         if reported is not None:

@@ -1,0 +1,554 @@
+"""The state of a run, folded from its events.
+
+All views read this one fold. The wording of its messages is in ``notes.py``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Self
+
+from monarch_titan.control import events
+from monarch_titan.monitor.committed_tokens import CommittedTokens
+from monarch_titan.monitor.event_file import EventFile
+from monarch_titan.monitor.formats import loss_at, loss_text, plural
+from monarch_titan.monitor.gpu_hours import GpuHours
+from monarch_titan.monitor.host_states import HostStates
+from monarch_titan.monitor.hour_shares import Cause, HourShares
+from monarch_titan.monitor.outliers import DISCARDING, Outliers, is_refused
+from monarch_titan.monitor.readings import Reading
+from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, SHARING, Failure, ReplicaSummary, State
+from monarch_titan.monitor.saved_checkpoints import SavedCheckpoints
+from monarch_titan.monitor.step_means import StepMeans
+
+SMOOTHING = 0.5
+"""Weight of the newest step in a replica's moving average of tokens/s."""
+
+FAULT_WINDOW = 60.0
+"""A failure within this many seconds of an injected fault is attributed to that fault."""
+
+
+class RunState:
+    """All of ``monitor.summary.RunSummary`` except its notes, which are worded from this state."""
+
+    def __init__(self) -> None:
+        self._previous: Self | None = None
+        """The run before this one in the same folder, whether this one continues it or not."""
+        self._clear(None)
+
+    def _clear(self, started: events.RunStarted | None) -> None:
+        self.started = started
+        self.finished: events.RunFinished | None = None
+        self.replicas = {r: ReplicaSummary(replica=r) for r in range(started.num_replicas if started else 0)}
+        self.spares = dict.fromkeys(range(started.spares if started else 0), State.STARTING)
+        """Number of each hot spare -> its state."""
+        self.step = 0
+        """Furthest inner step of any replica."""
+        self.participants: int | None = None
+        """Replicas in the newest quorum."""
+        self.losses = StepMeans(window=self.sync_steps)
+        self.validations = StepMeans(window=self.sync_steps)
+        self.skipped_validations: dict[int, str] = {}
+        """Step -> error, for the validations that a replica had to skip. An empty share of the data does not count."""
+        self._has_empty_share = False
+        self._trained_at_end: dict[int, int] | None = None
+        self.resumed = 0
+        """The step that the run continued from; 0 if it started from scratch."""
+        self._continued: Self | None = None
+        """The run that this one continues, if its events are known."""
+        self._committed = CommittedTokens()
+        self._committed_before = 0
+        """Tokens that the earlier parts had committed up to the checkpoint that this run continued from."""
+        self.hosts = HostStates()
+        self.hours = GpuHours(started, self.hosts)
+        self._seconds_before = dict.fromkeys(Cause, 0.0)
+        """GPU seconds of the earlier starts."""
+        self._outer_steps_before = 0
+        """Outer steps committed before the checkpoint that this run continued from."""
+        self.skipped_rows: set[int] = set()
+        """Indices of the unusable documents, as far as the ranks have listed them."""
+        self._more_left_out = 0
+        self.outliers = Outliers()
+        self.data_ended = False
+        self.lighthouse_failures = 0
+        self.checkpoints = SavedCheckpoints()
+        """Kept apart from ``notes``, in which thousands of checkpoints would bury the failures."""
+        self.copies_off = False
+        """Whether any replica has trained without copies in host memory."""
+        self.transport_limits: set[str] = set()
+        """Reasons why replicas cannot use RDMA."""
+        self.fallbacks: set[str] = set()
+        """Subjects of the fallbacks that any host uses."""
+        self._start = started.time if started else None
+        self._last = started.time if started else 0.0
+        self._first_step: tuple[float, int] | None = None
+        self._awaiting_peer_commit: list[Failure] = []
+        """Failures after which no peer has committed an outer step yet."""
+
+    @classmethod
+    def read(cls, path: Path | str) -> Self:
+        """Summarize the last run in an ``events.jsonl``, skipping lines that this version cannot parse.
+
+        Raises FileNotFoundError when there is no such file.
+        """
+        summary = cls()
+        with contextlib.closing(EventFile(Path(path))) as file:
+            for event in file.rest():
+                summary(event)
+        return summary
+
+    def read_earlier_parts(self, path: Path) -> None:
+        """Add the parts that this run continues from its ``events.jsonl``, if it has seen only its own events."""
+        if self.started is None or not self.resumed:
+            return
+        # As in the file.
+        earlier = type(self)()
+        began = round(self.started.time, 3)
+        with contextlib.closing(EventFile(path)) as file:
+            for event in file.new():
+                if isinstance(event, events.RunStarted) and event.time >= began:
+                    break
+                earlier(event)
+        earlier.hours.end(earlier._last, next_start=began)
+        self._previous = earlier if earlier.started else None
+        self._find_continued()
+
+    def __str__(self) -> str:
+        loss = f", {self.loss_phrase}" if self.loss_phrase else ""
+        return f"{self.status} after {self.elapsed:.1f} s: step {self.step} of {self.steps}{loss}"
+
+    @property
+    def steps(self) -> int:
+        """Target number of inner steps per replica."""
+        return self.started.steps if self.started else 0
+
+    @property
+    def sync_steps(self) -> int:
+        return max(1, self.started.sync_steps) if self.started else 1
+
+    @property
+    def method(self) -> str:
+        """``none``, ``local_sgd`` or ``diloco``."""
+        return self.started.method if self.started else "none"
+
+    @property
+    def status(self) -> str:
+        """``succeeded``, ``failed``, ``interrupted``, or ``running`` while no end has been recorded."""
+        return self.finished.status if self.finished else "running"
+
+    @property
+    def elapsed(self) -> float:
+        """Seconds from the start of the run to its end or, before that, to its last event."""
+        return self.finished.seconds if self.finished else self.seconds_at(self._last)
+
+    @property
+    def failures(self) -> list[Failure]:
+        """Failures of all replicas, oldest first."""
+        failures = (failure for replica in self.replicas.values() for failure in replica.failures)
+        return sorted(failures, key=lambda failure: failure.event.time)
+
+    @property
+    def parts(self) -> list[Self]:
+        """The recorded runs that this one continues, oldest first, followed by this run."""
+        parts: list[Self] = [self]
+        while (before := parts[0]._continued) is not None:
+            parts.insert(0, before)
+        return parts
+
+    @property
+    def all_failures(self) -> list[tuple[Failure, Self]]:
+        """Failures in all ``parts``, oldest first, each with its part."""
+        return [(failure, part) for part in self.parts for failure in part.failures]
+
+    @property
+    def committed_tokens(self) -> int:
+        """Tokens that have reached the global parameters since the run started or continued."""
+        return self._committed.total
+
+    @property
+    def all_committed_tokens(self) -> int:
+        """Committed tokens of all ``parts``, without those that a return to a checkpoint between them has undone."""
+        return self._committed_before + self._committed.total
+
+    @property
+    def outer_steps(self) -> int:
+        """Outer steps committed by the furthest replica since the run started or continued."""
+        furthest = max((replica.outer_step for replica in self.replicas.values()), default=0)
+        return max(0, furthest - self._outer_steps_before)
+
+    @property
+    def training(self) -> dict[int, int]:
+        """Replica that trains on the shared state, or did when the run ended -> first step whose loss counts."""
+        if self._trained_at_end is not None:
+            return self._trained_at_end
+        # Wait for the replicas of the initial launch, but not for replicas that start later.
+        first = self.outer_steps == 0
+        return {
+            number: replica.reports_from
+            for number, replica in self.replicas.items()
+            if replica.state in SHARING or (first and replica.state is State.STARTING and replica.attempts < 2)
+        }
+
+    @property
+    def mean_loss(self) -> tuple[int, float] | None:
+        """The newest step that all training replicas have reported, and their mean loss at that step."""
+        return self.losses.newest(self.training)
+
+    @property
+    def readings(self) -> Mapping[Reading, float]:
+        """The gradient norm and the other readings of the run at the step of ``mean_loss``."""
+        return self.losses.readings() if self.mean_loss else {}
+
+    @property
+    def loss(self) -> float | None:
+        """The loss of ``mean_loss``; None before the first."""
+        return None if self.mean_loss is None else self.mean_loss[1]
+
+    @property
+    def loss_phrase(self) -> str:
+        """``loss 5.0000``, with its step if that is not the newest step of the run; empty before the first."""
+        return "" if self.mean_loss is None else loss_at(*self.mean_loss, self.step)
+
+    @property
+    def mean_validation(self) -> tuple[int, float] | None:
+        """The newest step that all training replicas have validated, and their mean validation loss."""
+        return self.validations.newest(self.training)
+
+    @property
+    def validation(self) -> str | None:
+        """``mean_validation`` as text, with the validations that were skipped."""
+        skipped = self.skipped_validations
+        if (mean := self.mean_validation) is not None:
+            text = f"validation loss {loss_text(mean[1])} at step {mean[0]}"
+            return f"{text} ({plural(len(skipped), 'validation')} skipped)" if skipped else text
+        return "nothing was validated" if skipped or (self._has_empty_share and self.finished) else None
+
+    @property
+    def tokens_per_second(self) -> float:
+        """Throughput of all replicas over the whole run, including startup and recovery."""
+        return sum(replica.tokens for replica in self.replicas.values()) / self.elapsed if self.elapsed > 0 else 0.0
+
+    @property
+    def rows_left_out(self) -> int:
+        """Number of unusable documents skipped."""
+        return len(self.skipped_rows) + self._more_left_out
+
+    @property
+    def outage(self) -> events.OutageBegan | None:
+        """The outage that the run is waiting out."""
+        return self.hours.outage
+
+    def all_hours(self, now: float = 0.0) -> HourShares:
+        """Return the GPU time of all recorded starts by cause, until the epoch time ``now`` or the last event."""
+        own = self.hours.seconds(now=max(now, self._last))
+        return HourShares(
+            seconds={cause: self._seconds_before[cause] + own[cause] for cause in Cause},
+            unit="Rank hours" if self.started and self.started.device == "cpu" else "GPU hours",
+            since_step=self.parts[0].resumed,
+        )
+
+    def is_back_at_once(self, used: events.SourceUsed) -> bool:
+        """Whether loading this state completes a return: a single replica has no outer step to wait for."""
+        return used.source in ("checkpoint", "initial state") and self.method == "none" and len(self.replicas) == 1
+
+    def seconds_at(self, time: float) -> float:
+        """Convert an epoch time to seconds since the start of the run; never negative, even if a host's clock lags."""
+        return 0.0 if self._start is None else max(0.0, time - self._start)
+
+    def remaining_seconds(self, now: float) -> float | None:
+        """Estimate the remaining time from the mean pace so far; None until the pace is known."""
+        if self._first_step is None or self.step <= self._first_step[1]:
+            return None
+        since, first = self._first_step
+        return max(0.0, now - since) / (self.step - first) * max(0, self.steps - self.step)
+
+    def __call__(self, event: events.Event) -> None:
+        """Apply one event. Events that change nothing visible are ignored."""
+        if isinstance(event, events.RunStarted):
+            if self.started is not None:
+                self.hours.end(self._last, next_start=event.time)
+                self._previous = copy.copy(self)
+            self._clear(event)
+        if self._start is None:
+            self._start = event.time
+        self._last = max(self._last, event.time)
+        self._update(event)
+
+    def _update(self, event: events.Event) -> None:
+        self.checkpoints(event)
+        self.outliers(event)
+        self._committed(event)
+        self.hours(event)
+        self.hosts(event)
+        self._apply(event)
+
+    def _apply(self, event: events.Event) -> None:
+        match event:
+            case events.Step():
+                self._add_step(event)
+            case events.Validation():
+                self.validations.add(event.replica, event.step, event.loss, event.loss_tokens)
+            case events.ValidationSkipped():
+                self._skip_validation(event)
+            case events.OutlierFound() if event.action in DISCARDING:
+                self._discard(event)
+            case events.DataEnded():
+                self.data_ended = True
+            case events.RowsLeftOut():
+                self.skipped_rows.update(event.rows)
+                self._more_left_out += event.more
+            case events.Quorum():
+                self._add_quorum(event)
+            case events.OuterStep():
+                self._add_outer_step(event)
+            case events.ReplicaStarted():
+                self._add_start(event)
+            case events.ReplicaBehind():
+                self._replica(event.replica).state = State.BEHIND
+            case events.ReplicaRejoined():
+                self._add_rejoined(event)
+            case events.SourceUsed() if not self.is_back_at_once(event):
+                self._replica(event.replica).source = event
+            case events.TransportLimited():
+                self.transport_limits.add(event.reason)
+            case events.FallbackUsed():
+                self.fallbacks.add(event.subject)
+            case events.CopiesOff():
+                self.copies_off = True
+            case events.SpareStarted():
+                self.spares[event.spare] = State.STARTING
+            case events.SpareReady():
+                self.spares[event.spare] = State.READY
+            case events.SpareLeft():
+                self.spares.pop(event.spare, None)
+            case events.SpareFailed():
+                self.spares[event.spare] = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+            case events.ReplicaFailed():
+                self._add_failure(event)
+            case events.CheckpointDamaged():
+                self._replica(event.replica).heals = True
+            case events.ReplicaLost():
+                self._replica(event.replica).state = State.LOST
+            case events.ReplicaLeft():
+                replica = self._replica(event.replica)
+                replica.state = State.LEFT
+                replica.heals = True
+            case events.Scaled():
+                self._scale(event)
+            case events.ReplicaFinished():
+                replica = self._replica(event.replica)
+                replica.state = State.WAITING
+                replica.step = event.step
+                replica.outer_step = event.outer_step
+                self.step = max(self.step, event.step)
+            case events.FaultInjected() if event.replica is not None:
+                self._replica(event.replica).faults.append(event)
+            case events.LighthouseFailed():
+                self.lighthouse_failures += 1
+            case events.Resumed() if event.step:
+                self.step = self.resumed = event.step
+                self._outer_steps_before = event.outer_step
+                self._find_continued()
+            case events.Restarted():
+                self._add_restarted(event)
+            case events.RunFinished():
+                self._end(event)
+
+    def _replica(self, number: int) -> ReplicaSummary:
+        return self.replicas.setdefault(number, ReplicaSummary(replica=number))
+
+    def _add_start(self, event: events.ReplicaStarted) -> None:
+        replica = self._replica(event.replica)
+        replica.state = State.STARTING
+        replica.attempts = event.attempt + 1
+        replica.healed = False
+        replica.hosts = event.hosts
+        replica.source = None
+        for failure in replica.failures:
+            failure.started = failure.started or event.time
+        if event.spare is not None:
+            self.spares[event.spare] = State.STARTING  # a new spare reuses the number
+
+    def _scale(self, event: events.Scaled) -> None:
+        for number in range(event.to_replicas):
+            if (replica := self._replica(number)).state in (State.LEFT, State.LOST):
+                replica.state = State.STARTING
+        for number, replica in self.replicas.items():
+            # Running replicas report their own ReplicaLeft.
+            if number >= event.to_replicas and replica.state in (State.RESPAWNING, State.REALLOCATING, State.LOST):
+                replica.state = State.LEFT
+
+    def _find_continued(self) -> None:
+        """Find the run that wrote the checkpoint. A run in between may have started from scratch and saved nothing.
+
+        It is the newest with that checkpoint among its events. Older files have no such events, and hosts without their
+        controller write none. Then it is the newest that reached the step, or that trained and did not succeed.
+        """
+        runs: list[Self] = []
+        run = self._previous
+        while run is not None:
+            runs.append(run)
+            run = run._previous
+        saved = [each for each in runs if self.resumed in (one.step for one in each.checkpoints.complete)]
+        cut_off = [each for each in runs if each.step > each.resumed and each.status != "succeeded"]
+        possible = [each for each in runs if each.step >= self.resumed or each in cut_off]
+        if runs:
+            self._continued = (saved or possible or runs)[0]
+            self._committed_before = self._continued._committed_up_to(self.resumed)
+            self._seconds_before = self._seconds_of(runs)
+
+    def _seconds_of(self, earlier: list[Self]) -> dict[Cause, float]:
+        """Sum the GPU seconds of this run's starts among ``earlier``, newest first, also if they saved nothing."""
+        parts = self.parts
+        total = dict.fromkeys(Cause, 0.0)
+        step = self.resumed
+        for run in earlier[: earlier.index(parts[0]) + 1]:
+            if run.resumed or run in parts:
+                for cause, seconds in run.hours.seconds(up_to_step=step).items():
+                    total[cause] += seconds
+                step = min(step, run.resumed)
+        return total
+
+    def _committed_up_to(self, step: int) -> int:
+        """Return the tokens of all parts that a checkpoint of ``step`` holds."""
+        part = self
+        while step < part.resumed and part._continued is not None:
+            part = part._continued
+        return part._committed_before + part._committed.up_to(step)
+
+    def _add_restarted(self, event: events.Restarted) -> None:
+        self.step = event.step
+        self._first_step = None
+        for number in event.stopped:
+            self._replica(number).state = State.RESPAWNING
+        for number, replica in self.replicas.items():
+            replica.heals = number not in event.replicas
+            replica.outer_step = min(replica.outer_step, event.outer_step)
+            replica.reports_from = min(replica.reports_from, event.step + 1)
+
+    def _add_step(self, event: events.Step) -> None:
+        replica = self._replica(event.replica)
+        replica.step = event.step
+        replica.loss = event.loss
+        replica.loss_step = event.step
+        replica.tokens = replica.tokens + event.tokens
+        replica.newest = event
+        # Average tokens and seconds rather than their ratio, so that each step is weighted by its duration.
+        replica.recent_tokens += SMOOTHING * (event.tokens - replica.recent_tokens)
+        replica.recent_seconds += SMOOTHING * (event.seconds - replica.recent_seconds)
+        self.step = max(self.step, event.step)
+        if self._first_step is None:
+            self._first_step = event.time, event.step
+        if replica.state is State.STARTING:
+            # A restarted replica's steps do not count until it has healed.
+            heals = replica.heals and len(self.replicas) > 1 and self.method != "none"
+            replica.state = State.HEALING if heals else State.TRAINING
+        elif replica.state is State.HEALING and self.method == "none":
+            replica.state = State.TRAINING
+            replica.reports_from = event.step
+        if self.outliers.is_discarded(event):
+            replica.loss = None
+        elif replica.state in SHARING and event.step >= replica.reports_from:
+            self.losses.add(event.replica, event.step, event.loss, event.loss_tokens, event)
+
+    def _skip_validation(self, event: events.ValidationSkipped) -> None:
+        if not event.leaves_gap:
+            self.validations.excuse(event.replica, event.step)
+        if event.error or not event.is_share:
+            self.skipped_validations[event.step] = event.error
+        else:
+            self._has_empty_share = True
+
+    def _discard(self, event: events.OutlierFound) -> None:
+        for means in (self.losses, self.validations):
+            means.discard(event, self.outliers.first_step(event))
+        replica = self._replica(event.replica)
+        replica.loss = None
+        if event.in_all:  # its outer step tells where the run continues
+            self.step = self.outliers.first_step(event) - 1
+        else:
+            replica.reports_from = event.step + 1
+
+    def _add_quorum(self, event: events.Quorum) -> None:
+        replica = self._replica(event.replica)
+        self.participants = event.participants
+        replica.healed = replica.healed or event.healing
+        # A finished replica still joins quorums for unfinished peers, which does not change its state.
+        if replica.state in ALIVE:
+            replica.state = State.HEALING if event.healing else State.TRAINING
+
+    def _add_outer_step(self, event: events.OuterStep) -> None:
+        replica = self._replica(event.replica)
+        replica.waiting_seconds += event.waiting_seconds
+        if not event.committed:
+            replica.outer_failures += 1
+            if is_refused(event):
+                replica.sums_refused += 1
+            return
+        for failure in self._awaiting_peer_commit:
+            if failure.event.replica != event.replica:
+                failure.peers = event
+        self._awaiting_peer_commit = [failure for failure in self._awaiting_peer_commit if failure.peers is None]
+        if event.steps_cut:
+            self._add_cut(event, replica)
+        replica.outer_steps = replica.outer_steps + 1
+        replica.update_norm = event.update_norm
+        replica.outer_step = event.outer_step
+        replica.step = event.step
+        if not event.contributed:
+            replica.loss = None  # it has healed, so its last loss belongs to a discarded state
+        if not event.contributed or replica.state in (State.HEALING, State.BEHIND):
+            replica.reports_from = event.step + 1
+        self.step = max(self.step, event.step)
+        if replica.state in ALIVE:
+            replica.state = State.TRAINING
+            self._mark_recovered(replica, event.time)
+
+    def _add_cut(self, event: events.OuterStep, replica: ReplicaSummary) -> None:
+        """Count a window that ended early."""
+        replica.windows_cut = replica.windows_cut + 1
+        replica.steps_cut = replica.steps_cut + event.steps_cut
+        replica.last_cut = event.outer_step
+        replica.reports_from = max(replica.reports_from, event.step + 1)  # no mean waits for the skipped steps
+
+    def _add_rejoined(self, event: events.ReplicaRejoined) -> None:
+        replica = self._replica(event.replica)
+        if replica.state not in ALIVE:
+            return
+        replica.state = State.TRAINING
+        replica.loss = None
+        replica.outer_step = event.outer_step
+        replica.step = event.step
+        replica.reports_from = event.step + 1
+        self._mark_recovered(replica, event.time)
+
+    def _mark_recovered(self, replica: ReplicaSummary, time: float) -> None:
+        for failure in replica.open_failures:
+            failure.back = time
+        replica.healed = False
+        replica.source = None
+
+    def _add_failure(self, event: events.ReplicaFailed) -> None:
+        replica = self._replica(event.replica)
+        faults = [fault for fault in replica.faults if 0 <= event.time - fault.time <= FAULT_WINDOW]
+        since = min((fault.time for fault in faults), default=event.time)
+        replica.failures.append(Failure(event=event, since=since, injected=bool(faults)))
+        self._awaiting_peer_commit.append(replica.failures[-1])
+        replica.faults.clear()
+        replica.heals = True
+        replica.state = AFTER_FAILURE.get(event.action, State.RESPAWNING)
+        replica.recent_tokens = replica.recent_seconds = 0.0
+
+    def _end(self, event: events.RunFinished) -> None:
+        self._trained_at_end = self.training
+        self.finished = event
+        for replica in self.replicas.values():
+            gone = replica.state in (State.LOST, State.LEFT)
+            trained_all = replica.state is State.WAITING and (replica.step >= self.steps or self.data_ended)
+            if trained_all or (event.status == "succeeded" and not gone):
+                replica.state = State.FINISHED
+            elif not gone:
+                replica.state = State.STOPPED
