@@ -97,7 +97,7 @@ def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> Ru
         if sources[0].options.held_out and unfiltered:
             inventory = take_inventory(sources, fingerprints=list(map(_released_fingerprint, sources)))
         elif sources[0].options.held_out or previous is None:
-            inventory = take_inventory(sources, fingerprints=[0] * dataset.loader.indexed)
+            inventory = take_inventory(sources, fingerprints=[0] if dataset.loader.indexed else [])
         else:
             inventory = take_inventory(sources, before, saved_fingerprints(previous))
         inventories.append((dataset, inventory))

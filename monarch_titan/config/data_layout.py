@@ -49,7 +49,7 @@ class _Processes:
     def __str__(self) -> str:
         details = [f"{self.sharing} ranks share a batch"] if self.sharing > 1 else []
         details += [f"{self.stages} pipeline stages"] if self.stages > 1 else []
-        details += [f"{self.workers} worker{'s' * (self.workers > 1)} each"] if self.workers else []
+        details += [f"{self.workers} worker{'s' if self.workers > 1 else ''} each"] if self.workers else []
         return f"{self.shards} x {self.ranks} ranks" + (f" ({', '.join(details)})" if details else "")
 
 

@@ -131,7 +131,7 @@ def _extended(before: ListedSource, path: str | None, listing: Listing, options:
         listing.ignored |= {file.path: (Reason.EARLIER, file.size) for file in new}
         new = []
     entries += [Entry.of(file, listing.found.name(file.path)) for file in new]
-    counts = before.counts + [len(entries)] * bool(new)
+    counts = [*before.counts, len(entries)] if new else before.counts
     named = path and absolute(path)
     source = replace(before, path=named, root=listing.found.root, entries=entries, counts=counts)
     return Listed(source=source, listing=listing, added=len(new), edited=len(edited))

@@ -113,6 +113,7 @@ def standard_library(folder: str = "") -> Iterator[str]:
         entries = sorted((entry for entry in found if not entry.name.startswith(".")), key=lambda entry: entry.name)
     for entry in entries:
         if not entry.is_dir():
-            yield from [entry.path] * entry.name.endswith(".py")
+            if entry.name.endswith(".py"):
+                yield entry.path
         elif entry.name not in NOT_STANDARD_LIBRARY and not entry.is_symlink():
             yield from standard_library(entry.path)

@@ -200,7 +200,7 @@ def _has_unread_chats(source: Configured, listed: ListedSource) -> bool:
 
 
 def _count(number: int, noun: str = "file") -> str:
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _describe(source: Configured, listed: Listed) -> str:
@@ -228,7 +228,8 @@ def _describe(source: Configured, listed: Listed) -> str:
         ranked = sorted(groups.items(), key=lambda group: -sum(size for size, _ in group[1]))
         examples = [f"{max(files)[1]}{_others(len(files))} ({reason})" for reason, files in ranked[:SHOWN_REASONS]]
         line += f"; ignores {_count(len(listing.ignored))} ({total}): {', '.join(examples)}"
-        line += ", ..." * (len(ranked) > SHOWN_REASONS)
+        if len(ranked) > SHOWN_REASONS:
+            line += ", ..."
     if skipped := listing.found.skipped:
         folder, reason = next(iter(skipped.items()))
         line += f"; skips the folder {listing.found.name(folder)} ({reason}){_others(len(skipped))}"

@@ -131,5 +131,6 @@ class _Search:
             self._found.skipped[folder] = "the attributes of Dolma's documents"
         elif name.startswith("_") or name.lower() in CACHES:
             self._found.skipped[folder] = "its name begins with _" if name.startswith("_") else "a cache"
-            self._found.guessed += [folder] * (name != "_temporary")
+            if name != "_temporary":
+                self._found.guessed.append(folder)
         return folder in self._found.skipped

@@ -86,7 +86,7 @@ class Trainings:
     def short(self) -> Finding:
         """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
         job = self._job
-        kill = ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] * (self._count > 1)
+        kill = ["monarch.faults.schedule=['SIGKILL replica 1 at step 7']"] if self._count > 1 else []
         run = self._runner.run("run", job, "training.steps=10", "fault_tolerance.sync_steps=5", *kill)
         steps = run.of(Step)
         expected = measure(job.config()).worst.memory.total / GIB
@@ -228,4 +228,4 @@ def _speed(run: Result) -> float:
 
 
 def _gpus(count: int) -> str:
-    return f"{count} GPU{'s' * (count > 1)}"
+    return f"{count} GPU{'s' if count > 1 else ''}"

@@ -282,7 +282,9 @@ class HostAgent:
                     if receiving not in done:
                         receiving.cancel()
                         reason = next(reason for wait, reason in waits.items() if wait in done)
-                        reason += " (OOMKilled: its container's memory is full)" * (container_memory_kills() > kills)
+                        reason += (
+                            " (OOMKilled: its container's memory is full)" if container_memory_kills() > kills else ""
+                        )
                         connection.send(leaves=reason)
                         return reason
                     order = receiving.result()

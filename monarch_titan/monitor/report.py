@@ -81,7 +81,9 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str,
         console.print()
     if news:
         shown = news if whole else news[-MAX_NOTES:]
-        more = f": the last {len(shown)} of {len(notes)} lines of monarch-titan report" * (len(shown) < len(news))
+        more = (
+            f": the last {len(shown)} of {len(notes)} lines of monarch-titan report" if len(shown) < len(news) else ""
+        )
         console.print(Text(f"What happened{more}", style="bold"))
         for note in shown:
             console.print(note_line(note))

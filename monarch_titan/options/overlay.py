@@ -243,7 +243,7 @@ def _rule(hint: Any) -> str:
     if float in kinds:
         kinds = [kind for kind in kinds if kind is not int]
     rules = list(dict.fromkeys(map(_rule_of_kind, kinds)))
-    return " or ".join(rules + ['"null"'] * optional)
+    return " or ".join(rules + (['"null"'] if optional else []))
 
 
 def _rule_of_kind(kind: Any) -> str:

@@ -36,7 +36,7 @@ class ByteTokenizer(BaseTokenizer):
         # "surrogatepass" also encodes half of a surrogate pair, which Python strings can hold.
         ids = list(text.encode("utf-8", errors="surrogatepass"))
         assert self.eos_id is not None  # TorchTitan allows tokenizers without one
-        return [self.bos_id] * add_bos + ids + [self.eos_id] * add_eos
+        return ([self.bos_id] if add_bos else []) + ids + ([self.eos_id] if add_eos else [])
 
     def decode(self, ids: Iterable[int]) -> str:
         """Return the text of token ids. ``decode(encode(text)) == text`` holds for every string.

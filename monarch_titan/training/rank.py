@@ -264,7 +264,7 @@ class Rank(titan.Adapter):
         opened, loaders = next((each for each in self._opened if each[0] is self.dataloader), self._opened[0])
         parts = [
             *trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self.train_state()),
-            replace(Registered(self.other_tensor_states()).part("averages"), needs_all_ranks=bool),
+            replace(Registered(self.other_tensor_states()).part("averages"), needs_all_ranks=lambda: False),
             self._user_states.part("registered"),
             *self.clock.parts(),
             *self.callbacks.parts(),

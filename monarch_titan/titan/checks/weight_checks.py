@@ -129,7 +129,8 @@ def model_notes(config: TrainerConfig, step: Path) -> list[str]:
     now = model_record(model_to_train(config))[RECORD]
     changes = changed_fields(before["config"], now["config"])
     scales = [sorted({*record["adapters"].values()}) for record in (before, now)]
-    changes += [("LoRA's alpha / rank", *scales)] * (scales[0] != scales[1])
+    if scales[0] != scales[1]:
+        changes.append(("LoRA's alpha / rank", scales[0], scales[1]))
     return [f"the model's {name} was {old} and is now {new}, so the loss may jump" for name, old, new in changes]
 
 
@@ -169,7 +170,9 @@ def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> I
     for name, tensor in stored.items():
         if name not in expected:
             if not _is_harmless(tensor, stored, further, quantized=quantized):
-                tied = ", and it differs from the embedding although tie_word_embeddings is true" * (name == HEAD)
+                tied = (
+                    ", and it differs from the embedding although tie_word_embeddings is true" if name == HEAD else ""
+                )
                 yield f"{tensor.path.name} also has {name}, which this model would not load{tied}"
         elif tensor.dtype not in FLOATS and expected[name].is_floating_point():
             scaled = any(name.removesuffix("_blocks") + ending in stored for ending in SCALES)

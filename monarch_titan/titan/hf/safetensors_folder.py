@@ -57,7 +57,7 @@ def indexed_names(folder: Path) -> list[str]:
 
 def weight_files(folder: Path) -> list[Path]:
     """Return the files of the index, or else ``model.safetensors``, or else all, as torch writes them."""
-    names = indexed_names(folder) or [SINGLE] * (folder / SINGLE).is_file()
+    names = indexed_names(folder) or ([SINGLE] if (folder / SINGLE).is_file() else [])
     return [folder / name for name in names] or sorted(folder.glob("*.safetensors"))
 
 
