@@ -104,9 +104,8 @@ class RunState:
         """Add the parts that this run continues from its ``events.jsonl``, if it has seen only its own events."""
         if self.started is None or not self.resumed:
             return
-        # As in the file.
         earlier = type(self)()
-        began = round(self.started.time, 3)
+        began = round(self.started.time, 3)  # as in the file
         with contextlib.closing(EventFile(path)) as file:
             for event in file.new():
                 if isinstance(event, events.RunStarted) and event.time >= began:

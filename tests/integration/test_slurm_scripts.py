@@ -91,7 +91,7 @@ def test_time_limit_signal_of_the_documented_script_leaves_a_checkpoint_and_the_
 
 def one_allocation(cluster: Cluster, folder: Path, *options: str) -> TrainingRun:
     flags = ["--nodes=3", "--gres=none"]
-    return documented_job(cluster, folder, "docs/clusters.md", flags, "monarch.require_gpus=false", *options)
+    return documented_job(cluster, folder, "docs/guide/slurm.md", flags, "monarch.require_gpus=false", *options)
 
 
 def test_one_allocation_saves_at_its_time_limit_and_the_next_continues(cluster, tmp_path):

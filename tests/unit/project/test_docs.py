@@ -9,7 +9,9 @@ import pytest
 from tests.pages import PAGES
 from tests.support import ROOT, messages
 
-MANUAL = sorted(page for folder in (".", "docs", "recipes", "kernels") for page in (ROOT / folder).glob("*.md"))
+MANUAL = sorted(
+    page for folder in (".", "docs", "docs/guide", "recipes", "kernels") for page in (ROOT / folder).glob("*.md")
+)
 
 
 @pytest.mark.parametrize("name", PAGES)
