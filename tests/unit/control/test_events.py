@@ -177,7 +177,7 @@ def test_any_number_that_is_not_finite_is_read_back_as_nan(name):
 
 
 def test_unknown_event_is_an_error_that_names_it():
-    message = re.escape("unknown event 'comet_seen'; this version knows run_started, ")
+    message = re.escape("unknown event 'comet_seen'; this version knows checkpoint_saved, ")
     with pytest.raises(ValueError, match=message):
         from_json('{"time": 1, "event": "comet_seen"}')
 
