@@ -20,6 +20,9 @@ from monarch_titan.data.messages import (
 MESSAGES = "messages"
 MESSAGE_LISTS = (MESSAGES, "conversations", "conversation")
 
+MESSAGE_KEYS = ({"role", "content"}, {"role", CALLS}, {"role", "function_call"}, {"from", "value"})
+"""An object with one of these sets of keys is a message."""
+
 PAIRS = {"completion": "prompt", "output": "instruction"}
 """The field of an answer -> that of its question."""
 
@@ -53,7 +56,7 @@ def is_message_list(value: object) -> bool:
 
 
 def _is_message(value: object) -> bool:
-    return isinstance(value, dict) and any(keys <= value.keys() for keys in ({"role", "content"}, {"from", "value"}))
+    return isinstance(value, dict) and any(keys <= value.keys() for keys in MESSAGE_KEYS)
 
 
 def is_chat(row: Mapping[str, Any]) -> bool:

@@ -67,7 +67,8 @@ def read_message(saved: Message, number: int) -> Message:
     speaker = _read_role(message, number)
     _read_weight(message, number)
     calls = objects(message.pop(CALLS, None) or [], CALLS)
-    calls += _calls(message.pop("function_call", None) or [])
+    if not calls and message["role"] == ASSISTANT and isinstance(parsed(message.get("function_call")), dict):
+        calls = _calls(message.pop("function_call") or [])
     if speaker == "function_call":
         calls += _calls(message.pop("content", None))
     _read_reasoning(message, number)
@@ -98,9 +99,9 @@ def _read_role(message: Message, number: int) -> str:
 
 
 def _weights(message: Message) -> dict[str, Any]:
-    """Return the weights of a message or a part. A float in ``loss`` is a measurement."""
+    """Return the weights of a message or a part. A ``loss`` other than 0 or 1 is a measurement."""
     given = {key: message[key] for key in WEIGHT_KEYS if message.get(key) is not None}
-    return {key: weight for key, weight in given.items() if not (key == "loss" and isinstance(weight, float))}
+    return {key: weight for key, weight in given.items() if key != "loss" or weight in (0, 1)}
 
 
 def _read_weight(message: Message, number: int) -> None:

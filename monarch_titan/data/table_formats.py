@@ -50,12 +50,17 @@ def _is_json(kind: Any) -> bool:
     return getattr(kind, "extension_name", None) == "arrow.json"
 
 
+def _is_parts(content: object) -> bool:
+    return isinstance(content, list) and any(isinstance(each, dict) and "type" in each for each in content)
+
+
 def _as_in_json(value: Any, kind: Any, name: str = "") -> Any:
     """Return a cell as JSON Lines would give it. A table gives each object the keys of all others, with nulls."""
     if _is_json(kind):
         content = parsed(value)
         # datasets stores a text that happens to be JSON, such as 42, without quotes.
-        return value if name == "content" and not isinstance(content, str | list | None) else content
+        is_text = name in ("content", "value") and not (isinstance(content, str | None) or _is_parts(content))
+        return value if is_text else content
     if isinstance(value, datetime.datetime):  # pyarrow has converted a string that looked like one
         return value.isoformat().removesuffix("T00:00:00")
     if isinstance(value, dict):

@@ -69,7 +69,8 @@ def keep_precision(checkpointer: Any) -> None:
 
     A user's ``_save_last_step`` stays as it is, because it may save other values than the model's.
     """
-    if hasattr(checkpointer, "_save_last_step") and "_save_last_step" not in users_methods(type(checkpointer)):
+    is_dcp = hasattr(checkpointer, "_save_last_step") and hasattr(checkpointer, "dcp_save")
+    if is_dcp and "_save_last_step" not in users_methods(type(checkpointer)):
         checkpointer._save_last_step = functools.partial(_save_last_step, checkpointer, checkpointer._save_last_step)
 
 

@@ -20,6 +20,7 @@ QUESTION, ANSWER = turns("Q", "A")
 MEASURED = ANSWER | {"loss": 0.37, "thinking": False}
 FUNCTION = {"name": "f", "arguments": {"x": 1}}
 CALL = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": FUNCTION}]}
+BOTH_KEYS = CALL | {"function_call": FUNCTION}
 SPEECHES = {"human": "Q", "function_call": json.dumps(FUNCTION), "observation": "O", "gpt": "A"}
 PARTS = [{"type": "reasoning", "value": "R"}, {"type": "tool_call", "value": json.dumps(FUNCTION)}]
 
@@ -28,6 +29,11 @@ ROWS = {
     "same system twice": ({"system": "S", "messages": turns("Q", "A", system="S")}, turns("Q", "A", system="S")),
     "two systems": ({"system": "T", "messages": turns("Q", "A", system="S")}, turns("Q", "A", system="T\n\nS")),
     "older call": ({"messages": [QUESTION, {"role": "assistant", "function_call": FUNCTION}]}, [QUESTION, CALL]),
+    "call under both keys": ({"messages": [QUESTION, BOTH_KEYS]}, [QUESTION, BOTH_KEYS]),
+    "call as JSON text": (
+        {"prompt": "Q", "completion": json.dumps([{"role": "assistant", "tool_calls": CALL["tool_calls"]}])},
+        [QUESTION, CALL],
+    ),
     "metadata": ({"messages": [QUESTION, MEASURED]}, [QUESTION, MEASURED]),
     "output as messages": ({"instruction": "Q", "output": [ANSWER]}, turns("Q", "A")),
     "JSON text": ({"messages": json.dumps(turns("Q", "A"))}, turns("Q", "A")),
@@ -39,6 +45,7 @@ ROWS = {
         {"messages": [QUESTION, ANSWER | {"train": False}, ANSWER | {"loss_weight": 0.0}, ANSWER | {"weight": 1}]},
         [QUESTION, ANSWER | {"weight": 0}, ANSWER | {"weight": 0}, ANSWER],
     ),
+    "mask of floats": ({"messages": [ANSWER | {"loss": 0.0}, ANSWER]}, [ANSWER | {"weight": 0}, ANSWER]),
     "ShareGPT": (
         {"conversations": [{"from": speaker, "value": text} for speaker, text in SPEECHES.items()]},
         [QUESTION, CALL, {"role": "tool", "content": "O"}, ANSWER],
@@ -162,3 +169,12 @@ def test_answer_with_an_unwanted_part_is_skipped(tmp_path):
     parts = [{"type": "text", "text": "Bad", "train": False}, {"type": "text", "text": "Good"}]
     (row,) = read(write_rows(tmp_path / "rows.jsonl", [{"messages": turns("Q", parts)}]))
     assert "has a weight for a part of its message 2" in row.why
+
+
+@pytest.mark.parametrize("text", ["42", "[]", '[{"degrees": 20}]'])
+def test_content_of_the_json_type_may_be_a_text_that_looks_like_json(tmp_path, text):
+    contents = pyarrow.array(['[{"type": "text", "text": "Q"}]', text]).cast(pyarrow.json_())
+    messages = pyarrow.StructArray.from_arrays([pyarrow.array(["user", "assistant"]), contents], ["role", "content"])
+    table = pyarrow.table({"messages": pyarrow.ListArray.from_arrays([0, 2], messages)})
+    pyarrow.parquet.write_table(table, tmp_path / "rows.parquet")
+    assert read(tmp_path / "rows.parquet")[0].messages == turns("Q", text)
