@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from monarch_titan.bucket.layout import Index, Part, hashes, read_history, step_name, steps_of
+from monarch_titan.bucket.layout import Index, ReplicaFiles, hashes, read_history, step_name, steps_of
 from monarch_titan.bucket.objects import STEP_NAME, Bucket
 from monarch_titan.control.folder.checkpoint_files import is_large
 from monarch_titan.errors import reason_of
@@ -26,7 +26,7 @@ class StoredStep:
         self.intact = {file.sha256 for file in files if sizes.get(file.sha256) == file.size}
         """The hashes of the objects that have their size, and in which no download has found damage."""
 
-    def download(self, parts: Mapping[int, Part], staging: Path, *, large: bool) -> dict[int, Path]:
+    def download(self, parts: Mapping[int, ReplicaFiles], staging: Path, *, large: bool) -> dict[int, Path]:
         """Download and verify parts, and return the folder of each intact one.
 
         Args:
@@ -50,7 +50,7 @@ class StoredStep:
             if hashes(part) <= self.intact
         }
 
-    def problems(self, parts: Mapping[int, Part]) -> list[str]:
+    def problems(self, parts: Mapping[int, ReplicaFiles]) -> list[str]:
         """Return a line for each file that rules out some of the parts."""
         replicas: dict[str, list[str]] = {}
         for replica, part in parts.items():
@@ -60,13 +60,13 @@ class StoredStep:
             f"{self.url}: {name} of replica {', '.join(each)} is missing or damaged" for name, each in replicas.items()
         ]
 
-    def announcement(self, parts: Mapping[int, Part]) -> str:
+    def announcement(self, parts: Mapping[int, ReplicaFiles]) -> str:
         """Return the line that precedes the download of whole parts."""
         sizes = {file.sha256: file.size for part in parts.values() for file in part.values()}
         return f"downloading {self.url}, {sum(sizes.values()) / 2**20:,.1f} MiB"
 
 
-def _assemble(part: Part, staging: Path, folder: Path) -> Path:
+def _assemble(part: ReplicaFiles, staging: Path, folder: Path) -> Path:
     """Give a part's files their names. Equal files that were no links get none."""
     shutil.rmtree(folder, ignore_errors=True)
     for name, file in part.items():

@@ -22,7 +22,7 @@ HISTORY = "history.json"
 
 OWNER = "owner.json"
 
-Part = dict[str, File]
+ReplicaFiles = dict[str, File]
 """The files of one replica's checkpoint, with its seals, by name."""
 
 
@@ -52,7 +52,7 @@ def steps_of(history: History, listing: Iterable[str]) -> list[int]:
 class Index:
     """The files of one step."""
 
-    parts: dict[int, Part]
+    parts: dict[int, ReplicaFiles]
     """By replica."""
     outer_step: int
     within_window: bool
@@ -77,6 +77,6 @@ class Index:
         bucket.write(f"{name}.json", json.dumps(dataclasses.asdict(self)))
 
 
-def hashes(part: Part) -> set[str]:
+def hashes(part: ReplicaFiles) -> set[str]:
     """Return the hashes of a part's files."""
     return {file.sha256 for file in part.values()}

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from monarch_titan.bucket.layout import Index, Part, hashes, step_name, steps_of
+from monarch_titan.bucket.layout import Index, ReplicaFiles, hashes, step_name, steps_of
 from monarch_titan.bucket.mover import Content
 from monarch_titan.bucket.objects import BucketError, File
 from monarch_titan.bucket.retention import retire
@@ -113,7 +113,7 @@ class _LocalSteps:
         return _Step(number=step, name=step_name(self._history, step), index=index)
 
 
-def _files(folder: Path) -> Part:
+def _files(folder: Path) -> ReplicaFiles:
     """Return the files that a replica's seals name, and the seals."""
     manifests = read_manifests(folder)
     named = {name: entry for manifest in manifests for name, entry in manifest.files.items()}

@@ -111,8 +111,8 @@ def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
     shard = writer(saved.folder.all_checkpoints(), point.replicas[0], point.step)
     readers: list[int] = []
     for rank in range(ranks):
-        if marks := read_positions(part, rank).get(shard):
-            readers += readers_in(marks[max(marks)])
+        if loader_states := read_positions(part, rank).get(shard):
+            readers += readers_in(loader_states[max(loader_states)])
     if len(readers) != ranks:
         return None
     restarts = sum(later < earlier for earlier, later in itertools.pairwise(readers))  # each stage has all readers

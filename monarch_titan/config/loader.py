@@ -94,7 +94,7 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
     tree = recipes.compose(path.name, choices)
     source = f"recipe {path.name}"
     given = with_overrides(with_source(tree, source), rest)
-    if "compile" not in tree or not _continues_uncompiled(given):
+    if "compile" not in tree or not _resumes_uncompiled(given):
         return given
     origins = recipes.origins(path.name, choices)
     if any(
@@ -109,7 +109,7 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
     return given
 
 
-def _continues_uncompiled(given: SourcedValue) -> bool:
+def _resumes_uncompiled(given: SourcedValue) -> bool:
     """Return whether the options continue a run whose model was not compiled, on any version of TorchTitan."""
     if (folder := lookup(_expand_home(given), "dump_folder")) is None:
         return False

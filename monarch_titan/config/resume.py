@@ -97,7 +97,7 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
     if point.step:
         point = with_changes(config, saved, point)
         part = point.parts[point.replicas[0]]
-        titan.check_continued(config, part)
+        titan.check_resumed(config, part)
         point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, part)])
     keep_first_model(config, saved.folder, point)
     keep_special_inputs(config, point)

@@ -123,7 +123,7 @@ class Controller:
         ledger: DataLedger | None = None,
     ) -> None:
         self._hosted_lighthouse = hosted_lighthouse
-        self._continues = bool(load_step)
+        self._resumes = bool(load_step)
         self._replicas_needed = replicas_needed
         self._policy = policy
         self._log = log
@@ -317,7 +317,7 @@ class Controller:
         has_peers = any(each.has_state and each.failures == 0 for each in self._records if each is not record)
         is_alone = has_peers and record.failures > 0 and self.patience.furthest > record.run_step_at_failure
         excused = self._is_excused(kind, is_alone=is_alone)
-        if self._continues and kind is Kind.NO_HOSTS and record.queued and not self.patience.lacks_hosts():
+        if self._resumes and kind is Kind.NO_HOSTS and record.queued and not self.patience.lacks_hosts():
             excused = True  # its peers have hosts, and may take long to their first outer step
         is_outage = excused and kind is Kind.OUTAGE and not is_alone
         if record.hosts is not None and failure.rank is not None and not is_outage:

@@ -206,7 +206,7 @@ def check_memory(config: MonarchTrainer.Config) -> None:
         )
 
 
-def _rank_group(model: BaseMetaModel, part: titan.Part) -> RankGroup:
+def _rank_group(model: BaseMetaModel, part: titan.RankModel) -> RankGroup:
     from monarch_titan.estimate.memory import bucket_sizes, exchanged_numel, rank_memory
 
     return RankGroup(
@@ -245,7 +245,7 @@ def _attention_notes(model: Any) -> list[str]:
     )
 
 
-def _padding_notes(part: titan.Part) -> list[str]:
+def _padding_notes(part: titan.RankModel) -> list[str]:
 
     short = part.short_parameters()
     if not short:

@@ -86,7 +86,7 @@ class Memory:
         return sum(self.state.values()) + max(moments)
 
 
-def rank_memory(config: MonarchTrainer.Config, part: titan.Part) -> Memory:
+def rank_memory(config: MonarchTrainer.Config, part: titan.RankModel) -> Memory:
     """Count the bytes of one rank."""
     parameters = list(_parameters(part))
     buffers = [buffer for module in part.modules for buffer in module.buffers()]
@@ -152,7 +152,7 @@ def exchanged_numel(config: MonarchTrainer.Config, parameters: Iterable[tuple[st
     return sum(local(parameter).numel() for _, parameter in parameters if _is_exchanged(config, parameter))
 
 
-def bucket_sizes(config: MonarchTrainer.Config, part: titan.Part) -> list[int]:
+def bucket_sizes(config: MonarchTrainer.Config, part: titan.RankModel) -> list[int]:
     """Return the elements of each bucket in which replicas sum a rank's gradients, if they do."""
     if not config.fault_tolerance.enable or config.fault_tolerance.semi_sync_method != "none":
         return []
@@ -168,7 +168,7 @@ def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
     return quantized and float8.error_feedback and fragment >= float8.min_numel
 
 
-def _parameters(part: titan.Part) -> Iterator[tuple[str, torch.Tensor]]:
+def _parameters(part: titan.RankModel) -> Iterator[tuple[str, torch.Tensor]]:
     for module in part.modules:
         yield from module.named_parameters()
 
@@ -204,7 +204,7 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
     return copies * FP32 * numel, exchange
 
 
-def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.Part) -> dict[str, int]:
+def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.RankModel) -> dict[str, int]:
     """Return the bytes of gathered parameters, unreduced gradients and FP8 copies.
 
     FSDP prefetches one unit, so two are gathered at a time, in addition to units that are not resharded. The backward

@@ -57,7 +57,7 @@ class RunState:
         self._trained_at_end: dict[int, int] | None = None
         self.resumed = 0
         """The step that the run continued from; 0 if it started from scratch."""
-        self._continued: Self | None = None
+        self._resumed: Self | None = None
         """The run that this one continues, if its events are known."""
         self._committed = CommittedTokens()
         self._committed_before = 0
@@ -113,7 +113,7 @@ class RunState:
                 earlier(event)
         earlier.hours.end(earlier._last, next_start=began)
         self._previous = earlier if earlier.started else None
-        self._find_continued()
+        self._find_resumed()
 
     def __str__(self) -> str:
         loss = f", {self.loss_phrase}" if self.loss_phrase else ""
@@ -153,7 +153,7 @@ class RunState:
     def parts(self) -> list[Self]:
         """The recorded runs that this one continues, oldest first, followed by this run."""
         parts: list[Self] = [self]
-        while (before := parts[0]._continued) is not None:
+        while (before := parts[0]._resumed) is not None:
             parts.insert(0, before)
         return parts
 
@@ -350,7 +350,7 @@ class RunState:
             case events.Resumed() if event.step:
                 self.step = self.resumed = event.step
                 self._outer_steps_before = event.outer_step
-                self._find_continued()
+                self._find_resumed()
             case events.Restarted():
                 self._add_restarted(event)
             case events.RunFinished():
@@ -380,7 +380,7 @@ class RunState:
             if number >= event.to_replicas and replica.state in (State.RESPAWNING, State.REALLOCATING, State.LOST):
                 replica.state = State.LEFT
 
-    def _find_continued(self) -> None:
+    def _find_resumed(self) -> None:
         """Find the run that wrote the checkpoint. A run in between may have started from scratch and saved nothing.
 
         It is the newest with that checkpoint among its events. Older files have no such events, and hosts without their
@@ -395,8 +395,8 @@ class RunState:
         cut_off = [each for each in runs if each.step > each.resumed and each.status != "succeeded"]
         possible = [each for each in runs if each.step >= self.resumed or each in cut_off]
         if runs:
-            self._continued = (saved or possible or runs)[0]
-            self._committed_before = self._continued._committed_up_to(self.resumed)
+            self._resumed = (saved or possible or runs)[0]
+            self._committed_before = self._resumed._committed_up_to(self.resumed)
             self._seconds_before = self._seconds_of(runs)
 
     def _seconds_of(self, earlier: list[Self]) -> dict[Cause, float]:
@@ -414,8 +414,8 @@ class RunState:
     def _committed_up_to(self, step: int) -> int:
         """Return the tokens of all parts that a checkpoint of ``step`` holds."""
         part = self
-        while step < part.resumed and part._continued is not None:
-            part = part._continued
+        while step < part.resumed and part._resumed is not None:
+            part = part._resumed
         return part._committed_before + part._committed.up_to(step)
 
     def _add_restarted(self, event: events.Restarted) -> None:

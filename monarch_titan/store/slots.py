@@ -21,7 +21,7 @@ from monarch_titan.runtime.timeouts import COPY_SILENCE_SECONDS, PEER_STATUS_SEC
 from monarch_titan.store.connection import Connection, connect
 from monarch_titan.store.memory import Mapping, Memory
 from monarch_titan.store.rdma import Rdma
-from monarch_titan.store.snapshot import Part, Parts, Snapshot, load_parts
+from monarch_titan.store.snapshot import Parts, PickledPart, Snapshot, load_parts
 from monarch_titan.store.store import Label, Range, send_ranges
 from monarch_titan.store.transfer import Move, over_tcp
 
@@ -313,7 +313,9 @@ class RankSlots:
         """
         with contextlib.ExitStack() as stack:
             connection, blocks, structure, descriptor = stack.enter_context(self._reading(place, timeout))
-            parts: dict[str, Part] = {name: part for name, part in pickle.loads(structure).items() if wanted(name)}
+            parts: dict[str, PickledPart] = {
+                name: part for name, part in pickle.loads(structure).items() if wanted(name)
+            }
             if connection.is_local:
                 file = functools.cache(lambda: Mapping(descriptor, 0))  # a state without tensors has an empty file
                 yield Received(load_parts(parts, lambda index: file().tensor(*blocks[index])), "memory")

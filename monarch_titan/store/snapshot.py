@@ -15,7 +15,7 @@ VERSION = "version"
 """Key of a value in a part. While it stays the same, so do the part's tensors, and they are not written again."""
 
 
-class Part(NamedTuple):
+class PickledPart(NamedTuple):
     pickled: bytes
     tensors: list[int]
     """Indices of the tensors that it refers to."""
@@ -57,7 +57,7 @@ class Snapshot:
         """Return the index of a tensor, or None if the state does not have it."""
         return self._indices.get(identity(self.equal.get(identity(tensor), tensor)))
 
-    def _pickle(self, name: str, part: Any) -> Part:
+    def _pickle(self, name: str, part: Any) -> PickledPart:
         file = io.BytesIO()
         indices = []
 
@@ -71,10 +71,10 @@ class Snapshot:
         _Pickler(file, add).dump(part)
         if isinstance(part, dict) and VERSION in part:
             self.versions |= {index: (name, part[VERSION], place) for place, index in enumerate(indices)}
-        return Part(file.getvalue(), indices)
+        return PickledPart(file.getvalue(), indices)
 
 
-def load_parts(parts: Mapping[str, Part], memory_of: Callable[[int], torch.Tensor]) -> Parts:
+def load_parts(parts: Mapping[str, PickledPart], memory_of: Callable[[int], torch.Tensor]) -> Parts:
     """Unpickle parts. Their tensors are views of the uint8 memory that ``memory_of`` returns for each index."""
     return {name: _Unpickler(io.BytesIO(part.pickled), memory_of).load() for name, part in parts.items()}
 

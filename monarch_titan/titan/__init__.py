@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from monarch_titan.titan.checks.checkpoint_checks import change_notes, check_changes, checkpoint_options, recorded
     from monarch_titan.titan.checks.common_rules import build_tokenizer, check_ids, check_test_data, separator_notes
     from monarch_titan.titan.checks.weight_checks import (
-        check_continued,
+        check_resumed,
         check_weights,
         first_weights,
         initial_weights,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         use_published_weights,
     )
     from monarch_titan.titan.lora import check_lora
-    from monarch_titan.titan.model_parts import Part
+    from monarch_titan.titan.model_parts import RankModel
     from monarch_titan.titan.model_size import costs, parameter_counts
     from monarch_titan.titan.muon import allocate_state, check_muon
     from monarch_titan.titan.optimizers import rewind_schedules, scale_learning_rate
@@ -45,12 +45,12 @@ HOMES = {
     "{version}.trainer": "Adapter Checkpointer Trainer",
     "checks.checkpoint_checks": "change_notes check_changes checkpoint_options recorded",
     "checks.common_rules": "build_tokenizer check_ids check_test_data separator_notes",
-    "checks.weight_checks": "check_continued check_weights first_weights initial_weights model_notes",
+    "checks.weight_checks": "check_resumed check_weights first_weights initial_weights model_notes",
     "compat": "install_cpu_device main",
     "hf.assets": "replace_lost_files use_own_folder",
     "hf.published_weights": "check_published fetch_published published_notes use_published_weights",
     "lora": "check_lora",
-    "model_parts": "Part",
+    "model_parts": "RankModel",
     "model_size": "costs parameter_counts",
     "muon": "allocate_state check_muon",
     "optimizers": "rewind_schedules scale_learning_rate",

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from monarch_titan.options.given import OptionStatus, SourcedValue
     from monarch_titan.options.sections import Base
     from monarch_titan.titan.contract import TitanOptions, TrainerConfig
-    from monarch_titan.titan.model_parts import BaseMetaModel, Part
+    from monarch_titan.titan.model_parts import BaseMetaModel, RankModel
 
 
 @functools.cache
@@ -163,16 +163,16 @@ def parallelism() -> Parallelism:
 class ModelSize(Protocol):
     """The memory of a rank."""
 
-    def activation_bytes(self, config: TrainerConfig, part: Part) -> tuple[int, int]:
+    def activation_bytes(self, config: TrainerConfig, part: RankModel) -> tuple[int, int]:
         """Return a rank's peak activation bytes: of its micro-batches in flight, and of one recomputed block."""
 
-    def logit_bytes(self, config: TrainerConfig, part: Part) -> int:
+    def logit_bytes(self, config: TrainerConfig, part: RankModel) -> int:
         """Return the bytes that the loss of a micro-batch needs."""
 
     def optimizer_bytes(self, config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
         """Return the bytes of a rank's optimizer state."""
 
-    def saving_bytes(self, part: Part) -> int:
+    def saving_bytes(self, part: RankModel) -> int:
         """Return the bytes that a checkpoint gathers on each GPU for a moment."""
 
 

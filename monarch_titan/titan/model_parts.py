@@ -32,7 +32,7 @@ from monarch_titan.titan.user_code.tree import deep_copy
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Part:
+class RankModel:
     """One rank's part of the model on the meta device. It is valid only inside ``MetaModel.on_rank``."""
 
     rank: int
@@ -73,7 +73,7 @@ class BaseMetaModel:
         self.world_size = config.monarch.ranks_per_replica
 
     @abstractmethod
-    def on_rank(self, rank: int) -> contextlib.AbstractContextManager[Part]:
+    def on_rank(self, rank: int) -> contextlib.AbstractContextManager[RankModel]:
         """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
 
     def first_ranks(self) -> list[int]:

@@ -30,7 +30,7 @@ from torch import nn
 from monarch_titan.titan import muon
 from monarch_titan.titan.contract import Costs
 from monarch_titan.titan.inspection import InspectionFailed
-from monarch_titan.titan.model_parts import Part, axis_size, sharded_dim
+from monarch_titan.titan.model_parts import RankModel, axis_size, sharded_dim
 
 OPTIMIZER_STATES = {"Adam": 2, "AdamW": 2, "DistMuon": 1}
 """The number of parameter-sized state tensors of each optimizer."""
@@ -164,7 +164,7 @@ Count = Callable[[nn.Module], float]
 """Returns the elements per token that a sharded block saves."""
 
 
-def peak_elements(part: Part, everything: Count, kept: Count | None, microbatches: int) -> tuple[float, float]:
+def peak_elements(part: RankModel, everything: Count, kept: Count | None, microbatches: int) -> tuple[float, float]:
     """Return a rank's peak of saved elements per token: of its micro-batches in flight, and of one recomputed block.
 
     Args:
@@ -176,7 +176,7 @@ def peak_elements(part: Part, everything: Count, kept: Count | None, microbatche
     return _in_flight(part, [sum(map(kept or everything, stage)) for stage in stages], microbatches), recomputed
 
 
-def _in_flight(part: Part, kept: list[float], microbatches: int) -> float:
+def _in_flight(part: RankModel, kept: list[float], microbatches: int) -> float:
     """Return the peak of the elements per token that this rank's stages save, by replaying the pipeline schedule."""
     if part.schedule is None:
         return sum(kept)
@@ -197,7 +197,7 @@ def _in_flight(part: Part, kept: list[float], microbatches: int) -> float:
     return peak
 
 
-def loss_bytes(part: Part, loss: Any, tokens: int) -> int:
+def loss_bytes(part: RankModel, loss: Any, tokens: int) -> int:
     """Return the bytes of the logits of one loss chunk, plus the fp32 gradient of the hidden states."""
     heads = [module.lm_head for module in part.modules if getattr(module, "lm_head", None) is not None]
     if not heads:

@@ -11,7 +11,7 @@ from monarch_titan.runtime.import_path import imported, path_of
 from monarch_titan.titan.trainer import ADAPTER
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.parts import Part, Use
-from monarch_titan.training.progress import Account, Progress
+from monarch_titan.training.progress import Progress, TimeCategory
 from monarch_titan.training.state import pickles
 
 if TYPE_CHECKING:
@@ -224,7 +224,7 @@ class CallbackLogger:
         self._progress = progress
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
-        with self._progress.spending(Account.USER_CODE):  # TorchTitan logs within its step
+        with self._progress.spending(TimeCategory.USER_CODE):  # TorchTitan logs within its step
             self._logger.log(metrics, step)
             self._callbacks.log(metrics)
 

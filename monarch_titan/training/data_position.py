@@ -37,7 +37,7 @@ BASE = 1 << 20
 COLUMNS = 4
 
 # Positions to keep: those of the last two outer steps, and the one at which this attempt of the replica started.
-MARKS = 3
+KEPT_STATES = 3
 
 NO_REQUEST = GlobalRequest()
 
@@ -200,7 +200,7 @@ class Batches:
 
     Args:
         dataloader: TorchTitan's dataloader, positioned after ``count`` batches of the shard.
-        marks: batch count -> dataloader state, from earlier attempts.
+        loader_states: batch count -> dataloader state, from earlier attempts.
         iterate: creates an iterator over the dataloader. It is called again after each seek.
     """
 
@@ -208,7 +208,7 @@ class Batches:
         self,
         dataloader: Any,
         count: int = 0,
-        marks: dict[int, Any] | None = None,
+        loader_states: dict[int, Any] | None = None,
         shard: int = 0,
         iterate: Callable[[Any], Iterator[Any]] = iter,
     ) -> None:
@@ -217,10 +217,10 @@ class Batches:
         self._iterate = iterate
         self.drawn = self.began = count
         self.ended = False
-        self._marks = dict(marks or {})
+        self._loader_states = dict(loader_states or {})
         self._iterator: Iterator[Any] | None = None
-        self.mark(self.position())
-        self._readers = readers_in(self._marks[count])
+        self.remember(self.position())
+        self._readers = readers_in(self._loader_states[count])
 
     def __iter__(self) -> Batches:
         return self
@@ -247,22 +247,22 @@ class Batches:
         self._iterator = None
 
     @property
-    def marks(self) -> dict[int, Any]:
+    def loader_states(self) -> dict[int, Any]:
         """Batch count -> dataloader state, for the current position and the known earlier ones."""
-        before = {mark: state for mark, state in self._marks.items() if mark < self.drawn}
+        before = {drawn: state for drawn, state in self._loader_states.items() if drawn < self.drawn}
         return {**before, self.drawn: self._state()}
 
-    def learn(self, marks: Mapping[int, Any]) -> None:
+    def learn(self, loader_states: Mapping[int, Any]) -> None:
         """Add known positions: batch count -> dataloader state."""
-        self._marks = {**marks, **self._marks}
+        self._loader_states = {**loader_states, **self._loader_states}
 
-    def mark(self, position: Position) -> None:
+    def remember(self, position: Position) -> None:
         """Remember the position at which a window started."""
         self.began = position.drawn
-        self._marks.pop(position.drawn, None)
-        self._marks[position.drawn] = position.state
-        for oldest in list(self._marks)[:-MARKS]:
-            del self._marks[oldest]
+        self._loader_states.pop(position.drawn, None)
+        self._loader_states[position.drawn] = position.state
+        for oldest in list(self._loader_states)[:-KEPT_STATES]:
+            del self._loader_states[oldest]
 
     def seek(self, count: int, known: Callable[[], Mapping[int, Any]] = dict) -> None:
         """Continue after the first ``count`` batches of the shard. Raises RuntimeError without a mark to start at.
@@ -273,22 +273,22 @@ class Batches:
         if count == self.drawn:
             self.began = count
             return
-        self._marks = {mark: state for mark, state in self._marks.items() if mark <= count}
-        if not self._marks:
+        self._loader_states = {drawn: state for drawn, state in self._loader_states.items() if drawn <= count}
+        if not self._loader_states:
             raise RuntimeError(f"no position in the data is known at or before batch {count}.")
-        self.drawn = max(self._marks)
+        self.drawn = max(self._loader_states)
         self.ended = False
-        require_readers(self._marks[self.drawn], self._readers)
-        self._dataloader.load_state_dict(copy.deepcopy(self._marks[self.drawn]))
+        require_readers(self._loader_states[self.drawn], self._readers)
+        self._dataloader.load_state_dict(copy.deepcopy(self._loader_states[self.drawn]))
         self._iterator = None
         while self.drawn < count:
-            if closer := {mark: state for mark, state in known().items() if self.drawn < mark <= count}:
+            if closer := {drawn: state for drawn, state in known().items() if self.drawn < drawn <= count}:
                 self.learn(closer)
                 self.seek(count, known)
                 return
             next(self)
-        if count not in self._marks:
-            self._marks[count] = self._state()
+        if count not in self._loader_states:
+            self._loader_states[count] = self._state()
         self.began = count
 
 
@@ -325,7 +325,7 @@ class Shards:
     def __next__(self) -> Any:
         return next(self.present)
 
-    def marks(self) -> dict[int, dict[int, Any]]:
+    def loader_states(self) -> dict[int, dict[int, Any]]:
         """Return shard -> batch count -> dataloader state for all open shards, and known committed ones of the others.
 
         Without its position a shard is replayed, which gives other samples after a change of the mixture.
@@ -333,9 +333,11 @@ class Shards:
         closed = {}
         for shard, count in enumerate(self._consumed.counts):
             known = self._positions.of(shard)
-            if marks := {mark: known[mark] for mark in (count, self._ahead.get(shard, count)) if mark in known}:
-                closed[shard] = marks
-        return closed | {batches.shard: batches.marks for batches in (self.own, *self._others.values())}
+            if loader_states := {
+                drawn: known[drawn] for drawn in (count, self._ahead.get(shard, count)) if drawn in known
+            }:
+                closed[shard] = loader_states
+        return closed | {batches.shard: batches.loader_states for batches in (self.own, *self._others.values())}
 
     def trained(self) -> list[int]:
         """Return shard -> batches in this replica's weights.
@@ -371,7 +373,7 @@ class Shards:
         owned = [shard for shard in self._consumed.owners.of(own) if not self._consumed.ended[shard]] or [own]
         shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
         self._positions.learn(
-            {other: each.marks for other, each in self._others.items() if self._consumed.ended[other]}
+            {other: each.loader_states for other, each in self._others.items() if self._consumed.ended[other]}
         )
         self._others = {other: batches for other, batches in self._others.items() if other in owned}
         self._ahead = {other: count for other, count in self._ahead.items() if other in owned}
@@ -384,11 +386,11 @@ class Shards:
             self._seek(self.present)
         self._needs_seek.discard(shard)
 
-    def resume(self, marks: Mapping[int, dict[int, Any]], trained: Sequence[int] = ()) -> None:
+    def resume(self, loader_states: Mapping[int, dict[int, Any]], trained: Sequence[int] = ()) -> None:
         """Return to the window of a checkpoint, whose other state must already be loaded.
 
         Args:
-            marks: the saved result of ``marks``. The last one stands in for ``trained`` if that was not saved.
+            loader_states: as saved. If ``trained`` was not saved, the last of them gives the position.
             trained: the saved result of ``trained``.
         """
         if trained:
@@ -396,18 +398,18 @@ class Shards:
             self._needs_seek = {self.own.shard}
         self.begin_window()
         if not trained:
-            self.present.seek(max(marks.get(self.present.shard, [self.present.drawn])))
+            self.present.seek(max(loader_states.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._consumed.counts[self.present.shard]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exact position within the current window."""
         window = {"shard": self.present.shard, "began": self.present.began, "drawn": self.present.drawn}
-        return window | {"marks": self.marks(), "trained": self.trained()}
+        return window | {"marks": self.loader_states(), "trained": self.trained()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Return to the position of ``state_dict`` without reading a batch."""
-        for shard, marks in state["marks"].items():
-            self._positions.learn({shard: self._positions.of(shard) | marks})
+        for shard, loader_states in state["marks"].items():
+            self._positions.learn({shard: self._positions.of(shard) | loader_states})
         shard = state["shard"]
         own = self.own.shard
         self._others = {} if shard == own else {shard: self._load(shard)}

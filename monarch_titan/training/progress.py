@@ -38,7 +38,7 @@ class Phase(Enum):
     """Waiting for other replicas. A long wait is not this rank's fault."""
 
 
-class Account(Enum):
+class TimeCategory(Enum):
     """Each second of a training thread belongs to one of these."""
 
     TRAINING = auto()
@@ -99,33 +99,33 @@ class Progress:
         self._compiled_at = -math.inf
         """When the last compilation of the current step or pause began."""
         self._send_heartbeat: Callable[[], None] | None = None
-        self._account = (self._phase[0], Account.USER_CODE)
-        self._seconds = dict.fromkeys(Account, 0.0)
+        self._category = (self._phase[0], TimeCategory.USER_CODE)
+        self._seconds = dict.fromkeys(TimeCategory, 0.0)
 
-    def accounts(self) -> dict[Account, float]:
+    def seconds_by_category(self) -> dict[TimeCategory, float]:
         """Return the total seconds of each account up to now."""
-        since, account = self._account
-        return self._seconds | {account: self._seconds[account] + time.monotonic() - since}
+        since, category = self._category
+        return self._seconds | {category: self._seconds[category] + time.monotonic() - since}
 
     @property
     def trained(self) -> float:
         """Total seconds of training."""
-        return self.accounts()[Account.TRAINING]
+        return self.seconds_by_category()[TimeCategory.TRAINING]
 
     @contextlib.contextmanager
-    def spending(self, account: Account) -> Generator[None]:
+    def spending(self, category: TimeCategory) -> Generator[None]:
         """Book the time of a block to an account, except that of the blocks within it."""
-        before = self._switch(account)
+        before = self._switch(category)
         try:
             yield
         finally:
             self._switch(before)
 
-    def _switch(self, account: Account) -> Account:
-        since, before = self._account
+    def _switch(self, category: TimeCategory) -> TimeCategory:
+        since, before = self._category
         now = time.monotonic()
         self._seconds[before] += now - since
-        self._account = (now, account)
+        self._category = (now, category)
         return before
 
     @property
@@ -140,7 +140,7 @@ class Progress:
         self._waited = 0.0
         self._compiled_at = -math.inf
         begin = self._begin(Phase.STEP)
-        with self.spending(Account.TRAINING):
+        with self.spending(TimeCategory.TRAINING):
             yield
         duration = self._begin(Phase.PAUSE) - begin - self._waited
         limit = self._step_limit()
@@ -151,12 +151,12 @@ class Progress:
         self._warm = True
 
     @contextlib.contextmanager
-    def waiting(self, phase: Phase = Phase.PEERS, account: Account | None = None) -> Generator[None]:
+    def waiting(self, phase: Phase = Phase.PEERS, category: TimeCategory | None = None) -> Generator[None]:
         """Mark a wait inside or outside a step: by default for peers, and in the phase ``PAUSE`` for a save."""
         before = self._phase[1]
         begin = self._begin(phase)
         try:
-            with self.spending(account or (Account.PEERS if phase is Phase.PEERS else Account.SAVING)):
+            with self.spending(category or (TimeCategory.PEERS if phase is Phase.PEERS else TimeCategory.SAVING)):
                 yield
         finally:
             self._waited += self._begin(before) - begin

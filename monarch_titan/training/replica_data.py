@@ -16,7 +16,7 @@ from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.data_position import Batches, CommittedBatches, Position, Shards
 from monarch_titan.training.data_shards import Loaders
 from monarch_titan.training.parts import Part, Use, pickled
-from monarch_titan.training.progress import Account
+from monarch_titan.training.progress import TimeCategory
 
 TrainStep: TypeAlias = Callable[[Iterator[Any]], None]
 """TorchTitan's ``train_step``."""
@@ -63,12 +63,12 @@ class ReplicaData:
     def begin_window(self) -> None:
         """Choose the shard of the window after a committed outer step."""
 
-    def marks(self) -> dict[int, dict[int, Any]]:
+    def loader_states(self) -> dict[int, dict[int, Any]]:
         """Return shard -> batch count -> dataloader state, for a checkpoint."""
         return {}
 
-    def marks_for_peers(self) -> dict[int, dict[int, Any]]:
-        """Return the ``marks`` of the shards that this replica reads."""
+    def loader_states_for_peers(self) -> dict[int, dict[int, Any]]:
+        """Return the ``loader_states`` of the shards that this replica reads."""
         return {}
 
     @property
@@ -144,11 +144,11 @@ class SharedData(ReplicaData):
     def resume(self, checkpoint: Path, outer_step: int) -> None:
         # A replica that fails before its next outer step continues from here.
         self.report_position(outer_step, self.batches.own.position())
-        marks = read_positions(checkpoint, dist.get_rank())
+        loader_states = read_positions(checkpoint, dist.get_rank())
         known = self._context.positions
-        for shard, positions in marks.items():
+        for shard, positions in loader_states.items():
             known.learn({shard: {**known.of(shard), **positions}})
-        self.batches.resume(marks, self._trained)
+        self.batches.resume(loader_states, self._trained)
 
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         deque(self._skip_ahead(self.batches), maxlen=0)
@@ -165,12 +165,12 @@ class SharedData(ReplicaData):
     def report_skipped(self, end: Position, reason: str) -> None:
         """Report the uncommitted batches of the present shard up to a position as skipped."""
         first = self.consumed.counts[end.shard]
-        marks = self.batches.present.marks
-        known = marks[max((count for count in marks if count <= first), default=min(marks))]
+        loader_states = self.batches.present.loader_states
+        known = loader_states[max((count for count in loader_states if count <= first), default=min(loader_states))]
         self.loaders.report_skipped_batches(Position(shard=end.shard, drawn=first, state=known), end, reason)
 
     def report_position(self, outer_step: int, position: Position) -> None:
-        self.batches.present.mark(position)
+        self.batches.present.remember(position)
         self._context.report(
             OuterStepCommitted(
                 **self._context.ids(),
@@ -183,14 +183,16 @@ class SharedData(ReplicaData):
         )
 
     def begin_window(self) -> None:
-        with self._context.progress.waiting(account=Account.SAVING):  # it may have to open a dataset and seek
+        with self._context.progress.waiting(category=TimeCategory.SAVING):  # it may have to open a dataset and seek
             self.batches.begin_window()
 
-    def marks(self) -> dict[int, dict[int, Any]]:
-        return self.batches.marks()
+    def loader_states(self) -> dict[int, dict[int, Any]]:
+        return self.batches.loader_states()
 
-    def marks_for_peers(self) -> dict[int, dict[int, Any]]:
-        return {shard: marks for shard, marks in self.marks().items() if self.consumed.reads(shard)}
+    def loader_states_for_peers(self) -> dict[int, dict[int, Any]]:
+        return {
+            shard: loader_states for shard, loader_states in self.loader_states().items() if self.consumed.reads(shard)
+        }
 
     @property
     def shared_batches(self) -> Shards:

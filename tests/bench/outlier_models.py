@@ -33,15 +33,15 @@ class Closeness(mt.Callback):
     def on_begin(self):
         guard.judge = self._judge
 
-    def _judge(self, trained, others, past, has_user_code):
+    def _judge(self, trained, others, baseline, has_user_code):
         context = self.trainer.context
         if context.rank == 0 and (own := trained.get(context.replica)):
-            peers = [each.figures for each in trained.values() if each is not own]
-            beside, alone = (rule.limits(own, past, each, has_user_code=False) for each in (peers, []))
-            shares = {name: getattr(own.figures, name) / limit for name, limit in (beside | alone).items()}
+            peers = [each.stats for each in trained.values() if each is not own]
+            beside, alone = (rule.limits(own, baseline, each, has_user_code=False) for each in (peers, []))
+            shares = {name: getattr(own.stats, name) / limit for name, limit in (beside | alone).items()}
             with Path("closeness.jsonl").open("a", encoding="utf-8") as file:
                 print(json.dumps(shares), file=file)
-        return rule.judge(trained, others, past, has_user_code=False)
+        return rule.judge(trained, others, baseline, has_user_code=False)
 
 
 class Unusual(mt.Callback):

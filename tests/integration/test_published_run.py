@@ -68,10 +68,10 @@ def test_chats_with_lora_from_one_command(tmp_path):
         assert (reference_logits(folder) - trained).abs().max() < 1e-4
     assert (reference_logits(tmp_path / "source") - trained).abs().max() > 0.1
     last = run.folder / "replica_0/checkpoint/step-30"
-    titan.check_continued(load(run.folder / "config.toml"), last)
+    titan.check_resumed(load(run.folder / "config.toml"), last)
     for other in ("rank=0", "rank=8", "targets=[wo]"):
         with pytest.raises(ConfigError, match="must be that of the checkpoint"):
-            titan.check_continued(load(run.folder / "config.toml", f"torchtitan.lora.{other}"), last)
+            titan.check_resumed(load(run.folder / "config.toml", f"torchtitan.lora.{other}"), last)
 
 
 def test_released_program_for_chats_survives_a_kill_and_exports_the_trained_model(tmp_path):

@@ -312,7 +312,7 @@ class SimulatedReplica:
                 state=state,
                 windows_trained=self.windows_trained,
                 sample=self.data[0].own.drawn,
-                positions=[data.marks() for data in self.data],
+                positions=[data.loader_states() for data in self.data],
                 members=members,
             )
             disk.seal(self.launch.replica, part)

@@ -52,7 +52,7 @@ class Reports:
         for rank in self._replica.ranks:
             batches = self._replica.data[rank].present
             position = batches.position()
-            batches.mark(position)
+            batches.remember(position)
             values = {"shard": position.shard, "batches": position.drawn, "data": position.state}
             values["outer_step"] = state.outer_step
             values["lineage"] = state.digest

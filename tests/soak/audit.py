@@ -85,7 +85,7 @@ class Audit(mt.Callback):
     def damage(self):
         """After a backward pass, spoil a gradient if the batch is a bad one, or by chance a weight or a moment."""
         context, loop = self.trainer.context, self.trainer.membership
-        if context.idle or not any(each.optimizer_norm for each in loop.sync._guard._past.periods):
+        if context.idle or not any(each.optimizer_norm for each in loop.sync._guard._baseline.periods):
             return  # without a past, a replica that trains alone cannot be judged
         optimizer, self._strikes = self.trainer.optimizers.optimizers[0], self._strikes + 1
         parameter, dice = optimizer.param_groups[0]["params"][0], random.Random(f"{context.ids()} {self._strikes}")

@@ -28,7 +28,7 @@ from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.folder.checkpoint_files import RankManifest, manifest_path, read_positions, verified
 from monarch_titan.runtime import tasks
 from monarch_titan.training.checkpoints.files import Activity, Item, Saver, Shares, discard
-from monarch_titan.training.checkpoints.seal import Capture, Seals
+from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 
 REPLICAS = 16
 LONGEST_WAIT, STALL, HUNG = 0.4, 0.5, 120.0
@@ -89,18 +89,18 @@ class Save:
         return "failed", []
 
     def _write(self, replica):
-        folder, marks = self.folders[replica], pickle.dumps({replica: {1: replica}})
+        folder, loader_states = self.folders[replica], pickle.dumps({replica: {1: replica}})
         place = {"savers": self._savers, "own": replica, "rank": 0, "occasion": str(self._seed)}
         shares = Shares(**place, activity=Activity(), longest_wait=LONGEST_WAIT)
         folder.mkdir(parents=True, exist_ok=True)
         shares.remove_old()
-        shares.offer_positions(marks)
+        shares.offer_positions(loader_states)
         common = [Item(name=name, value=lambda x=x: x, size=x.nbytes, equal=True) for name, x in self._values.items()]
         written = shares.write([Item(name="own", value=lambda: b"own")], common)
         (folder / ".metadata").write_bytes(b"train_state")
         manifest = RankManifest(replica=replica, rank=0, ranks=1, replicas=REPLICAS, outer_step=1, state="", batches=1)
-        capture = Capture(manifest=manifest, marks=marks, committed=[1] * REPLICAS)
-        seals = Seals(self._run, {}, KnownPositions())
+        capture = Capture(manifest=manifest, loader_states=loader_states, committed=[1] * REPLICAS)
+        seals = ManifestWriter(self._run, {}, KnownPositions())
         seals.write(folder, capture, [file for file, _ in written], shares.offered_positions())
         return written
 
@@ -112,7 +112,7 @@ class Save:
         if sealed:
             (manifest,) = verified(folder)
             assert sum(name.endswith(".distcp") for name in manifest.files) == REPLICAS + 1, (self._seed, replica)
-            assert all(marks == {1: shard} for shard, marks in read_positions(folder, 0).items())
+            assert all(loader_states == {1: shard} for shard, loader_states in read_positions(folder, 0).items())
         for file, (item,) in written:
             assert (folder / file.name).read_bytes() == self._saved.get(item.name, b"own"), (self._seed, replica)
 

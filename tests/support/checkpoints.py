@@ -8,7 +8,7 @@ from monarch_titan.config.resume import keep_shards, require_continuable, with_c
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.training.checkpoints.files import Activity, Item, write_file
-from monarch_titan.training.checkpoints.seal import Capture, Seals
+from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 
 
 def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, options=None, **fields):
@@ -21,8 +21,8 @@ def save(folder, step, *, state="a", ranks=2, replicas=2, positions=None, option
         weights = Item(name="weights", value=lambda rank=rank: bytes([step, rank]) * 100)
         file = write_file(part / f"__{rank}_0.distcp", [weights], Activity())
         manifest = RankManifest(rank=rank, ranks=ranks, replicas=replicas, state=f"{state}{rank}", **fields)
-        capture = Capture(manifest=manifest, marks=pickle.dumps(positions or {}), committed=[])
-        Seals(folder, options or {}, KnownPositions()).write(part, capture, [file], [])
+        capture = Capture(manifest=manifest, loader_states=pickle.dumps(positions or {}), committed=[])
+        ManifestWriter(folder, options or {}, KnownPositions()).write(part, capture, [file], [])
     return part
 
 

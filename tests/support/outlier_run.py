@@ -25,8 +25,8 @@ def commits(step, without=()):
 
 def found(replica, step, action, in_all=False, checkpoint=None):
     where = {"time": START + step, "replica": replica, "step": step, "shard": replica}
-    figures = {"values": {"loss": 300.0}, "limits": {"loss": 9.0}}
-    return OutlierFound(action=action, in_all=in_all, checkpoint=checkpoint, **where, **figures)
+    stats = {"values": {"loss": 300.0}, "limits": {"loss": 9.0}}
+    return OutlierFound(action=action, in_all=in_all, checkpoint=checkpoint, **where, **stats)
 
 
 def _refusal():

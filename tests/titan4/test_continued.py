@@ -91,7 +91,7 @@ def test_outer_state_is_fused_like_its_parameters(released, kind):
 def test_other_model_is_refused_before_the_start(released):
     titan.checkpoint_options(RunFolder(released), SavedRun(RunFolder(released)).choose())
     with pytest.raises(ConfigError, match=r"w13.weight is \[2, 16, 8\] and not \[2, 24, 8\]"):
-        titan.check_continued(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
+        titan.check_resumed(load(released / "config.toml", "torchtitan.config=wider"), released / SAVED)
 
 
 def named(folder, module, function, *options):

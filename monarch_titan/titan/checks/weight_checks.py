@@ -78,7 +78,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
         raise ConfigError.must(option, f"hold the weights of {model}", f"{folder!r}, where {difference}")
 
 
-def check_continued(config: TrainerConfig, step: Path) -> None:
+def check_resumed(config: TrainerConfig, step: Path) -> None:
     """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
     Reader(step).read_metadata()
     options = read_options(step)

@@ -15,7 +15,7 @@ from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.lora import model_to_train
-from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors, import_overrides
+from monarch_titan.titan.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
 from monarch_titan.titan.v3 import compat
 
 
@@ -37,14 +37,14 @@ class MetaModel(BaseMetaModel):
                 self.whole = config.model_spec.model.build()
 
     @contextlib.contextmanager
-    def on_rank(self, rank: int) -> Generator[Part]:
+    def on_rank(self, rank: int) -> Generator[RankModel]:
         backend = self.config.parallelism.spmd_backend
         with compat.fake_world(rank, self.world_size, backend):
             dims = ParallelDims.from_config(self.config.parallelism, self.world_size)
             with as_config_errors():
                 dims.build_mesh()
                 modules, schedule = self._split(dims)
-            yield Part(rank=rank, coordinates=_coordinates(dims), modules=modules, schedule=schedule)
+            yield RankModel(rank=rank, coordinates=_coordinates(dims), modules=modules, schedule=schedule)
 
     def _split(self, dims: ParallelDims) -> tuple[list[Any], Any]:
         config = self.config

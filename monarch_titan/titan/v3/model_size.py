@@ -14,7 +14,7 @@ import torch
 from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model_parts import Part, local
+from monarch_titan.titan.model_parts import RankModel, local
 from monarch_titan.titan.model_size import (
     OPTIMIZER_STATES,
     Block,
@@ -26,7 +26,7 @@ from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.v3.titan_options import titan_options
 
 
-def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
+def activation_bytes(config: TrainerConfig, part: RankModel) -> tuple[int, int]:
     """Return a rank's peak activation bytes: of its micro-batches in flight, and of one recomputed block."""
     tokens = tokens_per_microbatch(config)
     size = 2 if config.training.mixed_precision_param == "bfloat16" else 4
@@ -44,7 +44,7 @@ def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
     return int(saved * tokens * size), int(recomputed * tokens * size)
 
 
-def saving_bytes(part: Part) -> int:
+def saving_bytes(part: RankModel) -> int:
     """Return the bytes that a checkpoint gathers on each GPU for a moment: all fused attention weights, whole."""
     named = (pair for module in part.modules for pair in module.named_parameters())
     return sum(each.numel() * each.element_size() for name, each in named if ".wqkv." in name)
@@ -65,7 +65,7 @@ def _kept(counts: Block, checkpointing: Any) -> float:
     return counts.input + checkpointing.memory_budget * (counts.everything - counts.input)
 
 
-def logit_bytes(config: TrainerConfig, part: Part) -> int:
+def logit_bytes(config: TrainerConfig, part: RankModel) -> int:
     """Return the bytes that the loss of a micro-batch needs."""
     return loss_bytes(part, config.loss, tokens_per_microbatch(config))
 

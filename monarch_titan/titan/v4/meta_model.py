@@ -13,7 +13,7 @@ from torchtitan.tools.utils import set_default_dtype
 
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.lora import model_to_train
-from monarch_titan.titan.model_parts import BaseMetaModel, Part, as_config_errors, import_overrides
+from monarch_titan.titan.model_parts import BaseMetaModel, RankModel, as_config_errors, import_overrides
 from monarch_titan.titan.v4 import compat
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}
@@ -34,7 +34,7 @@ class MetaModel(BaseMetaModel):
             self.whole = self._build()
 
     @contextlib.contextmanager
-    def on_rank(self, rank: int) -> Generator[Part]:
+    def on_rank(self, rank: int) -> Generator[RankModel]:
         with compat.fake_world(rank, self.world_size):
             context = self._context()
             with as_config_errors():
@@ -43,7 +43,7 @@ class MetaModel(BaseMetaModel):
                 modules, schedule = self._split(model, context)
             meshes = {name: context.get_optional_mesh(axis, include_singleton_axes=True) for name, axis in AXES.items()}
             coordinates = {name: mesh.get_local_rank() for name, mesh in meshes.items()}
-            yield Part(rank=rank, coordinates=coordinates, modules=modules, schedule=schedule)
+            yield RankModel(rank=rank, coordinates=coordinates, modules=modules, schedule=schedule)
 
     def _context(self) -> Any:
         topology = DistributedTopology(self.world_size)

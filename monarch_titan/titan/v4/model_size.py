@@ -9,14 +9,14 @@ import torch
 from torchtitan.config import TORCH_DTYPE_MAP
 
 from monarch_titan.titan.contract import TrainerConfig
-from monarch_titan.titan.model_parts import Part, local
+from monarch_titan.titan.model_parts import RankModel, local
 from monarch_titan.titan.model_size import OPTIMIZER_STATES, loss_bytes, peak_elements
 from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 
-def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
+def activation_bytes(config: TrainerConfig, part: RankModel) -> tuple[int, int]:
     """Return a rank's peak activation bytes under ``activation_remat``: the saved ones, and one recomputed block."""
     policy = config.activation_remat
     parallelism = config.parallelism
@@ -29,12 +29,12 @@ def activation_bytes(config: TrainerConfig, part: Part) -> tuple[int, int]:
     return int(saved * size), int(recomputed * size)
 
 
-def saving_bytes(part: Part) -> int:
+def saving_bytes(part: RankModel) -> int:
     """Return the bytes that a checkpoint gathers on each GPU: none, unlike on TorchTitan 0.3."""
     return 0
 
 
-def logit_bytes(config: TrainerConfig, part: Part) -> int:
+def logit_bytes(config: TrainerConfig, part: RankModel) -> int:
     """Return the bytes that the loss of a micro-batch needs."""
     return loss_bytes(part, config.loss, _tokens(config))
 

@@ -34,8 +34,8 @@ from monarch_titan.store.slots import Written
 from monarch_titan.store.snapshot import Snapshot, identity, is_plain
 from monarch_titan.training.checkpoints import save
 from monarch_titan.training.checkpoints.files import Activity, Saver, Shares, discard
+from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 from monarch_titan.training.checkpoints.save import CapturedState, Sharing, Tensors
-from monarch_titan.training.checkpoints.seal import Capture, Seals
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.progress import Phase
 from monarch_titan.training.replica_data import ReplicaData
@@ -89,7 +89,7 @@ class BackgroundSaves:
         self._capture_state = capture
         self._sync = saved.sync
         self._copies = saved.copies
-        self._seals = Seals(context.run_folder.path, saved.options, context.positions, context.rank)
+        self._manifest_writer = ManifestWriter(context.run_folder.path, saved.options, context.positions, context.rank)
         self._running: Future[CheckpointException | None] | None = None
         self._activity = Activity()
         self._paused = 0.0
@@ -197,7 +197,7 @@ class BackgroundSaves:
         captured = self._capture_state(Tensors(sharing=self._sharing(equal, last=last), equal=equal, reader=reader))
         shares = self._shares(folder, activity)
         rest = self._capture(last=last)
-        offered = pickle.dumps(self._saved.data.marks_for_peers())
+        offered = pickle.dumps(self._saved.data.loader_states_for_peers())
         self._activity = activity
         device = self._saved.device
 
@@ -209,7 +209,9 @@ class BackgroundSaves:
             except CheckpointException as failure:
                 return failure
             outcomes: list[Any] = [None] * dist.get_world_size()
-            error = _error_of(lambda: self._seals.write(folder, rest, files, shares.offered_positions()), activity)
+            error = _error_of(
+                lambda: self._manifest_writer.write(folder, rest, files, shares.offered_positions()), activity
+            )
             dist.all_gather_object(outcomes, (error, activity.bytes), group)
             if errors := {rank: (each, traceback.StackSummary()) for rank, (each, _) in enumerate(outcomes) if each}:
                 return CheckpointException("seal", errors)  # type: ignore[arg-type]
@@ -269,7 +271,9 @@ class BackgroundSaves:
             within_window=last and sync.has_local_steps,
         )
         return Capture(
-            manifest=manifest, marks=pickle.dumps(saved.data.marks()), committed=saved.data.committed_batches
+            manifest=manifest,
+            loader_states=pickle.dumps(saved.data.loader_states()),
+            committed=saved.data.committed_batches,
         )
 
 

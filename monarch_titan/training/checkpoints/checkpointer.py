@@ -56,7 +56,7 @@ from monarch_titan.training.checkpoints.verification import verify_part
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.parts import StateTable, Use
-from monarch_titan.training.progress import Account, Phase
+from monarch_titan.training.progress import Phase, TimeCategory
 from monarch_titan.training.rank_layout import ONE_RANK, RankLayout
 from monarch_titan.training.tensors import on_all_ranks
 
@@ -260,12 +260,12 @@ class ReplicaCheckpoints(titan.Checkpointer):
             return False
         self.__last_saved = curr_step if last_step else 0
         folder = step_folder(Path(self.folder), curr_step)
-        with self.__context.progress.spending(Account.SAVING):
+        with self.__context.progress.spending(TimeCategory.SAVING):
             if last_step:
                 self.__sync.before_last_save()
                 self.__write_last(curr_step, functools.partial(self.__saves.write_now, curr_step, folder), folder)
                 self.__save_model(curr_step)
-            elif on_all_ranks(self.__sync.is_sound(), self.__saved.device):
+            elif on_all_ranks(self.__sync.is_healthy(), self.__saved.device):
                 self.__started = curr_step
                 self.__saves.start(curr_step, folder)
                 forget_model_state(self)

@@ -24,7 +24,7 @@ class LastingDifference:
 
     def note(self, trained: Mapping[int, Window]) -> Excess:
         """Note the windows of an outer step. Returns the figure and its limit once for each lasting difference."""
-        norms = {replica: norm for replica, each in trained.items() if (norm := each.figures.median_gradient_norm)}
+        norms = {replica: norm for replica, each in trained.items() if (norm := each.stats.median_gradient_norm)}
         if not norms:
             return {}
         # In a tie, as with two replicas, the last value tells which side has moved.

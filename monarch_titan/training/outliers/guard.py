@@ -29,9 +29,19 @@ from monarch_titan.training.metrics import significant
 from monarch_titan.training.outliers.base import Guard
 from monarch_titan.training.outliers.difference import LastingDifference
 from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
-from monarch_titan.training.outliers.response import SHARED_FIGURES, TRIES, Response, keep_data, skip_data
+from monarch_titan.training.outliers.response import SHARED_STATS, TRIES, Response, keep_data, skip_data
 from monarch_titan.training.outliers.rows import COLUMNS, Role, Row
-from monarch_titan.training.outliers.rule import OVERFLOW, Excess, Figures, Past, Verdict, Window, damage, excess, judge
+from monarch_titan.training.outliers.rule import (
+    OVERFLOW,
+    Baseline,
+    Excess,
+    Verdict,
+    Window,
+    WindowStats,
+    damage,
+    excess,
+    judge,
+)
 from monarch_titan.training.outliers.spikes import Spikes
 from monarch_titan.training.outliers.suspects import Suspect, Suspects
 from monarch_titan.training.parts import Part, Use
@@ -79,7 +89,7 @@ class OutlierGuard(Guard):
         self._averages_gradients = config.semi_sync_method == "none"
         self.skips_data = policy.outliers == "skip"
         self.size = COLUMNS * len(consumed.counts)
-        self._past = Past()
+        self._baseline = Baseline()
         self._suspects = Suspects()
         self._spikes = Spikes()
         self._difference = LastingDifference(consumed.replica, config.interval)
@@ -95,16 +105,18 @@ class OutlierGuard(Guard):
 
     def _save(self) -> bytes:
         """Pickle built-in types only, so that no checkpoint depends on the name of a class."""
-        past = asdict(self._past) | {"periods": [*map(tuple, self._past.periods)]}
+        baseline = asdict(self._baseline) | {"periods": [*map(tuple, self._baseline.periods)]}
         readers = {shard: astuple(suspect) for shard, suspect in self._suspects.readers.items()}
-        return pickle.dumps((self._setting, past, asdict(self._suspects) | {"readers": readers}, asdict(self._spikes)))
+        return pickle.dumps(
+            (self._setting, baseline, asdict(self._suspects) | {"readers": readers}, asdict(self._spikes))
+        )
 
     def _load(self, state: bytes) -> None:
-        setting, past, suspects, *spikes = pickle.loads(state)  # version 0.3.0 has saved no spikes
+        setting, baseline, suspects, *spikes = pickle.loads(state)  # version 0.3.0 has saved no spikes
         self._meter.forget()
         self._spikes = Spikes(**spikes[0]) if spikes else Spikes()
         if setting == self._setting:
-            self._past = Past(**past | {"periods": [Figures(*each) for each in past["periods"]]})
+            self._baseline = Baseline(**baseline | {"periods": [WindowStats(*each) for each in baseline["periods"]]})
             readers = {shard: Suspect(*suspect) for shard, suspect in suspects["readers"].items()}
             self._suspects = Suspects(**suspects | {"readers": readers}) if self._acts else Suspects()
 
@@ -118,7 +130,7 @@ class OutlierGuard(Guard):
 
     def drop_if_wrong(self, drift: Drift, shard: int) -> bool:
         if found := self._excess_alone(drift, shard):
-            self._report_figures(found, shard, "left out" if drift.steps else "restored")
+            self._report_stats(found, shard, "left out" if drift.steps else "restored")
             self._meter.forget()
             self._meter.reset_optimizers(wholly="optimizer_norm" in found)
         return bool(found)
@@ -126,10 +138,10 @@ class OutlierGuard(Guard):
     def _excess_alone(self, drift: Drift | None, shard: int) -> Excess:
         if not self._acts:
             return {}
-        window = Window(shard, self._meter.figures(drift))
-        found = excess(window, self._past, [], has_user_code=self._has_user_code)
+        window = Window(shard, self._meter.stats(drift))
+        found = excess(window, self._baseline, [], has_user_code=self._has_user_code)
         # A high loss can wait for the verdict of the next outer step, but it must not cost a checkpoint.
-        return damage(found, window.figures, self._past) if self._clock.committed or drift is None else found
+        return damage(found, window.stats, self._baseline) if self._clock.committed or drift is None else found
 
     def steps_before_spikes(self) -> list[int]:
         return list(self._spikes.open)
@@ -138,22 +150,22 @@ class OutlierGuard(Guard):
 
     def write(self, part: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
         consumed = self._consumed
-        figures = self._meter.figures(drift)
+        stats = self._meter.stats(drift)
         batches = position.drawn - consumed.counts[position.shard] if consumed.reads(position.shard) else 0
         # After healing, a replica trains for a while before it contributes to each fragment again.
         role = Role.TRAINED if contributes or (batches and self._meter.steps) else Role.IDLE
-        row = Row(role, batches, Window(position.shard, figures), self._clock.at_end)
+        row = Row(role, batches, Window(position.shard, stats), self._clock.at_end)
         if (earlier := self._row_as_outlier) is not None and earlier.batches:
-            row = replace(earlier, window=Window(earlier.window.shard, figures))
+            row = replace(earlier, window=Window(earlier.window.shard, stats))
         self._sent_steps = self._meter.steps
-        self.largest_update = figures.largest_update if figures.largest_update < OVERFLOW else math.inf
+        self.largest_update = stats.largest_update if stats.largest_update < OVERFLOW else math.inf
         part.view(-1, COLUMNS)[consumed.replica] = torch.tensor(row.encode(), dtype=part.dtype)
 
     def check(self, part: torch.Tensor) -> None:
         rows = part.view(-1, COLUMNS).tolist() if self._manager.exchanged() else []
         self._rows = {replica: Row.decode(row) for replica, row in enumerate(rows) if row[0]}
         others = {replica: row.window for replica, row in self._rows.items() if row.role is not Role.TRAINED}
-        self._verdict = judge(self._trained, others, self._past, has_user_code=self._has_user_code)
+        self._verdict = judge(self._trained, others, self._baseline, has_user_code=self._has_user_code)
         self._response = self._respond()
         self.drops_window = self._response.drops_window
         if self._response.left_out:
@@ -172,7 +184,7 @@ class OutlierGuard(Guard):
     def _needs_restart(self) -> bool:
         """Return whether dropping the window cannot repair this replica."""
         if self._averages_gradients:  # no optimizer step can be taken back, but the copies are from before it
-            return bool(self._own_excess.keys() & SHARED_FIGURES)
+            return bool(self._own_excess.keys() & SHARED_STATS)
         return bool(self._own_excess) and self._suspects.undone + 1 >= TRIES and not self.skips_data
 
     def after_failure(self) -> None:
@@ -229,20 +241,22 @@ class OutlierGuard(Guard):
         trained = self._trained
         config = self._config
         began_after = self._clock.step - config.interval - config.fragment_sync_delay
-        self._spikes.note_windows(trained.values(), self._past, began_after)
+        self._spikes.note_windows(trained.values(), self._baseline, began_after)
         if trained.keys() & self._verdict.outliers.keys():
             self._spikes.note_alarm()
             self._report_outlier("trained" if self._acts else "none")
         if found := self._difference.note(trained):
-            self._report_figures(found, trained[self._consumed.replica].shard, "differs")
+            self._report_stats(found, trained[self._consumed.replica].shard, "differs")
         self._meter.forget(self._sent_steps)
         # An outlier that was only reported must not hide the next one.
         unconfirmed = () if self._acts or self._verdict.is_spike else self._verdict.outliers
         usual = (window for replica, window in trained.items() if replica not in unconfirmed)
-        self._past.add(usual, config.interval, config.sync_steps)
+        self._baseline.add(usual, config.interval, config.sync_steps)
         if self._averages_gradients:
-            self._past.unapplied_gradient_norm = max((each.gradient_norm for _, each in trained.values()), default=0.0)
-        self._past.note_losses(trained.values())
+            self._baseline.unapplied_gradient_norm = max(
+                (each.gradient_norm for _, each in trained.values()), default=0.0
+            )
+        self._baseline.note_losses(trained.values())
 
     def _is_skipped(self, row: Row) -> bool:
         if not (self.skips_data and row.batches):
@@ -276,8 +290,8 @@ class OutlierGuard(Guard):
 
     def _damage_of(self, replica: int) -> Excess:
         found = self._verdict.outliers[replica]
-        damaged = damage(found, self._rows[replica].window.figures, self._past)
-        for name in found.keys() & SHARED_FIGURES if self._averages_gradients else ():
+        damaged = damage(found, self._rows[replica].window.stats, self._baseline)
+        for name in found.keys() & SHARED_STATS if self._averages_gradients else ():
             if any(name not in self._verdict.outliers.get(peer, ()) for peer in self._trained):
                 damaged[name] = found[name]
         return damaged
@@ -297,17 +311,15 @@ class OutlierGuard(Guard):
     # Reports ---------------------------------------------------------------------------------------------------------
 
     def _explain(self, found: Excess) -> str:
-        figures = (
-            f"{name.replace('_', ' ')} {value:.3g} (limit {limit:.3g})" for name, (value, limit) in found.items()
-        )
-        return ", ".join(reversed(list(figures))) + (ON_PURPOSE if self._has_user_code else "")
+        stats = (f"{name.replace('_', ' ')} {value:.3g} (limit {limit:.3g})" for name, (value, limit) in found.items())
+        return ", ".join(reversed(list(stats))) + (ON_PURPOSE if self._has_user_code else "")
 
     def _report_outlier(self, action: str) -> None:
         if self._own_excess and (window := self._trained.get(self._consumed.replica)):
             in_all = self._verdict.is_spike and not self._response.left_out
-            self._report_figures(self._own_excess, window.shard, action, in_all=in_all)
+            self._report_stats(self._own_excess, window.shard, action, in_all=in_all)
 
-    def _report_figures(self, found: Excess, shard: int, action: str, *, in_all: bool = False) -> None:
+    def _report_stats(self, found: Excess, shard: int, action: str, *, in_all: bool = False) -> None:
         names_checkpoint = action in ("trained", "none") and self._manager.context.rank == 0
         event = OutlierFound(
             replica=self._consumed.replica,

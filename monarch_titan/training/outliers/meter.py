@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from monarch_titan.store.snapshot import is_plain
-from monarch_titan.training.outliers.rule import Figures
+from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.tensors import copies_of, largest_distance, largest_magnitude, local, rank_count
 
 MOMENTA, SECOND_MOMENTS = ("exp_avg", "momentum_buffer"), ("exp_avg_sq",)
@@ -73,28 +73,28 @@ class Meter:
     def note_step(self, loss: StepLoss) -> None:
         """Note a step whose gradients are complete and not yet clipped."""
         self._steps.append((loss, _norm(each.grad for each in self._parameters() if each.grad is not None)))
-        self._reaches.append(self._step_reach())
+        self._reaches.append(self._step_update_bound())
 
     def forget(self, steps: int | None = None) -> None:
         """Drop the oldest steps, by default all."""
         del self._steps[:steps]
 
-    def figures(self, drift: Drift | None) -> Figures:
+    def stats(self, drift: Drift | None) -> WindowStats:
         """Return the figures of the replica, which are the same on all its ranks."""
         state = [
             largest_distance(drift.pairs) if drift else None,
             None if drift else largest_magnitude(self._parameters()),
-            torch.stack([*self._reaches, self._step_reach()]).max() * (drift.steps if drift else 1),
+            torch.stack([*self._reaches, self._step_update_bound()]).max() * (drift.steps if drift else 1),
             _norm(self._state(MOMENTA)),
             _norm(self._state(SECOND_MOMENTS), 1.0),
         ]
         table = self._from_all_ranks([*state, *(value for loss, norm in self._steps for value in (*loss, norm))])
-        update, weight, reach, momentum, second_moments = table[:, : len(state)].unbind(1)
+        update, weight, update_bound, momentum, second_moments = table[:, : len(state)].unbind(1)
         shares, tokens, norms = (table[:, len(state) + column :: 3] for column in range(3))
         losses = shares.sum(0).tolist()
         loss, loss_tokens = _highest_quarter(losses, tokens.amax(0).tolist())
         gradient_norms = (norms.square().sum(0) / self._copies).sqrt().tolist() or [0.0]
-        figures = Figures(
+        stats = WindowStats(
             loss=max(loss, 0.0),
             gradient_norm=max(gradient_norms),
             optimizer_norm=math.sqrt(float((momentum.square() + second_moments).sum()) / self._copies),
@@ -102,11 +102,11 @@ class Meter:
             largest_weight=float(weight.max()),
             tokens=loss_tokens,
             whole_steps=1 if drift is None else drift.steps * (not drift.has_gaps),
-            reach=float(reach.max()),
+            update_bound=float(update_bound.max()),
             first_loss=max([0.0, *losses[:1]]),
             median_gradient_norm=statistics.median(gradient_norms),
         )
-        return Figures(*(min(value, HUGE) for value in figures))
+        return WindowStats(*(min(value, HUGE) for value in stats))
 
     def _from_all_ranks(self, values: list[torch.Tensor | float | None]) -> torch.Tensor:
         """Return the numbers of all ranks as finite float64 of shape (ranks, values) on the CPU. None is 0."""
@@ -137,7 +137,7 @@ class Meter:
         shards = (local(each) for each in values if isinstance(each, torch.Tensor))
         return [each for each in shards if is_plain(each) and each.is_floating_point() and each.element_size() > 1]
 
-    def _step_reach(self) -> torch.Tensor:
+    def _step_update_bound(self) -> torch.Tensor:
         """Return the furthest that the next step can move a weight. With CUDA graphs, the rates are on the device."""
         reaches = (torch.as_tensor(group.get("lr", 0.0) * _step_factor(group)) for group in self._groups())
         return functools.reduce(torch.maximum, reaches, torch.tensor(0.0))

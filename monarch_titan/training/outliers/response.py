@@ -9,7 +9,7 @@ from monarch_titan.training.outliers.rows import Role, Row
 from monarch_titan.training.outliers.rule import OVERFLOW, USER_CHANGE, Excess, Verdict
 from monarch_titan.training.outliers.suspects import Suspects
 
-SHARED_FIGURES = {"largest_weight", "optimizer_norm"}
+SHARED_STATS = {"largest_weight", "optimizer_norm"}
 """They are equal in all healthy replicas that average their gradients."""
 
 TRIES = 3
@@ -46,7 +46,7 @@ def keep_data(
         suspect = suspects.readers.get(rows[replica].window.shard)
         if not damage[replica]:
             return not (verdict.is_spike or suspect is not None or rows[replica].is_last)
-        if shares_state and damage[replica].keys() & SHARED_FIGURES:
+        if shares_state and damage[replica].keys() & SHARED_STATS:
             return True
         if all_are_damaged:
             earlier_tries = suspects.undone

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
-from monarch_titan.training.outliers.rule import LIMITS, Figures, Window
+from monarch_titan.training.outliers.rule import LIMITS, Window, WindowStats
 
-COLUMNS = 5 + len(LIMITS) + len(Figures())
+COLUMNS = 5 + len(LIMITS) + len(WindowStats())
 
 
 class Role(IntEnum):
@@ -35,11 +35,11 @@ class Row:
 
     def encode(self) -> list[float]:
         head = self.role, self.batches, self.window.shard, self.is_last, self.was_damaged
-        return [*head, *(dict(self.exceeded).get(name, 0.0) for name in LIMITS), *self.window.figures]
+        return [*head, *(dict(self.exceeded).get(name, 0.0) for name in LIMITS), *self.window.stats]
 
     @classmethod
     def decode(cls, columns: list[float]) -> Row:
         role, batches, shard, is_last, was_damaged, *numbers = columns
         exceeded = tuple((name, value) for name, value in zip(LIMITS, numbers, strict=False) if value)
-        window = Window(int(shard), Figures(*numbers[len(LIMITS) :]))
+        window = Window(int(shard), WindowStats(*numbers[len(LIMITS) :]))
         return cls(Role(int(role)), int(batches), window, bool(is_last), bool(was_damaged), exceeded)

@@ -22,7 +22,7 @@ LIMITS = {
 }
 """Figure -> factor and margin."""
 
-WEIGHT_FIGURES = ("largest_update", "largest_weight")
+WEIGHT_STATS = ("largest_update", "largest_weight")
 
 LOSS_NOISE = 16.0
 """Divided by the root of the tokens in a loss, this is added to its margin."""
@@ -45,7 +45,7 @@ Excess: TypeAlias = dict[str, tuple[float, float]]
 """Figure -> its value, and the limit that this exceeds."""
 
 
-class Figures(NamedTuple):
+class WindowStats(NamedTuple):
     """The statistics of a replica's window, over all its ranks. 0 stands for an unknown value."""
 
     loss: float = 0.0
@@ -62,7 +62,7 @@ class Figures(NamedTuple):
     """Tokens in ``loss``."""
     whole_steps: float = 0.0
     """Steps of the window if the replica has skipped none of them."""
-    reach: float = 0.0
+    update_bound: float = 0.0
     """The furthest that Adam can move a weight with the window's steps and learning rates."""
     first_loss: float = 0.0
     median_gradient_norm: float = 0.0
@@ -72,14 +72,14 @@ class Window(NamedTuple):
     """A member's window, as the rule needs it."""
 
     shard: int
-    figures: Figures
+    stats: WindowStats
 
 
 @dataclass(slots=True)
-class Past:
+class Baseline:
     """The highest figures of the committed windows in the current period and in the one before."""
 
-    periods: list[Figures] = field(default_factory=list)
+    periods: list[WindowStats] = field(default_factory=list)
     losses: dict[int, float] = field(default_factory=dict)
     """Shard -> loss of its last window. A shard's data may be harder than all that the periods have seen."""
     steps: int = 0
@@ -90,14 +90,14 @@ class Past:
     def add(self, windows: Iterable[Window], steps: int, shortest_period: int) -> None:
         """Remember the windows of an outer step, which has ``steps`` inner steps."""
         if self.steps >= self.period_ends:
-            self.periods = [*self.periods[-1:], Figures()]
+            self.periods = [*self.periods[-1:], WindowStats()]
             self.period_ends = self.steps + max(shortest_period, min(self.steps // 4, LONGEST_PERIOD))
         self.steps += steps
-        for _, figures in windows:
-            both = self.periods[-1], figures
-            _, reach = max((each.largest_update, each.reach) for each in both)
-            highest = {name: max(getattr(each, name) for each in both) for name in Figures.__annotations__}
-            self.periods[-1] = Figures(**highest | {"reach": reach})
+        for _, stats in windows:
+            both = self.periods[-1], stats
+            _, update_bound = max((each.largest_update, each.update_bound) for each in both)
+            highest = {name: max(getattr(each, name) for each in both) for name in WindowStats.__annotations__}
+            self.periods[-1] = WindowStats(**highest | {"update_bound": update_bound})
 
     def highest(self, name: str) -> float:
         """Return the highest value of a figure, or 0 without a past."""
@@ -105,7 +105,7 @@ class Past:
 
     def note_losses(self, windows: Iterable[Window]) -> None:
         """Remember the difficulty of the shards."""
-        self.losses |= {shard: figures.loss for shard, figures in windows if figures.loss}
+        self.losses |= {shard: stats.loss for shard, stats in windows if stats.loss}
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,9 @@ class Verdict:
     """Whether that is every member that has trained, so that none has a state to heal from."""
 
 
-def judge(trained: Mapping[int, Window], others: Mapping[int, Window], past: Past, *, has_user_code: bool) -> Verdict:
+def judge(
+    trained: Mapping[int, Window], others: Mapping[int, Window], baseline: Baseline, *, has_user_code: bool
+) -> Verdict:
     """Return the verdict on an outer step.
 
     Args:
@@ -131,13 +133,13 @@ def judge(trained: Mapping[int, Window], others: Mapping[int, Window], past: Pas
     alone = {}
     beside_peers = {}
     for replica, window in {**trained, **others}.items():
-        peers = [trained[peer].figures for peer in lowest - {replica}]
-        alone[replica] = excess(window, past, [], has_user_code=has_user_code)
-        beside_peers[replica] = excess(window, past, peers, has_user_code=has_user_code)
+        peers = [trained[peer].stats for peer in lowest - {replica}]
+        alone[replica] = excess(window, baseline, [], has_user_code=has_user_code)
+        beside_peers[replica] = excess(window, baseline, peers, has_user_code=has_user_code)
     if len(trained) == 1:
         ((replica, window),) = trained.items()
         # No peer can show that a user's code has made the change that hurts this replica. Only a repetition can.
-        strict = excess(window, past, [], has_user_code=False)
+        strict = excess(window, baseline, [], has_user_code=False)
         if alone[replica] and "largest_update" in strict:
             alone[replica].setdefault("largest_update", strict["largest_update"])
     if all(alone[replica] or beside_peers[replica] for replica in trained):
@@ -146,52 +148,52 @@ def judge(trained: Mapping[int, Window], others: Mapping[int, Window], past: Pas
 
 
 def _lowest_two(windows: Mapping[int, Window], name: str) -> list[int]:
-    known = sorted((value, replica) for replica, each in windows.items() if (value := getattr(each.figures, name)))
+    known = sorted((value, replica) for replica, each in windows.items() if (value := getattr(each.stats, name)))
     return [replica for _, replica in known[:2]]
 
 
-def excess(window: Window, past: Past, peers: list[Figures], *, has_user_code: bool) -> Excess:
+def excess(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> Excess:
     """Return the figures of a window that exceed their limits."""
-    found = limits(window, past, peers, has_user_code=has_user_code).items()
-    return {name: (value, limit) for name, limit in found if (value := getattr(window.figures, name)) > limit}
+    found = limits(window, baseline, peers, has_user_code=has_user_code).items()
+    return {name: (value, limit) for name, limit in found if (value := getattr(window.stats, name)) > limit}
 
 
-def damage(found: Excess, own: Figures, past: Past) -> Excess:
+def damage(found: Excess, own: WindowStats, baseline: Baseline) -> Excess:
     """Return those of a window's excessive figures that training cannot produce, whatever its data is.
 
     Any loss and any gradient can be real. The optimizer's state then follows from the gradients, which may
     not be clipped, and the weights from the learning rate.
     """
-    norms = [each for each in (own.gradient_norm, past.unapplied_gradient_norm) if each < OVERFLOW]
+    norms = [each for each in (own.gradient_norm, baseline.unapplied_gradient_norm) if each < OVERFLOW]
     _, per_gradient = LIMITS["optimizer_norm"]
     _, weight_limit = found.get("largest_weight", (0.0, 0.0))
     possible = {
         "loss": math.inf,
         "gradient_norm": OVERFLOW,
         "optimizer_norm": per_gradient * max(norms, default=0.0),
-        "largest_update": own.reach,
-        "largest_weight": weight_limit + max(own.reach, past.highest("reach")),
+        "largest_update": own.update_bound,
+        "largest_weight": weight_limit + max(own.update_bound, baseline.highest("update_bound")),
     }
     return {name: (value, limit) for name, (value, limit) in found.items() if value > possible[name]}
 
 
-def limits(window: Window, past: Past, peers: list[Figures], *, has_user_code: bool) -> dict[str, float]:
+def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> dict[str, float]:
     """Return the limit of each figure that has a reference. The update has a loose one without."""
     shard, own = window
     found = {}
     for name, rule in LIMITS.items():
         factor, margin = rule
         witnesses = peers
-        if name in WEIGHT_FIGURES and has_user_code:
+        if name in WEIGHT_STATS and has_user_code:
             witnesses = [each for each in peers if each.whole_steps >= max(own.whole_steps, 1)]
             margin += 0.0 if witnesses else USER_CHANGE
         of_peers = min(filter(None, (_comparable(each, own, name) for each in witnesses or peers)), default=0.0)
-        reference = max([of_peers, *(_comparable(each, own, name) for each in past.periods)])
+        reference = max([of_peers, *(_comparable(each, own, name) for each in baseline.periods)])
         if name == "loss":
-            reference = max(reference, past.losses.get(shard, math.inf))
+            reference = max(reference, baseline.losses.get(shard, math.inf))
             margin = max(margin, reference / 2) + (LOSS_NOISE / math.sqrt(own.tokens) if own.tokens else 0.0)
         if name == "largest_update":
-            margin += own.reach
+            margin += own.update_bound
         if reference:
             found[name] = factor * reference + margin
         elif name == "largest_update":
@@ -199,8 +201,8 @@ def limits(window: Window, past: Past, peers: list[Figures], *, has_user_code: b
     return found
 
 
-def _comparable(other: Figures, own: Figures, name: str) -> float:
+def _comparable(other: WindowStats, own: WindowStats, name: str) -> float:
     """Return a figure of another window. An update counts as larger if it had fewer steps or lower learning rates."""
     if name != "largest_update":
         return getattr(other, name)
-    return other.largest_update * max(1.0, own.reach / other.reach) if other.reach else 0.0
+    return other.largest_update * max(1.0, own.update_bound / other.update_bound) if other.update_bound else 0.0

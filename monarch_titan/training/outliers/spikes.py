@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from monarch_titan.training.outliers.rule import Past, Window
+from monarch_titan.training.outliers.rule import Baseline, Window
 
 
 @dataclass(slots=True)
@@ -21,14 +21,14 @@ class Spikes:
     open: dict[int, float] = field(default_factory=dict)
     """These two values for each spike whose loss has not returned."""
 
-    def note_windows(self, windows: Collection[Window], past: Past, began_after: int) -> None:
+    def note_windows(self, windows: Collection[Window], baseline: Baseline, began_after: int) -> None:
         """Note the trained windows of an outer step, before they enter the past."""
         if not windows:
             return
-        loss = max(figures.loss for _, figures in windows)
+        loss = max(stats.loss for _, stats in windows)
         self.open = {step: before for step, before in self.open.items() if loss > before}
-        usual = past.highest("loss")
-        if all(figures.first_loss <= max(usual, past.losses.get(shard, math.inf)) for shard, figures in windows):
+        usual = baseline.highest("loss")
+        if all(stats.first_loss <= max(usual, baseline.losses.get(shard, math.inf)) for shard, stats in windows):
             self.healthy_step = began_after
             self.healthy_loss = usual or loss
 

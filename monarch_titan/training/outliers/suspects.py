@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.outliers.rows import Role, Row
-from monarch_titan.training.outliers.rule import Past, Window, limits
+from monarch_titan.training.outliers.rule import Baseline, Window, limits
 
 BEYOND_SPIKES = 1e4
 """No ordinary spike exceeds its limit by this factor, on batches that are usual for a peer."""
@@ -35,7 +35,7 @@ class Suspect:
 
     def beside(self, peer: Window) -> Suspect:
         """Keep the figures that also exceed their limits if the only reference is a peer on the same batches."""
-        allowed = limits(peer, Past(losses={peer.shard: 0.0}), [peer.figures], has_user_code=False)
+        allowed = limits(peer, Baseline(losses={peer.shard: 0.0}), [peer.stats], has_user_code=False)
         ratios = {name: value / allowed.get(name, math.inf) for name, value in self.exceeded}
         return replace(
             self,
@@ -85,10 +85,10 @@ class Suspects:
         del self.readers[window.shard]
         return None if were_skipped else suspect
 
-    def swap_shards(self, consumed: CommittedBatches, sound: Collection[int]) -> None:
-        """Give each suspect shard to one of the ``sound`` replicas for the next window, in exchange for its own."""
+    def swap_shards(self, consumed: CommittedBatches, healthy: Collection[int]) -> None:
+        """Give each suspect shard to one of the ``healthy`` replicas for the next window, in exchange for its own."""
         owners = consumed.owners
-        free = [each for each in sorted(sound) if not consumed.ended[each] and owners.by_shard[each] == each]
+        free = [each for each in sorted(healthy) if not consumed.ended[each] and owners.by_shard[each] == each]
         for shard in sorted(self.readers):
             reader = self.readers[shard].reader
             peer = next((each for each in free if each != reader and each not in self.readers), None)

@@ -18,10 +18,10 @@ class Contents:
         self._sync = sync
         self._model_parts = model_parts
 
-    def is_sound(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether this rank's parameters are finite and the replica is no outlier. All ranks call this."""
         parameters = [local(each) for model in self._model_parts for each in sharded(model).parameters()]
-        return self._sync.is_sound() and has_finite_norm(parameters)
+        return self._sync.is_healthy() and has_finite_norm(parameters)
 
     def capture(self) -> Snapshot:
         """Return the state. It shares the tensors that stay unchanged until the next optimizer step."""

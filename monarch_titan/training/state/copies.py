@@ -30,7 +30,7 @@ from monarch_titan.store.snapshot import Snapshot
 from monarch_titan.store.store import Label
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.progress import Account, Phase
+from monarch_titan.training.progress import Phase, TimeCategory
 from monarch_titan.training.state.contents import Contents
 from monarch_titan.training.state.writer import SnapshotWriter
 from monarch_titan.training.sync.base import Sync
@@ -100,7 +100,7 @@ class Copies:
         if self._slots.keeps_copies and self._taken_at != self._clock.step:
             self._steps += 1
             if self._is_due() and not self._sync.exchanging:
-                with self._context.progress.spending(Account.SAVING):
+                with self._context.progress.spending(TimeCategory.SAVING):
                     self._take(hold=False)
 
     def for_checkpoint(self) -> tuple[Snapshot, Future[Written]] | None:
@@ -148,9 +148,9 @@ class Copies:
             torch.accelerator.current_stream().synchronize()  # the rest of the step is not a cost of the copy
         self._writer.finish()
         began = time.monotonic()
-        sound = self._contents.is_sound()
+        healthy = self._contents.is_healthy()
         checking = time.monotonic() - began
-        if (slot := self._agree(sound)) is None:
+        if (slot := self._agree(healthy)) is None:
             return None
         began = time.monotonic()
         snapshot = self._contents.capture()
@@ -163,7 +163,7 @@ class Copies:
         self._taken_at = self._clock.step
         return snapshot, self._start(snapshot, slot, hold=hold)
 
-    def _agree(self, sound: bool) -> int | None:
+    def _agree(self, healthy: bool) -> int | None:
         """Agree on the outcome of the last copy and on the interval. Returns the slot for the next, if it may start."""
         work: list[Future] = [*filter(None, [self._written]), *self._sends]
         busy = not all(each.done() for each in work)
@@ -172,7 +172,7 @@ class Copies:
             in_use = self._slots.in_use()
         except OSError:  # the next write reports it
             in_use = set()
-        votes = [busy, error is not None, not sound, self._estimate(), *(slot in in_use for slot in range(SLOTS))]
+        votes = [busy, error is not None, not healthy, self._estimate(), *(slot in in_use for slot in range(SLOTS))]
         if dist.get_world_size() > 1:
             tensor = torch.tensor(votes, dtype=torch.float32, device="cpu").to(self._device, non_blocking=True)
             dist.all_reduce(tensor, dist.ReduceOp.MAX)

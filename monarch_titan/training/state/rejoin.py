@@ -23,7 +23,7 @@ from monarch_titan.store.snapshot import Parts, Snapshot
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.data_position import CommittedBatches, Shards
 from monarch_titan.training.parts import StateTable, Use
-from monarch_titan.training.progress import Account
+from monarch_titan.training.progress import TimeCategory
 from monarch_titan.training.state.peer_status import (
     MIN_REMAINING_SECONDS,
     Activity,
@@ -107,7 +107,7 @@ class Rejoin:
         saves = order is not None
         if self._table.needs_all_ranks(Use.WINDOW):  # the order may have reached only some of them in time
             saves = self._vote.decide(saves)
-        with self._context.progress.spending(Account.SAVING):
+        with self._context.progress.spending(TimeCategory.SAVING):
             state = self._table.save(Use.WINDOW) if saves else None
             if order is not None and state is not None:
                 self.server.writer.start(Snapshot(state)).add_done_callback(order.fulfil)

@@ -62,11 +62,11 @@ class Attempt:
         self.contributes = contributes
         self.agreed = GlobalRequest()
         """The merged request of all members, unless the outcome is RETRY."""
-        sizes = {"counts": consumed.size, "fingerprints": self._comparison.size, "figures": guard.size}
+        sizes = {"counts": consumed.size, "fingerprints": self._comparison.size, "stats": guard.size}
         self._rows = {name: torch.zeros(size, dtype=torch.float32, device="cpu") for name, size in sizes.items()}
         consumed.write(self._rows["counts"], position.shard, position.drawn, position.ended, request)
         self._comparison.write(self._rows["fingerprints"], state)
-        guard.write(self._rows["figures"], drift, position, contributes=contributes)
+        guard.write(self._rows["stats"], drift, position, contributes=contributes)
 
     def use(self, buffer: SumBuffer, numel: int, terms: Mapping[str, torch.Tensor]) -> None:
         """Lay out the buffer for ``numel`` values. The caller fills in these, and sums it."""
@@ -75,7 +75,7 @@ class Attempt:
 
     def decide(self) -> Outcome:
         """Check the summed buffer and vote. Unless the outcome is RETRY, update the data positions."""
-        self._guard.check(self.buffer["figures"])
+        self._guard.check(self.buffer["stats"])
         self._comparison.check(self.buffer["fingerprints"])
         if not self._manager.should_commit():
             self._guard.after_failure()

@@ -187,7 +187,7 @@ class Sync:
 
     # For copies, checkpoints and comparisons --------------------------------------------------------------------------
 
-    def is_sound(self) -> bool:
+    def is_healthy(self) -> bool:
         """Return whether this rank's state may be saved: it is no outlier's, and nothing has changed by itself."""
         return True
 
@@ -354,7 +354,7 @@ class PeerSync(Sync):
     def _fault(self) -> str:
         return self._guard.objection(self._drift(), self._batches.present.shard) or self._memory_fault()
 
-    def is_sound(self) -> bool:
+    def is_healthy(self) -> bool:
         return not self._fault()
 
     def before_last_save(self) -> None:

@@ -460,10 +460,10 @@ class OuterSync(PeerSync):
     def copy_growth(self, *, at_outer_steps: bool) -> int:
         """The outer optimizer may not have its state yet. A copy right after an outer step omits the parameters."""
         moments = 2 if self._config.outer_optimizer.optimizer else int(self._config.uses_momentum)
-        unborn = sum(4 * moments * each.numel for each in self.fragments if not each.optimizer_tensors())
+        unallocated = sum(4 * moments * each.numel for each in self.fragments if not each.optimizer_tensors())
         only, *others = self.fragments
         plain = not (others or self._alpha) and len(only.float32_parameters()) == len(only.globals)
-        return 2 * unborn - (4 * only.numel if plain and at_outer_steps else 0)
+        return 2 * unallocated - (4 * only.numel if plain and at_outer_steps else 0)
 
     def digest(self) -> str:
         """Return a hash of the global parameters and the float buffers."""

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from monarch_titan import upstream
 from monarch_titan.control.reports import WindowTimed
 from monarch_titan.training.context import ReplicaContext
-from monarch_titan.training.progress import Account
+from monarch_titan.training.progress import TimeCategory
 from monarch_titan.training.step_vote import StepVote
 from monarch_titan.training.sync.base import Sync
 from monarch_titan.training.tensors import from_all_ranks
@@ -31,7 +31,7 @@ class Pace:
         self._sync = sync
         self.may_cut = may_cut
         self._vote = StepVote(upstream.replica_store(), dist.get_rank(), "window_vote") if may_cut else None
-        self._began = context.progress.accounts()
+        self._began = context.progress.seconds_by_category()
         self._trained = 0
         self._cut = 0
         self._warm = False
@@ -46,8 +46,11 @@ class Pace:
         """Whether the last two windows have ended early. A single one may be due to a stall."""
         return self._cut_windows >= 2
 
-    def _seconds(self) -> dict[Account, float]:
-        return {account: total - self._began[account] for account, total in self._context.progress.accounts().items()}
+    def _seconds(self) -> dict[TimeCategory, float]:
+        return {
+            category: total - self._began[category]
+            for category, total in self._context.progress.seconds_by_category().items()
+        }
 
     def after_step(self) -> None:
         """Count a step, and skip the rest of the window if the training of one more would exceed the limit."""
@@ -58,7 +61,7 @@ class Pace:
         needed = 0.0
         limit = float("inf")
         if self._warm and self._trained:
-            needed = self._seconds()[Account.TRAINING] * (1 + 1 / self._trained)
+            needed = self._seconds()[TimeCategory.TRAINING] * (1 + 1 / self._trained)
         if order is not None and order.outer_step == self._sync.outer_step:
             limit = order.seconds
         if not self._vote.decide(needed > limit):
@@ -78,9 +81,9 @@ class Pace:
             report = WindowTimed(
                 **self._context.ids(),
                 outer_step=self._sync.outer_step,
-                training_seconds=seconds[Account.TRAINING] * interval / self._trained,
-                user_seconds=seconds[Account.USER_CODE],
-                saving_seconds=seconds[Account.SAVING],
+                training_seconds=seconds[TimeCategory.TRAINING] * interval / self._trained,
+                user_seconds=seconds[TimeCategory.USER_CODE],
+                saving_seconds=seconds[TimeCategory.SAVING],
                 may_cut=self.may_cut,
                 cut=self._cut > 0,
             )
@@ -88,7 +91,7 @@ class Pace:
         if self._trained:
             self._warm = True
             self._cut_windows = self._cut_windows + 1 if self._cut else 0
-        self._began = self._context.progress.accounts()
+        self._began = self._context.progress.seconds_by_category()
         self._trained = 0
         self._cut = 0
 

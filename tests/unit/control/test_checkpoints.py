@@ -355,7 +355,7 @@ class Saving:
         context = self.context = context_of(1, report=self.reported.append, dump_folder=str(folder))
         monarch, sync, device = Monarch(), Sync(), torch.device("cpu")
         clock = self._clock = Clock(SimpleNamespace(step=0), SimpleNamespace(steps=100))
-        contents = SimpleNamespace(is_sound=lambda: True, full_bytes=lambda *_, **__: 1)
+        contents = SimpleNamespace(is_healthy=lambda: True, full_bytes=lambda *_, **__: 1)
         contents.capture = lambda: Snapshot({"weight": self.model.weight.detach()})
         self.writer = SnapshotWriter(context, monarch)
         copies = Copies(context, monarch, clock, sync, self.writer, contents, device, has_user_code=False)

@@ -270,7 +270,7 @@ def _mix_up_ranks(monkeypatch):
 
 def _go_on_where_it_was_last(monkeypatch):
     seek = Batches.seek
-    monkeypatch.setattr(Batches, "seek", lambda self, count, *_: seek(self, max([count, *self._marks])))
+    monkeypatch.setattr(Batches, "seek", lambda self, count, *_: seek(self, max([count, *self._loader_states])))
 
 
 def _read_on_by_everybody(monkeypatch):

@@ -316,9 +316,9 @@ def test_routing_bias_that_transformers_lacks_is_refused(tmp_path):
 def test_model_that_a_program_has_changed_is_never_continued_as_the_stock_one(tmp_path, change):
     source = save_model(tmp_path / "model", "llama_tied")
     exported(change(configured(source)), tmp_path)
-    titan.check_continued(change(configured(source)), tmp_path / "step-1")
+    titan.check_resumed(change(configured(source)), tmp_path / "step-1")
     with pytest.raises(ConfigError, match="continue with the program"):
-        titan.check_continued(configured(source), tmp_path / "step-1")
+        titan.check_resumed(configured(source), tmp_path / "step-1")
     assert REPLACED in to_toml(change(configured(source))) and REPLACED not in to_toml(configured(source))
 
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from monarch_titan.control.data_positions import KnownPositions
-from monarch_titan.training.data_position import AWAY_OUTER_STEPS, MARKS, Batches, CommittedBatches, Shards
+from monarch_titan.training.data_position import AWAY_OUTER_STEPS, KEPT_STATES, Batches, CommittedBatches, Shards
 from tests.support.numbers import Numbers, load, shards
 
 
@@ -27,7 +27,7 @@ def test_batches_are_counted():
 
 @pytest.mark.parametrize("mark", [{}, {"dp_rank_2": b""}])
 def test_mark_without_the_readers_position_is_an_error(mark):
-    batches = Batches(Mock(state_dict=lambda: {"dp_rank_1": b""}), marks={4: mark})
+    batches = Batches(Mock(state_dict=lambda: {"dp_rank_1": b""}), loader_states={4: mark})
     with pytest.raises(RuntimeError, match="must be that of data rank 1"):
         batches.seek(4)
 
@@ -35,7 +35,7 @@ def test_mark_without_the_readers_position_is_an_error(mark):
 def test_a_replica_that_has_read_too_far_goes_back():
     batches = Batches(Numbers())
     draw(batches, 4)
-    batches.mark(batches.position())
+    batches.remember(batches.position())
     draw(batches, 3)
     batches.seek(4)
     assert (batches.drawn, draw(batches, 2)) == (4, [4, 5])
@@ -43,13 +43,13 @@ def test_a_replica_that_has_read_too_far_goes_back():
 
 def test_a_relaunched_replica_leaves_out_what_was_seen_after_its_last_known_position():
     loader = Numbers()
-    batches = Batches(loader, marks={4: 4, 8: 8})
+    batches = Batches(loader, loader_states={4: 4, 8: 8})
     batches.seek(10)
     assert (batches.drawn, draw(batches, 2)) == (10, [10, 11])
 
 
 def test_a_relaunched_replica_takes_an_earlier_position_where_the_newest_was_seen_by_nobody():
-    batches = Batches(Numbers(), marks={4: 4, 8: 8})
+    batches = Batches(Numbers(), loader_states={4: 4, 8: 8})
     batches.seek(4)
     assert draw(batches, 1) == [4]
 
@@ -61,7 +61,7 @@ def test_replay_jumps_to_a_position_that_arrives_late():
 
 
 def test_the_beginning_of_the_shard_is_always_a_position():
-    batches = Batches(Numbers(), marks={8: 8})
+    batches = Batches(Numbers(), loader_states={8: 8})
     batches.seek(2)
     assert draw(batches, 1) == [2]
 
@@ -92,7 +92,7 @@ def test_an_iterator_is_made_anew_after_a_jump():
         made.append(loader.next)
         return iter(loader)
 
-    batches = Batches(loader, marks={5: 5}, iterate=make)
+    batches = Batches(loader, loader_states={5: 5}, iterate=make)
     draw(batches, 2)
     batches.seek(5)
     draw(batches, 1)
@@ -100,17 +100,17 @@ def test_an_iterator_is_made_anew_after_a_jump():
 
 
 def test_what_an_earlier_life_knew_of_later_batches_is_not_where_this_one_stands():
-    batches = Batches(Numbers(), marks={4: 4, 8: 8})
+    batches = Batches(Numbers(), loader_states={4: 4, 8: 8})
     batches.seek(5)
-    assert batches.marks == {0: 0, 4: 4, 5: 5}
+    assert batches.loader_states == {0: 0, 4: 4, 5: 5}
 
 
 def test_memory_does_not_grow_with_the_run():
     batches = Batches(Numbers())
     for _ in range(50):
         draw(batches, 1)
-        batches.mark(batches.position())
-    assert len(batches._marks) == MARKS
+        batches.remember(batches.position())
+    assert len(batches._loader_states) == KEPT_STATES
 
 
 def test_the_end_of_the_data_is_the_end():
@@ -230,7 +230,7 @@ def test_one_that_is_back_reads_its_own():
     seen.read(tail)
     data.begin_window()
     assert data.present is data.own
-    assert data.marks().keys() == {0}
+    assert data.loader_states().keys() == {0}
 
 
 def test_one_that_was_cut_off_goes_on_behind_what_others_have_read_for_it():
@@ -270,9 +270,9 @@ def test_window_of_what_others_have_left_is_resumed_in_its_middle():
     data.own.seek(40)
     data.begin_window()
     assert draw(data, 4) == [10, 11, 12, 13]
-    marks, again = data.marks(), Shards(Batches(Numbers(), 40, shard=0), seen, load, {})
-    again._positions.learn(marks)
-    again.resume(marks)
+    loader_states, again = data.loader_states(), Shards(Batches(Numbers(), 40, shard=0), seen, load, {})
+    again._positions.learn(loader_states)
+    again.resume(loader_states)
     assert (again.present.began, draw(again, 1)) == (10, [14])
 
 
@@ -285,7 +285,7 @@ def delayed_windows(data, seen, count):
         seen.write(tail, position.shard, position.drawn)
         found += [(position.shard, batch) for batch in batches + draw(data, 2)]
         seen.read(tail)
-        data.present.mark(position)
+        data.present.remember(position)
         data.begin_window()
     return found
 
@@ -306,7 +306,9 @@ def test_loaded_state_continues_every_shard_after_the_batches_of_a_sync_delay(so
         else:
             own = Batches(Numbers(), shard=0)
             own.seek(saved.own.drawn)
-            (again := Shards(own, loaded, load, KnownPositions(saved.marks()))).resume(saved.marks(), saved.trained())
+            (again := Shards(own, loaded, load, KnownPositions(saved.loader_states()))).resume(
+                saved.loader_states(), saved.trained()
+            )
     assert delayed_windows(again, loaded, 6) == delayed_windows(data, seen, 6)
 
 
@@ -317,7 +319,7 @@ def test_batches_that_healing_has_undone_are_not_in_the_weights():
     delayed_windows(data, seen, 3)
     (again := shards(seen)).load_state_dict(data.state_dict())
     assert again.trained() == [10, 10, 10]
-    assert again.marks()[2].keys() == {8, 10}, "a shard that is not open yet needs no replay"
+    assert again.loader_states()[2].keys() == {8, 10}, "a shard that is not open yet needs no replay"
     for each in (data, again):
         each.rejoin()
         assert each.trained() == [8, 8, 8]

@@ -8,10 +8,10 @@ import torch
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.outliers.meter import HUGE, Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rows import Role, Row
-from monarch_titan.training.outliers.rule import Figures, Past, Window, damage, judge
+from monarch_titan.training.outliers.rule import Baseline, Window, WindowStats, damage, judge
 from monarch_titan.training.outliers.suspects import Suspect, Suspects
 
-USUAL = Figures(
+USUAL = WindowStats(
     loss=2.0,
     gradient_norm=0.5,
     optimizer_norm=0.5,
@@ -19,7 +19,7 @@ USUAL = Figures(
     largest_weight=2.0,
     tokens=1e6,
     whole_steps=20,
-    reach=0.012,
+    update_bound=0.012,
 )
 
 
@@ -27,10 +27,10 @@ def windows(*changes):
     return {number: Window(number, USUAL._replace(**change)) for number, change in enumerate(changes)}
 
 
-def verdict(*changes, past=({},) * 4, has_user_code=False):
-    history = Past()
-    history.add(windows(*past).values(), 20, 20)
-    history.note_losses(windows(*past).values())
+def verdict(*changes, baseline=({},) * 4, has_user_code=False):
+    history = Baseline()
+    history.add(windows(*baseline).values(), 20, 20)
+    history.note_losses(windows(*baseline).values())
     found = judge(windows(*changes), {}, history, has_user_code=has_user_code)
     return "spike" if found.is_spike else {replica: list(each) for replica, each in found.outliers.items()}
 
@@ -52,8 +52,8 @@ def test_limits_are_those_of_the_manual(name, limit):
 
 
 def test_high_loss_has_half_of_itself_as_its_margin():
-    assert verdict({"loss": 15.01}, past=[{"loss": 10}]) == {}
-    assert verdict({"loss": 15.02}, past=[{"loss": 10}]) == "spike"
+    assert verdict({"loss": 15.01}, baseline=[{"loss": 10}]) == {}
+    assert verdict({"loss": 15.02}, baseline=[{"loss": 10}]) == "spike"
 
 
 def test_users_code_may_change_a_weight_by_10():
@@ -63,20 +63,20 @@ def test_users_code_may_change_a_weight_by_10():
 
 @pytest.mark.parametrize(("age", "period"), [(0, 20), (400, 100), (40_000, 1000)])
 def test_figure_stays_in_the_past_for_its_period_and_the_next(age, period):
-    past = Past(steps=age)
-    past.add(windows({"loss": 9}).values(), 20, 20)
-    assert past.period_ends == age + period
-    while past.steps <= age + period:
-        past.add(windows({}).values(), 20, 20)
-    assert [each.loss for each in past.periods] == [9, 2]
+    baseline = Baseline(steps=age)
+    baseline.add(windows({"loss": 9}).values(), 20, 20)
+    assert baseline.period_ends == age + period
+    while baseline.steps <= age + period:
+        baseline.add(windows({}).values(), 20, 20)
+    assert [each.loss for each in baseline.periods] == [9, 2]
 
 
 def test_replica_that_has_not_trained_is_judged_but_is_no_evidence():
     usual, wrong = windows({}, {"optimizer_norm": 9}).values()
-    past = Past(periods=[USUAL])
-    assert list(judge({0: usual}, {1: wrong}, past, has_user_code=False).outliers) == [1]
-    assert judge({1: wrong}, {0: usual}, past, has_user_code=False).is_spike
-    assert not judge({}, {0: usual}, past, has_user_code=False).is_spike
+    baseline = Baseline(periods=[USUAL])
+    assert list(judge({0: usual}, {1: wrong}, baseline, has_user_code=False).outliers) == [1]
+    assert judge({1: wrong}, {0: usual}, baseline, has_user_code=False).is_spike
+    assert not judge({}, {0: usual}, baseline, has_user_code=False).is_spike
 
 
 def test_one_sound_replica_outweighs_a_wrong_majority():
@@ -88,17 +88,17 @@ def test_peer_that_has_risen_too_raises_the_limit():
 
 
 def test_replicas_that_are_wrong_in_different_ways_cannot_heal_each_other():
-    assert verdict({"gradient_norm": 1e3}, {"largest_update": 1}, past=()) == "spike"
+    assert verdict({"gradient_norm": 1e3}, {"largest_update": 1}, baseline=()) == "spike"
 
 
 def test_first_window_is_judged_by_peers_but_not_by_its_loss():
-    assert verdict({}, {"loss": 9, "largest_update": 1}, past=()) == {1: ["largest_update"]}
-    assert verdict({"largest_update": 1}, past=()) == {}
+    assert verdict({}, {"loss": 9, "largest_update": 1}, baseline=()) == {1: ["largest_update"]}
+    assert verdict({"largest_update": 1}, baseline=()) == {}
 
 
 def test_short_window_of_a_peer_and_a_higher_rate_are_no_evidence():
-    assert verdict({"largest_update": 0.003, "reach": 0.0006}, {"largest_update": 0.06}, past=()) == {}
-    assert verdict({"largest_update": 0.2, "reach": 0.12}) == {}
+    assert verdict({"largest_update": 0.003, "update_bound": 0.0006}, {"largest_update": 0.06}, baseline=()) == {}
+    assert verdict({"largest_update": 0.2, "update_bound": 0.12}) == {}
 
 
 def test_users_code_may_prune_all_replicas_but_not_one():
@@ -114,14 +114,14 @@ def test_peer_that_has_missed_the_step_of_a_callback_is_no_evidence(steps):
 
 
 def test_past_forgets_early_figures_but_not_a_hard_shard():
-    past = Past()
-    past.add(windows({"loss": 9}, {"loss": 9}).values(), 20, 20)
-    past.note_losses(windows({}, {"loss": 9}).values())
+    baseline = Baseline()
+    baseline.add(windows({"loss": 9}, {"loss": 9}).values(), 20, 20)
+    baseline.note_losses(windows({}, {"loss": 9}).values())
     for _ in range(10_000):
-        past.add(windows({}).values(), 20, 20)
-    assert past.periods == [USUAL, USUAL]
+        baseline.add(windows({}).values(), 20, 20)
+    assert baseline.periods == [USUAL, USUAL]
     assert [
-        judge({0: each}, {}, past, has_user_code=False).is_spike for each in windows(*[{"loss": 9}] * 2).values()
+        judge({0: each}, {}, baseline, has_user_code=False).is_spike for each in windows(*[{"loss": 9}] * 2).values()
     ] == [
         True,
         False,
@@ -129,15 +129,15 @@ def test_past_forgets_early_figures_but_not_a_hard_shard():
 
 
 def test_past_keeps_the_reach_that_belongs_to_its_largest_update():
-    past = Past()
-    past.add(windows({"largest_update": 0.5}, {"reach": 9}).values(), 20, 20)
-    assert past.periods == [USUAL._replace(largest_update=0.5)]
+    baseline = Baseline()
+    baseline.add(windows({"largest_update": 0.5}, {"update_bound": 9}).values(), 20, 20)
+    assert baseline.periods == [USUAL._replace(largest_update=0.5)]
 
 
 def test_shard_keeps_its_difficulty_while_it_is_not_read_or_its_loss_is_unknown():
-    past = Past(losses={0: 7, 1: 8, 2: 9})
-    past.note_losses(windows({"loss": 3}, {"loss": 0}).values())
-    assert past.losses == {0: 3, 1: 8, 2: 9}
+    baseline = Baseline(losses={0: 7, 1: 8, 2: 9})
+    baseline.note_losses(windows({"loss": 3}, {"loss": 0}).values())
+    assert baseline.losses == {0: 3, 1: 8, 2: 9}
 
 
 def adam(**options):
@@ -152,8 +152,8 @@ def test_reach_is_the_furthest_that_adam_moves_a_weight(betas):
     for step in range(-5000, 1):  # the worst case: gradients that grow by the ratio of the betas
         before, weight.grad = weight.detach().clone(), torch.full((4,), (betas[1] / betas[0]) ** max(step, -300))
         optimizer.step()
-    figures = meter.figures(Drift([(weight.detach(), before)], 1))
-    assert figures.largest_update == pytest.approx(figures.reach, rel=0.01)
+    stats = meter.stats(Drift([(weight.detach(), before)], 1))
+    assert stats.largest_update == pytest.approx(stats.update_bound, rel=0.01)
 
 
 @pytest.mark.parametrize(("later_steps", "rate"), [(19, 0.1), (20, 0.001)])
@@ -164,15 +164,15 @@ def test_reach_has_the_highest_rate_of_the_last_sync_steps(later_steps, rate):
     optimizer.param_groups[0]["lr"] = 0.001
     for _ in range(later_steps):
         meter.note_step(StepLoss())
-    assert meter.figures(Drift([], 20)).reach == pytest.approx(20 * rate)
+    assert meter.stats(Drift([], 20)).update_bound == pytest.approx(20 * rate)
 
 
 def test_update_counts_in_either_direction_and_a_window_with_gaps_is_not_whole():
     _, _, meter = adam()
     pairs = [(torch.tensor([-3.0, 1.0]), torch.zeros(2))]
-    assert meter.figures(Drift(pairs, 5)).largest_update == 3
-    assert meter.figures(Drift(pairs, 5)).whole_steps == 5
-    assert meter.figures(Drift(pairs, 5, has_gaps=True)).whole_steps == 0
+    assert meter.stats(Drift(pairs, 5)).largest_update == 3
+    assert meter.stats(Drift(pairs, 5)).whole_steps == 5
+    assert meter.stats(Drift(pairs, 5, has_gaps=True)).whole_steps == 0
 
 
 def test_figures_of_a_window():
@@ -181,14 +181,14 @@ def test_figures_of_a_window():
         weight.grad = torch.full((4,), float(loss))
         meter.note_step(StepLoss(torch.tensor(float(loss)), torch.tensor(tokens)))
     optimizer.step()
-    assert meter.figures(None) == pytest.approx(
-        Figures(5.0, 16.0, math.sqrt(18), 0.0, 0.1, 40.0, 1, 0.1 * math.sqrt(1.5), 1.0, 6.0)
+    assert meter.stats(None) == pytest.approx(
+        WindowStats(5.0, 16.0, math.sqrt(18), 0.0, 0.1, 40.0, 1, 0.1 * math.sqrt(1.5), 1.0, 6.0)
     )
     meter.forget(4)
     meter.reset_optimizers(wholly=False)
-    assert meter.figures(None)[:3] == pytest.approx((3.0, 6.0, 3.0))
+    assert meter.stats(None)[:3] == pytest.approx((3.0, 6.0, 3.0))
     optimizer.state[weight]["exp_avg"][0] = 1e30
-    assert meter.figures(None).optimizer_norm == HUGE
+    assert meter.stats(None).optimizer_norm == HUGE
     meter.reset_optimizers(wholly=True)
     assert not any(each.any() for each in optimizer.state[weight].values())
 
@@ -197,7 +197,7 @@ def test_unusual_optimizer_and_a_plain_count_of_tokens_are_measured():
     weight, optimizer, meter = adam()
     optimizer.param_groups[0]["betas"], optimizer.state[weight]["exp_avg"] = (None, 0.99), torch.ones(4).char()
     meter.note_step(StepLoss(torch.tensor(2.0), 7))
-    assert meter.figures(None) == Figures(loss=2.0, tokens=7, whole_steps=1, reach=1.0, first_loss=2.0)
+    assert meter.stats(None) == WindowStats(loss=2.0, tokens=7, whole_steps=1, update_bound=1.0, first_loss=2.0)
 
 
 def test_suspect_shard_goes_to_a_peer_with_data_until_all_its_batches_are_trained():
@@ -245,6 +245,6 @@ def test_strike_needs_a_peer_far_below_the_outlier_on_the_same_batches(peers_los
 
 def test_weights_that_a_long_step_has_moved_are_no_damage():
     found = {"largest_weight": (5.0, 3.5)}
-    assert damage(found, USUAL, Past()) == found
-    assert damage(found, USUAL._replace(reach=3), Past()) == {}
-    assert damage(found, USUAL, Past(periods=[Figures(reach=3)])) == {}
+    assert damage(found, USUAL, Baseline()) == found
+    assert damage(found, USUAL._replace(update_bound=3), Baseline()) == {}
+    assert damage(found, USUAL, Baseline(periods=[WindowStats(update_bound=3)])) == {}

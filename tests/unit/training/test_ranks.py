@@ -13,7 +13,7 @@ from monarch_titan import titan
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.training.data_shards import LockstepBatches
 from monarch_titan.training.outliers.meter import Drift, Meter, StepLoss
-from monarch_titan.training.outliers.rule import Figures
+from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.sync.fragments import Fragment
 from monarch_titan.training.sync.global_request import GlobalRequest
 from monarch_titan.training.validation import NotValidated, Validations
@@ -118,9 +118,11 @@ def test_figures_and_the_norm_of_the_update_cover_all_shards(on_two_ranks):
         meter.note_step(StepLoss(torch.tensor(1.0 + rank), 100))
         optimizer.step()
         assert fragment.norm(pseudo_gradient(fragment)) == 10
-        assert meter.figures(None).largest_weight == 8
-        assert meter.figures(Drift(fragment.pairs(), 3, has_gaps=True)).whole_steps == 0
-        return meter.figures(Drift(fragment.pairs(), 3))
+        assert meter.stats(None).largest_weight == 8
+        assert meter.stats(Drift(fragment.pairs(), 3, has_gaps=True)).whole_steps == 0
+        return meter.stats(Drift(fragment.pairs(), 3))
 
-    expected = Figures(loss=3, gradient_norm=5, optimizer_norm=5, largest_update=8, tokens=100, whole_steps=3, reach=12)
+    expected = WindowStats(
+        loss=3, gradient_norm=5, optimizer_norm=5, largest_update=8, tokens=100, whole_steps=3, update_bound=12
+    )
     assert on_two_ranks(measure) == [expected._replace(first_loss=3, median_gradient_norm=5)] * 2

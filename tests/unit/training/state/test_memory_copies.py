@@ -41,7 +41,7 @@ class Rank:
         self.recovery = recovery.Recovery(context, self.monarch, self, self, self.sync, self.writer.slots, rejoin)
         self.recovery.load()
 
-    def is_sound(self):
+    def is_healthy(self):
         return bool(self.weight.isfinite())
 
     def capture(self):

@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 from monarch_titan.control.contracts import WindowLimit
 from monarch_titan.training import progress
-from monarch_titan.training.progress import Account, Phase
+from monarch_titan.training.progress import Phase, TimeCategory
 from monarch_titan.training.sync import pace
 from monarch_titan.training.sync.base import Sync
 from tests.support.stores import context_of
@@ -47,7 +47,7 @@ class Rank(Sync):
                 self.now += saving
             with times.step():
                 self.now, self.steps = self.now + seconds, self.steps + 1
-                with times.spending(Account.USER_CODE):
+                with times.spending(TimeCategory.USER_CODE):
                     self.now += logging
                 with times.waiting():
                     self.now += 100
@@ -69,7 +69,7 @@ def test_every_second_is_in_one_account_and_only_training_counts_for_the_limit(r
     assert rank.train(1, logging=2, between=3, saving=4) == 0
     (times,) = rank.reports
     assert (times.training_seconds, times.user_seconds, times.saving_seconds, times.cut) == (10, 50, 40, False)
-    assert sum(rank.context.progress.accounts().values()) == rank.now
+    assert sum(rank.context.progress.seconds_by_category().values()) == rank.now
 
 
 def test_slow_training_ends_the_window_and_reports_the_time_of_a_whole_one(rank):

@@ -25,7 +25,7 @@ from monarch_titan.runtime.files import sync_paths, write_atomically
 from monarch_titan.titan.local_text import MANIFEST
 from monarch_titan.training.checkpoints.files import File
 
-Marks: TypeAlias = dict[int, dict[int, Any]]
+LoaderStates: TypeAlias = dict[int, dict[int, Any]]
 """Shard -> batches drawn -> state of one rank's dataloader."""
 
 
@@ -35,13 +35,13 @@ class Capture:
 
     manifest: RankManifest
     """Without files."""
-    marks: bytes
-    """The pickled ``Marks`` that the rank has."""
+    loader_states: bytes
+    """The pickled ``LoaderStates`` that the rank has."""
     committed: Sequence[int]
     """Shard -> batches in the global parameters."""
 
 
-class Seals:
+class ManifestWriter:
     """Completes the checkpoints of one rank.
 
     Args:
@@ -56,14 +56,14 @@ class Seals:
         self._known = known
         self._run_files = _read_run_files(RunFolder(run), options) if rank == 0 else {}
         """Read now, because a user may edit them for the next start."""
-        self._last: Marks = {}
+        self._last: LoaderStates = {}
 
     def write(self, folder: Path, capture: Capture, files: Sequence[File], offered: Sequence[bytes]) -> None:
         """Write the remaining files and then the manifest. All of it is durable on return. Raises OSError.
 
         Args:
             files: the rank's data files.
-            offered: the pickled ``Marks`` of its peers.
+            offered: the pickled ``LoaderStates`` of its peers.
         """
         manifest = capture.manifest
         self._last = self._all_shards(capture, offered)
@@ -74,17 +74,17 @@ class Seals:
         sync_paths(folder)  # no manifest may outlive a file
         manifest.with_files(folder, names, {file.name: (file.size, file.sha256) for file in files}).write(folder)
 
-    def _all_shards(self, capture: Capture, offered: Sequence[bytes]) -> Marks:
+    def _all_shards(self, capture: Capture, offered: Sequence[bytes]) -> LoaderStates:
         """Add the committed position of each shard that others read, or else the closest one before it."""
-        marks = pickle.loads(capture.marks)
+        loader_states = pickle.loads(capture.loader_states)
         others = [self._last, *map(pickle.loads, offered)]
         for shard, count in enumerate(capture.committed):
             found = self._known.of(shard)
             for each in others:
                 found |= each.get(shard, {})
             if closest := max((drawn for drawn in found if drawn <= count), default=0):
-                marks.setdefault(shard, {}).setdefault(closest, found[closest])
-        return marks
+                loader_states.setdefault(shard, {}).setdefault(closest, found[closest])
+        return loader_states
 
     def _write_run_files(self, folder: Path) -> list[str]:
         """Give the step files of its own. With links, one damaged byte would rule out all steps."""

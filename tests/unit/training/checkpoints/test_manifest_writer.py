@@ -15,7 +15,7 @@ from monarch_titan.control.folder.checkpoint_files import (
     verified,
 )
 from monarch_titan.titan.local_text import MANIFEST
-from monarch_titan.training.checkpoints.seal import Capture, Seals
+from monarch_titan.training.checkpoints.manifest_writer import Capture, ManifestWriter
 from tests.support.checkpoints import save
 
 
@@ -23,8 +23,8 @@ def seal(seals, folder, committed=(), offered=()):
     folder.mkdir()
     (folder / ".metadata").write_text("tensors")
     manifest = RankManifest(rank=0, ranks=1, replicas=3, outer_step=1, state="", batches=8)
-    capture = Capture(manifest=manifest, marks=pickle.dumps({0: {8: "own"}}), committed=committed)
-    seals.write(folder, capture, [], [pickle.dumps(marks) for marks in offered])
+    capture = Capture(manifest=manifest, loader_states=pickle.dumps({0: {8: "own"}}), committed=committed)
+    seals.write(folder, capture, [], [pickle.dumps(loader_states) for loader_states in offered])
     return folder
 
 
@@ -54,7 +54,7 @@ def test_change_of_any_file_is_noticed_and_the_configuration_is_that_of_the_star
     (tmp_path / "data_manifests").mkdir()
     for name in ("config.toml", "first_model.json", "data_manifests/a.json"):
         (tmp_path / name).write_text("at the start")
-    seals = Seals(tmp_path, {MANIFEST: "a.json"}, KnownPositions())
+    seals = ManifestWriter(tmp_path, {MANIFEST: "a.json"}, KnownPositions())
     (tmp_path / "config.toml").write_text("edited")
     part = seal(seals, tmp_path / "step-8")
     assert (part / "config.toml").read_text() == "at the start"
@@ -68,12 +68,12 @@ def test_change_of_any_file_is_noticed_and_the_configuration_is_that_of_the_star
 
 
 def test_lost_list_of_data_files_costs_no_checkpoint(tmp_path):
-    part = seal(Seals(tmp_path, {MANIFEST: "a.json"}, KnownPositions()), tmp_path / "step-8")
+    part = seal(ManifestWriter(tmp_path, {MANIFEST: "a.json"}, KnownPositions()), tmp_path / "step-8")
     assert "data_manifest.json" not in verified(part)[0].files
 
 
 def test_each_shard_gets_its_committed_position_or_else_the_closest_before_it(tmp_path):
-    seals = Seals(tmp_path, {}, KnownPositions({2: {1: "far", 3: "close", 6: "later"}}))
+    seals = ManifestWriter(tmp_path, {}, KnownPositions({2: {1: "far", 3: "close", 6: "later"}}))
     offered = [{0: {8: "a peer's"}, 1: {4: "earlier", 8: "committed", 9: "later"}}]
     expected = {0: {8: "own"}, 1: {8: "committed"}, 2: {3: "close"}}
     assert read_positions(seal(seals, tmp_path / "step-8", [8, 8, 5], offered), 0) == expected
