@@ -289,7 +289,7 @@ def chaos(options: argparse.Namespace) -> int:
             if previous.step:
                 option = installed.option_name("checkpoint.folder") if titan_options.bucket else "dump_folder"
                 value = f"{titan_options.bucket or config.dump_folder!r} with one of step {previous.step}"
-                raise ConfigError.must(option, "have no checkpoints, from which chaos would continue", value)
+                raise ConfigError.must(option, "have no checkpoints, from which chaos would resume", value)
         record_all_set(config)  # or the options below would turn fault tolerance on
         if not config.monarch.faults.seed:
             config.monarch.faults.seed = random.randrange(1, 10**6)
@@ -307,7 +307,7 @@ def chaos(options: argparse.Namespace) -> int:
                 raise
         finally:
             timer.cancel()
-    return 0 if judged and soak.verdict().sound else 1
+    return 0 if judged and soak.verdict().healthy else 1
 
 
 def completion(options: argparse.Namespace) -> int:

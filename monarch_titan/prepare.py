@@ -69,7 +69,7 @@ class RunPlan:
     saved: SavedRun
     """The owner of the run's folder, which has this start's ``config.toml``, and of its bucket."""
     checkpoint: ResumePoint
-    """The checkpoint to continue from; its step is 0 for a new run."""
+    """The checkpoint to resume from; its step is 0 for a new run."""
     first_events: tuple[Event, ...]
     """``RunStarted`` and, if the folder has checkpoints, ``Resumed``."""
     observers: tuple[Callable[[Event], None], ...]

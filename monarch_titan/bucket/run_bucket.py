@@ -87,7 +87,7 @@ class RunBucket:
                 remedy = f"stop that run, use another URL for a new run, or begin an experiment with {branch}"
             case OtherRun():
                 rule = f"be empty or belong to the run in {self.folder.path}"
-                remedy = "use another URL to continue this folder, or an empty dump_folder to continue the bucket's run"
+                remedy = "use another URL to resume this folder, or an empty dump_folder to resume the bucket's run"
             case NewerLayout():
                 rule = "have a known layout"
                 remedy = "update monarch-titan"
@@ -118,16 +118,14 @@ class RunBucket:
         others = there.missing_in(here)
         fork = min(start.step for start in (*others, *here.missing_in(there)))
         if steps[-1] > fork:
-            raise OtherRun(
-                f"the run there has continued from step {fork}, and this folder has its own step {steps[-1]}"
-            )
+            raise OtherRun(f"the run there has resumed from step {fork}, and this folder has its own step {steps[-1]}")
         if not saves and all(start.folder != str(self.folder.path.resolve()) for start in here.starts):
             return there  # as for an evaluation, which only downloads
         # The same command on another cluster has the same dump_folder and options. Anything else may be an experiment.
         if moved := [start.folder for start in others if start.folder != here.starts[-1].folder]:
-            raise OtherRun(f"the run there has continued from step {fork} in {moved[0] or 'another folder'}")
+            raise OtherRun(f"the run there has resumed from step {fork} in {moved[0] or 'another folder'}")
         if any(start.changed for start in others):
-            raise OtherRun(f"the run there has continued from step {fork} with other options")
+            raise OtherRun(f"the run there has resumed from step {fork} with other options")
         return there
 
     def _require_nothing_abandoned(self, here: History, there: History, listing: Collection[str]) -> None:

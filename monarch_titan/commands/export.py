@@ -117,7 +117,7 @@ def _require_whole(part: Path, name: str) -> None:
     except CheckpointCorrupt as error:
         raise ConfigError(f"{name} must be a whole checkpoint: {error}.") from error
     if manifests[0].within_window:
-        raise ConfigError(f"{name} must be a whole checkpoint: it was saved within a window; continue the run.")
+        raise ConfigError(f"{name} must be a whole checkpoint: it was saved within a window; resume the run.")
 
 
 def _planned_step(part: Path, name: str, options: argparse.Namespace) -> Export:

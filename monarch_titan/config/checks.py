@@ -277,7 +277,7 @@ def _check_callbacks(monarch: Monarch) -> None:
         option_path = f"monarch.callbacks.{index}"
         rule = "name a class derived from monarch_titan.Callback"
         is_object = isinstance(path, str) and path.startswith("<")  # as config.toml names one
-        require(not is_object, option_path, "come from the program that has made it: continue with that program", path)
+        require(not is_object, option_path, "come from the program that has made it: resume with that program", path)
         try:
             callback = callbacks.load_callback(path)
         except Exception as error:

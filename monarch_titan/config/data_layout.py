@@ -91,7 +91,7 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
     except KeyError as error:
         remedy = "train as before until the next checkpoint"
         raise _refusal(point, before, now, "the checkpoint lacks the exact position of a shard", remedy) from error
-    note = f"the data was divided among {before}, and now is among {now}; reading continues where it was"
+    note = f"the data was divided among {before}, and now is among {now}; reading resumes where it was"
     return dataclasses.replace(point, readers=readers, notes=[*point.notes, note])
 
 

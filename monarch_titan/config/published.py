@@ -157,7 +157,7 @@ def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) 
 
 def _saving(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
     yield "dump_folder", _dump_folder(config.torchtitan), "logs, checkpoints and the final model"
-    yield "checkpoint.enable", True, "the same command continues the run"
+    yield "checkpoint.enable", True, "the same command resumes the run"
     yield "checkpoint.interval", 100 if cpu else 500, "steps between checkpoints"
     yield "checkpoint.keep_latest_k", 2, "per replica"
     if not given_url(given):  # TorchTitan refuses it with a bucket

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 RATE = "optimizer.param_groups.0.optimizer_kwargs.lr"
 
 EDIT_FIRST = {
-    "dump_folder": "the run continues from the checkpoints in this folder",
+    "dump_folder": "the run resumes from the checkpoints in this folder",
     "hf_assets_path": "the folder of the tokenizer",
     "training.steps": "also the length of the learning-rate schedule",
     "training.local_batch_size": "sequences per rank and step",

@@ -43,7 +43,7 @@ def require_continuable(config: MonarchTrainer.Config, saved: SavedRun, point: R
         place, other = (options.bucket, "dump_folder and URL") if options.bucket else (saved.folder.path, "dump_folder")
         raise ConfigError(
             f"training.steps must be at least {point.step}, which the run in {place} has trained, got {options.steps}: "
-            f"raise it to continue, or use another {other} to start a new run.",
+            f"raise it to resume, or use another {other} to start a new run.",
             option="training.steps",
         )
     saved.require_usable(point)

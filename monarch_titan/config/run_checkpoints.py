@@ -149,7 +149,7 @@ class RunCheckpoints:
         """Raise RunFailed unless a start with these options would have chosen this checkpoint too."""
         reason = point.ignored[-1] if point.ignored else f"step {self.first.step} is gone"
         if not point.step:
-            raise RunFailed(f"no intact checkpoint is left to continue from: {reason}")
+            raise RunFailed(f"no intact checkpoint is left to resume from: {reason}")
         skip = self._config.monarch.skip_data
         if installed.titan_options(self._config).load_step not in (-1, point.step):
             raise RunFailed(f"the step of {installed.option_name('checkpoint.load_step')} is damaged: {reason}")

@@ -50,7 +50,7 @@ def require_same_code(previous: ResumePoint, resolved: str) -> None:
     if lost := {"trainer", "loss"} & replaced_in(previous) - _replaced(resolved):
         is_sealed = any(previous.config_file == part / CONFIG for part in previous.parts.values())
         file = f"the {CONFIG} that monarch-titan branch writes" if is_sealed else previous.config_file
-        remedy = f"continue with that program, or delete the comment on it in {file}"
+        remedy = f"resume with that program, or delete the comment on it in {file}"
         rule = "be the one that a program has given this run, got that of [torchtitan]"
         raise ConfigError(f"the {min(lost)} must {rule}: {remedy}.")
 
@@ -72,7 +72,7 @@ def load_for_export(path: Path, part: Path | None = None) -> Any:
     given = find(path)
     comments = _replaced(path.read_text(encoding="utf-8-sig"))
     if "tokenizer" in comments:
-        remedy = "continue the run with its program and checkpoint.last_save_in_hf = true"
+        remedy = "resume the run with its program and checkpoint.last_save_in_hf = true"
         raise ConfigError(f"tokenizer must be one that {path} names, got one that was replaced in Python: {remedy}.")
     ignored = comments - {"checkpoint", "checkpointer", "monarch"}
     tables = {name: item for name, item in given.value.items() if name not in ignored}

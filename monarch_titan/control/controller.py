@@ -77,7 +77,7 @@ from monarch_titan.runtime.tasks import ConditionSignal, broadcast, cancel, fini
 
 T = TypeVar("T")
 
-GO_BACK = "If that data is sound, the weights are not: go back with monarch.skip_data=[STEP,STEPS]"
+GO_BACK = "If that data is fine, the weights are not: go back with monarch.skip_data=[STEP,STEPS]"
 
 
 class Controller:

@@ -36,5 +36,5 @@ class SuspectHosts:
             and record.hosts is hosts
             and any(each.has_state for each in self._records if each is not record)
         ):
-            cause = "it was an outlier twice on batches that are sound"
+            cause = "it was an outlier twice on batches that a peer trained normally"
             record.force_failure(Failure(cause=cause, state_fault=StateFault.BAD_HOST))

@@ -47,7 +47,7 @@ def take_inventory(
     """List the files, check their permissions and headers, and sample their content. Raises ConfigError.
 
     Args:
-        before: the manifest of the checkpoint to continue from.
+        before: the manifest of the checkpoint to resume from.
         fingerprints: those of its sources, if it has no manifest. That of a source that was not read is empty.
     """
     listings = _Listings(sources)
@@ -215,7 +215,7 @@ def _describe(source: Configured, listed: Listed) -> str:
         line += f" in the folders {', '.join(folders[:SHOWN_FOLDERS])}{_others(len(folders) - SHOWN_FOLDERS + 1)}"
     first = {entry.mark: entry.name for entry in reversed(entries)}
     if source.path and (twins := [entry for entry in entries if first[entry.mark] != entry.name]):
-        line += f", where {first[twins[0].mark]} looks like a copy of {twins[0].name}{_others(len(twins))}"
+        line += f", where {first[twins[0].mark]} looks like a duplicate of {twins[0].name}{_others(len(twins))}"
     if listed.added:
         line += f", {_count(listed.added)} new or longer ({decimal(sum(e.size for e in entries[-listed.added :]))})"
     if listed.edited:

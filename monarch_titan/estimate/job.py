@@ -129,7 +129,7 @@ class Estimate:
         remedies = self.advice.get(item, [])
         return (
             f'monarch.target_gpu "{self.gpu}" has {_gib(size)}, and rank {group.rank} of each replica needs '
-            f"{_gib(group.memory.total)}. The largest part is {_gib(largest)} for its {item}."
+            f"{_gib(group.memory.total)}. The largest item is {_gib(largest)} for its {item}."
             + (f" Smaller with: {'; '.join(remedies)}." if remedies else "")
         )
 

@@ -164,7 +164,7 @@ def _failure_lines(job: Plan) -> Iterator[str]:
     window = "a step" if job.sync_steps == 1 else f"{job.lost_steps(job.sync_steps):.0f} steps"
     waiting = "" if job.heals_at_once else "all replicas "
     waits = f"all replicas {assumed.recovery:g} s" if job.others_wait else f"{assumed.recovery:g} s"
-    copying = f"{waiting}{job.copying:.1f} s for the state copy"
+    copying = f"{waiting}{job.copying:.1f} s for the state transfer"
     yield f"{expected} the failed replica {window} and {waits}, and {copying}: {share}"
 
 

@@ -142,7 +142,9 @@ class HostCheck:
         except ProbeFailed as error:
             return Finding(subject="FP8", wrong=True, message=str(error))
         slowest = min(rates, key=rates.__getitem__)
-        message = f"all operations match the reference, at {rates[slowest]:.0%} of a copy's rate ({slowest}) or more"
+        message = (
+            f"all operations match the reference, at {rates[slowest]:.0%} of the rate of memcpy ({slowest}) or more"
+        )
         return Finding(subject="FP8", message=message, figures=rates)
 
     def transfers(self) -> Finding:

@@ -208,7 +208,7 @@ class Trainings:
         steps = run.of(Step, 0)
         saved = run.of(CheckpointSaved, 0)[0]
         if [each.step for each in run.of(Resumed)] != [10] or len(steps) != 20:
-            raise ProbeFailed("the second run did not continue from step 10")
+            raise ProbeFailed("the second run did not resume from step 10")
         rows = [
             Row("speed, median", _speed(run) / self._ranks, "tokens/s per GPU", predicted.speed / predicted.efficiency),
             *(Row(f"loss at step {step}", steps[step - 1].loss, "") for step in (1, 10, 11, 20)),
@@ -219,7 +219,7 @@ class Trainings:
             "emulated": "emulated FP8 layers, no FP8 experts",
             "off": "no torchao",
         }
-        message = f"{job.name}, FP8 communication, {layers[float8]}: saved at step 10 and continued"
+        message = f"{job.name}, FP8 communication, {layers[float8]}: saved at step 10 and resumed"
         return Finding(subject="DeepSeek", message=message, rows=rows, wrong=not steps[-1].loss < steps[0].loss)
 
 

@@ -41,7 +41,7 @@ class Verdict:
     """Outer steps in which replicas committed different states, on any rank."""
 
     @property
-    def sound(self) -> bool:
+    def healthy(self) -> bool:
         """Whether at least one outer step committed and no error was detected."""
         return self.outer_steps > 0 and not (self.lost or self.repeated or self.differences)
 
@@ -143,8 +143,8 @@ def print_verdict(console: Console, verdict: Verdict) -> None:
     table.add_row("batches repeated", _must_be_0(verdict.repeated))
     table.add_row("outer steps with different states", _must_be_0(verdict.differences))
     console.print()
-    label, style = ("sound", "bold green") if verdict.sound else ("not sound", "bold red")
-    if verdict.sound and verdict.outer_steps < MIN_OUTER_STEPS:
+    label, style = ("healthy", "bold green") if verdict.healthy else ("not healthy", "bold red")
+    if verdict.healthy and verdict.outer_steps < MIN_OUTER_STEPS:
         label = f"too short to judge, with fewer than {MIN_OUTER_STEPS} outer steps"
         style = ""
     console.print(Text("Verdict: ", style="bold").append(label, style=style))

@@ -53,7 +53,7 @@ OUTLIER_ACTIONS = {
 
 CLEARED_CAUSES = {
     "hosts": "the data was not the cause",
-    "data": "its figures were similar, so the data was the cause",
+    "data": "its statistics were similar, so the data was the cause",
     "unknown": "it may have been an ordinary spike, so no host is blamed",
 }
 
@@ -178,7 +178,7 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
 
         # Recovery
         case events.ReplicaRejoined() if _replica(run, event.replica).state in ALIVE:
-            how = "continues from its copy in memory" if event.source is None else "healed from its peers"
+            how = "restored its copy in memory" if event.source is None else "healed from its peers"
             yield "good", _return(event, _replica(run, event.replica), how)
         case events.SourceUsed() if run.is_back_at_once(event):
             yield "good", _source(event, event.step)
@@ -359,13 +359,13 @@ def _source(used: events.SourceUsed, step: int, after: str = "") -> str:
     older = "" if used.step == step else f" (of step {used.step})"
     action = "resumed" if used.step == step else "rejoined"
     how = {
-        "own copy": f"continues from its copy in memory{older}",
+        "own copy": f"restored its copy in memory{older}",
         "peer's copy": f"healed from replica {used.peer}'s copy{older}",
         "peer": f"healed from replica {used.peer}'s snapshot{older}",
         "outer step": "healed from its peers in an outer step",
         "checkpoint": f"loaded the checkpoint of step {used.step} and {action}",
         "initial state": f"loaded the initial state and {action}",
-    }.get(used.source, f"continues from {used.source}")
+    }.get(used.source, f"recovered from {used.source}")
     over = f" over {used.transport}" if used.transport in ("rdma", "tcp") else ""
     if events.OWN_STATE in used.passed_over:
         return f"replica {used.replica} {MISSED} {how}{over} at step {step}"
@@ -407,7 +407,7 @@ def paragraph(failure: Failure, summary: RunState, *, earlier: bool = False) -> 
     """
     event = failure.event
     subject = f"Replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")
-    when = f"{summary.seconds_at(event.time):.1f} s into {'an earlier part of the run' if earlier else 'the run'}"
+    when = f"{summary.seconds_at(event.time):.1f} s into {'an earlier start of the run' if earlier else 'the run'}"
     sentences = [f"{subject} failed {when}, at step {event.step}: {failure.cause}."]
     if failure.injected:
         sentences.append(f"The fault was injected {event.time - failure.since:.1f} s earlier.")

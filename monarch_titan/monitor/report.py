@@ -227,7 +227,7 @@ def _failure_count(summary: RunSummary) -> str:
     first = summary.parts[0].resumed
     before = len(summary.all_failures) - len(summary.failures)
     since = f" since step {first}" if first else ""
-    return total + since + (f" ({before} before it continued from step {summary.resumed})" if before else "")
+    return total + since + (f" ({before} before it resumed from step {summary.resumed})" if before else "")
 
 
 def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
@@ -246,9 +246,9 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
         unfinished = point.within_window  # the outer step of that window remains, even after the last step
         if (command := continue_command(run, saved - unfinished, steps=summary.steps, resumed=summary.resumed)) is None:
             more = ", with more training.steps" if saved - unfinished >= summary.steps else ""
-            console.print(f"Saved at step {saved}. To continue, start the same Python program again{more}")
+            console.print(f"Saved at step {saved}. To resume, start the same Python program again{more}")
         else:
-            console.print(f"Saved at step {saved}. To continue:")
+            console.print(f"Saved at step {saved}. To resume:")
             console.print(Text(command, style="bold"), soft_wrap=True)
             if (run_dir / "hosts").is_dir():
                 options = "put these options in your file and " if "=" in command else ""

@@ -36,7 +36,7 @@ async def download_missing(files: SavedFiles, step: int, transfers: Transfers, l
             await transfers.move(stored.name, list(left.values()), note, upload=False)
         except OSError as error:
             if time.monotonic() + pause > last_progress + BUCKET_OUTAGE_SECONDS:
-                remedy = "the same command continues the download"
+                remedy = "the same command resumes the download"
                 raise RunFailed(f"{stored.url} cannot be downloaded ({reason_of(error)}): {remedy}") from error
             if pause == RETRY_SECONDS:
                 log(DownloadFailed(url=stored.url, error=reason_of(error)))

@@ -195,7 +195,7 @@ class SavedRun:
                 self.history = History()  # its starts have left nothing here
                 return
             part = point.parts[point.replicas[0]].relative_to(self.folder.path)
-            remedy = "move it away, and continue it in a folder of its own with monarch-titan branch"
+            remedy = "move it away, and resume it in a folder of its own with monarch-titan branch"
             raise self._refusal("hold the checkpoints of one run", f"another run has saved {part}: {remedy}.")
 
     def other_home(self) -> RunFolder | None:
@@ -217,17 +217,17 @@ class SavedRun:
         folder = self.folder
         reason = f": {point.ignored[0]}" if point.ignored else ""
         if self.remote is not None and self._bucket_steps:
-            raise self.remote.bucket.refusal("have no checkpoints or one to continue from", f"{reason[2:]}.")
+            raise self.remote.bucket.refusal("have no checkpoints or one to resume from", f"{reason[2:]}.")
         if kept := newest_worth_keeping(folder.all_checkpoints()):
             raise ConfigError(
-                f"dump_folder must hold no checkpoints or one to continue from, got {str(folder.path)!r}, where a new "
+                f"dump_folder must hold no checkpoints or one to resume from, got {str(folder.path)!r}, where a new "
                 f"run would overwrite {kept.relative_to(folder.path)}{reason}. "
                 "Use another dump_folder, or remove them.",
                 option="dump_folder",
             )
         if self.saves and (other := folder.other_checkpoint_name()):
             name = folder.checkpoint_name
-            remedy = f"use another dump_folder for a new run, or rename each replica's {other} to {name} to continue"
+            remedy = f"use another dump_folder for a new run, or rename each replica's {other} to {name} to resume"
             rule = f"have no other run, or have its checkpoints in replica_<i>/{name}"
             raise self._refusal(rule, f"it has some in replica_<i>/{other}: {remedy}.")
 

@@ -54,7 +54,7 @@ EARLY_RETURN = "has returned before training.steps, which ends all replicas at t
 REPLACED = (
     "was replaced during training, so its position is lost in a failure: change the data inside the first dataloader"
 )
-BEYOND_END = "goes on after training.steps, where each step is treated as the last and is slow: raise training.steps"
+BEYOND_END = "continues beyond training.steps, where each step is treated as the last and is slow: raise training.steps"
 NO_POSITION = "is empty, so the data begins anew after each failure: return the position"
 
 

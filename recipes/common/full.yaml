@@ -1,7 +1,7 @@
 # @package _global_
 # Checkpoints and longer timeouts for models with billions of parameters.
 checkpoint:
-  enable: true  # the same command continues from the newest one
+  enable: true  # the same command resumes from the newest one
   interval: 500
   keep_latest_k: 2
 monarch:

@@ -54,7 +54,7 @@ def main() -> int:
             cut(run, seconds, tables)
             restart(run, tables)
             tables.row("failed replicas", failures := len(run.events(ReplicaFailed)))
-            return 0 if run.verdict().sound and not failures else 1
+            return 0 if run.verdict().healthy and not failures else 1
     finally:
         warm.stop()
 

@@ -41,7 +41,7 @@ def failures(copies: str, window: int) -> dict[float, list[tuple[float, float]]]
                 kills.append((moment, victim, number + 1, time.time()))
                 kill(run.started(victim).pids[0])
         assert run.finish() == 0, run.terminal()
-        assert len(run.events(ReplicaFailed)) == len(kills) and run.verdict().sound, run.terminal()
+        assert len(run.events(ReplicaFailed)) == len(kills) and run.verdict().healthy, run.terminal()
         return {moment: [cost(run, *each[1:]) for each in kills if each[0] == moment] for moment in MOMENTS}
 
 

@@ -321,7 +321,7 @@ def main() -> int:
     tables = Tables(__spec__.name)
     columns = ["kind", "when", "noticed after, s", "stall of survivors, s", "back after, s", "windows lost"]
     tables.begin(*columns, "batches lost", "repeated", "equal", "said")
-    sound = True
+    healthy = True
     for moment in chosen:
         if moment == "full disk":
             continue
@@ -332,10 +332,10 @@ def main() -> int:
             figures: list[object] = [_seconds(row.noticed), spread(row.stalls), _seconds(row.back), row.windows_lost]
             figures += [row.lost, row.repeated, "yes" if row.equal else "no", row.cause]
             tables.row(WORDS.get(fault.kind, fault.kind), moment, *figures)
-            sound = sound and row.equal and not (row.windows_lost or row.lost or row.repeated)
+            healthy = healthy and row.equal and not (row.windows_lost or row.lost or row.repeated)
     if "full disk" in chosen:
         print("\n" + full_disk())
-    return 0 if sound else 1
+    return 0 if healthy else 1
 
 
 def _seconds(value: float | None) -> object:

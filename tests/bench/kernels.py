@@ -155,7 +155,7 @@ def main(device: str) -> None:
     title = f"{chip}; {NUMEL} elements, {FORMAT.element}; {TURNS} turns: median (least to most)"
     few, copied_few = x[:CACHED], copied[:CACHED]
     gain = from_cache(lambda: copied.copy_(x), lambda: copied_few.copy_(few), NUMEL / CACHED, seconds)
-    columns = ["operation", "GB/s", "% of a copy's rate", "eager torch", "torch.compile", "a bare cast", "AVX2"]
+    columns = ["operation", "GB/s", "% of the rate of memcpy", "eager torch", "torch.compile", "a bare cast", "AVX2"]
     tables.begin(*columns, "from cache", title=f"{title}. A copy is {gain} times as fast from cache.")
     for cases in (
         one_tensor,

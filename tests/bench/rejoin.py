@@ -77,7 +77,7 @@ def train(variant: str, seed: int) -> tuple[float, float, int]:
         "dataloader.batch_seconds=0.3",
     )
     with tempfile.TemporaryDirectory() as name, TrainingRun(Path(name), *options, *VARIANTS[variant]) as run:
-        assert run.finish() == 0 and run.verdict().sound, run.terminal()
+        assert run.finish() == 0 and run.verdict().healthy, run.terminal()
         loss = statistics.fmean(event.loss for event in run.events(Validation) if event.step == steps)
         batches = sum(run.events(OuterStep)[-1].seen_batches)
         return loss, 100 * batches / (REPLICAS * steps), len(run.events(ReplicaFailed))

@@ -34,7 +34,7 @@ def measure(folder, factor, windows):
     soak = Soak()
     for event in events(run, Event):
         soak(event)
-    assert soak.verdict().sound, soak.verdict()
+    assert soak.verdict().healthy, soak.verdict()
     assert len(events(run, Step)) == sum(last.seen_batches), "each trained batch is counted once"
     return together / apart, statistics.mean(step.weight for step in own)
 

@@ -127,7 +127,7 @@ def main() -> int:
     }
     for what, value in found.items():
         tables.row(what, value)
-    return 0 if verdict.sound and not others and not soaked.left_over else 1
+    return 0 if verdict.healthy and not others and not soaked.left_over else 1
 
 
 if __name__ == "__main__":

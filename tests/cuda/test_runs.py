@@ -106,7 +106,7 @@ def test_regions_sum_the_tensors_of_gpus_over_gloo(tmp_path, gpus):
     options += ("fault_tolerance.sync_steps=2", "training.steps=4", "monarch.min_replicas=3")
     with TrainingRun(tmp_path, *options, config=job(tmp_path), environment=gpus) as run:
         assert run.finish() == 0, run.terminal()
-    assert run.committed() == {replica: [1, 2] for replica in range(3)} and run.verdict().sound
+    assert run.committed() == {replica: [1, 2] for replica in range(3)} and run.verdict().healthy
     assert not run.events(ReplicaFailed)
 
 

@@ -48,7 +48,7 @@ def train_through_a_kill(folder, variables, recipe, *options):
     assert {event.participants for event in run.events(OuterStep) if event.committed} == {2}
     final = [state for state in run.events(ReplicaState) if state.step == STEPS]
     assert len({state.replica for state in final}) == len({state.global_parameters for state in final}) == 2  # ranks
-    assert run.verdict().sound
+    assert run.verdict().healthy
     losses = [event.loss for event in run.events(Step) if event.replica == 0]
     assert len(losses) == STEPS and all(map(math.isfinite, losses))
     assert all(event.update_norm > 0 for event in run.events(OuterStep) if event.replica == 0 and event.committed)

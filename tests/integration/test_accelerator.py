@@ -193,7 +193,7 @@ def test_ranks_that_die_at_any_moment_heal_on_devices_of_their_own(tmp_path: Pat
     assert {event.spare for event in run.events(ReplicaStarted) if event.attempt} == {0}
     assert sorted(taken.name for taken in locks.iterdir()) == ["0", "1", "2", "3", "4", "5"]
     run.assert_healed_like_peers()
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_peer_trains_on_while_a_returning_replica_compiles(tmp_path: Path, device: dict[str, str]) -> None:
@@ -307,17 +307,19 @@ def test_host_with_a_broken_device_is_left_out_before_anything_trains_there(
     tmp_path: Path, device: dict[str, str]
 ) -> None:
     """Each host has one device. Of two, one might be called slow on a busy machine."""
-    with network(3) as (ill, *sound):
-        hosts = over_ssh([ill, *sound], config=f"Host {ill}\nSetEnv SIM_WRONG=0")
+    with network(3) as (ill, *healthy):
+        hosts = over_ssh([ill, *healthy], config=f"Host {ill}\nSetEnv SIM_WRONG=0")
         options, one = ("monarch.num_replicas=2", "training.steps=10"), {**device, "SIM_DEVICES": "1"}
         with TrainingRun(tmp_path, *hosts, *options, environment=one, namespace=SWITCH) as run:
             assert run.finish(180) == 0, run.terminal()
             assert run.left_over() == []
     (left_out,) = run.events(HostsLeftOut)
     assert (left_out.hosts, left_out.reason) == ([ill], "GPU 0 computes wrong results")
-    assert {(*event.hosts, *event.devices) for event in run.events(HostsLent)} == {(name, "1 x sim") for name in sound}
+    assert {(*event.hosts, *event.devices) for event in run.events(HostsLent)} == {
+        (name, "1 x sim") for name in healthy
+    }
     assert f"{ill} is excluded: GPU 0 computes wrong results" in run.terminal()
-    assert {event.hosts[0] for event in run.events(ReplicaStarted)} == set(sound)
+    assert {event.hosts[0] for event in run.events(ReplicaStarted)} == set(healthy)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a host a name")

@@ -64,7 +64,7 @@ def test_no_outer_step_is_lost_to_a_cut_or_a_killed_controller(tmp_path: Path) -
     for replica in range(HOSTS):
         steps = [step.outer_step for step in committed if step.replica == replica]
         assert steps == list(range(steps[0], resumed.outer_step + 1))
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_replicas_without_a_lighthouse_save_alone_and_the_run_continues_from_the_furthest(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_replicas_without_a_lighthouse_save_alone_and_the_run_continues_from_the
     assert sorted((save.replica, save.members) for save in saves) == [(replica, 1) for replica in range(HOSTS)]
     committed = [step.outer_step for step in run.events(OuterStep) if step.committed and step.time < resumed.time]
     assert (resumed.step, resumed.outer_step) == (max(save.step for save in saves), max(committed))
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_run_that_hosts_without_a_controller_have_ended_does_not_succeed(tmp_path: Path) -> None:
@@ -105,4 +105,4 @@ def test_lighthouse_leaves_a_host_that_only_the_controller_cannot_reach(tmp_path
         ip("-n", first.host, "route", "del", "blackhole", address(CONTROLLER))
         wait_for_all(run)
     assert {failed.replica for failed in run.events(ReplicaFailed)} == {replica}
-    assert run.verdict().sound
+    assert run.verdict().healthy

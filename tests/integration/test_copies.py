@@ -46,7 +46,7 @@ def test_killed_replica_keeps_the_steps_of_its_window(tmp_path: Path) -> None:
     assert window.seen_batches[1] == 10 + round(10 * window.weight)
     first, second = run.samples(1)
     assert first[17] == second[0] and not set(first[:17]) & set(second)
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_run_without_outer_steps_survives_the_death_of_all_replicas(tmp_path: Path) -> None:
@@ -57,7 +57,7 @@ def test_run_without_outer_steps_survives_the_death_of_all_replicas(tmp_path: Pa
         restored = run.wait_for(CopyRestored)
         both = run.wait_for(OuterStep, lambda event: event.time > restored.time and event.committed)
     assert restored.step >= 9 and both.seen_batches == [both.step] * 2
-    assert len(run.events(ReplicaFailed)) == 2 and run.verdict().sound
+    assert len(run.events(ReplicaFailed)) == 2 and run.verdict().healthy
 
 
 def test_state_that_keeps_failing_is_replaced_by_the_checkpoint(tmp_path: Path) -> None:

@@ -67,7 +67,7 @@ def test_mixture_keeps_its_shares_through_a_kill_a_scale_and_a_resume(tmp_path: 
     with TrainingRun(tmp_path, *options, f"training.steps={stopped + 90}") as run:
         assert run.finish() == 0, run.terminal()
     assert [event.step for event in run.events(Resumed)] == [stopped]
-    assert run.verdict().sound, run.verdict()
+    assert run.verdict().healthy, run.verdict()
     counts: Counter[str] = Counter()
     for shard in range(3):
         samples = trained(run, shard)
@@ -91,7 +91,7 @@ def test_replica_without_data_keeps_applying_the_gradients_of_its_peer(tmp_path:
     options = [*PAIR, "monarch.procs_per_host=2", "training.global_batch_size=4", "dataloader.dataset_path=a.jsonl"]
     with TrainingRun(tmp_path, *options, "fault_tolerance.semi_sync_method=none", "dataloader.infinite=false") as run:
         assert run.finish() == 0, run.terminal()
-    assert run.events(OuterStep)[-1].seen_batches == [4, 12] and run.verdict().sound
+    assert run.events(OuterStep)[-1].seen_batches == [4, 12] and run.verdict().healthy
     assert run.events(ReplicaFailed) == []
     assert Counter(event.replica for event in run.events(Step)) == {0: 2, 1: 6}
     assert len({event.global_parameters for event in run.events(ReplicaState) if event.rank == 0}) == 6

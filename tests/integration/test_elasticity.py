@@ -60,7 +60,7 @@ def test_spare_takes_a_place_and_replicas_join_and_leave(tmp_path: Path) -> None
 def _assert_sound(run: TrainingRun) -> None:
     """No batch was lost or read twice, replicas were equal after every outer step, and the last are at the end."""
     verdict = run.verdict()
-    assert verdict.sound, verdict
+    assert verdict.healthy, verdict
     run.assert_healed_like_peers()
     last = max(event.outer_step for event in run.events(ReplicaState))
     assert {event.replica for event in run.events(ReplicaState) if event.outer_step == last} == {0, 1}

@@ -25,13 +25,13 @@ PAIR = ("monarch.num_replicas=2", "dataloader.batch_seconds=0.1")
 def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *PAIR, "training.steps=15") as run:
         assert run.finish() == 0, run.terminal()
-        assert "Saved at step 15. To continue: monarch-titan train " in " ".join(run.terminal().split())
+        assert "Saved at step 15. To resume: monarch-titan train " in " ".join(run.terminal().split())
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         run.wait_for(Step, lambda event: event.step == 20)
         os.kill(run.process.pid, signal.SIGINT)
         assert run.finish(60) == 130
         stopped = run.events(OuterStep)[-1].step
-        assert f"Saved at step {stopped}. To continue: monarch-titan train " in " ".join(run.terminal().split())
+        assert f"Saved at step {stopped}. To resume: monarch-titan train " in " ".join(run.terminal().split())
         assert run.terminal().splitlines()[-1] == "monarch-titan: stopped by SIGINT"
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         assert run.finish() == 0, run.terminal()

@@ -79,7 +79,7 @@ def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tm
 
         type_in(kill.text)
         wait_for_all(run, run.wait_for(ReplicaStarted, lambda event: event.attempt == 1).time)
-        recovered = re.compile("replica 1 (healed from|continues from its copy in memory)")
+        recovered = re.compile("replica 1 (healed from|restored its copy in memory)")
         run.wait_until(lambda: recovered.search(run.terminal()) is not None)
         assert len(run.events(HostsLent)) == 3
         assert {event.hosts[0] for event in run.events(ReplicaStarted)} == {"node-0", "node-1", "node-2"}
@@ -91,5 +91,5 @@ def test_job_is_submitted_heals_stops_exports_and_continues(cluster: Cluster, tm
         type_in("monarch-titan stop run")
         cluster.wait_until_idle()
     assert [(event.replica, event.rank) for event in run.events(ReplicaFailed)] == [(1, 0)]
-    assert run.verdict().sound, run.terminal()
+    assert run.verdict().healthy, run.terminal()
     assert not reference_logits(tmp_path / "my_model").equal(reference_logits(tmp_path / MODELS[0]))

@@ -191,7 +191,7 @@ def test_machines_join_by_the_command_that_the_run_tells(tmp_path: Path) -> None
         assert run.finish() == 0, run.terminal()
         assert [process.wait(30) for process in joined] == [0, 0]
         assert run.left_over() == []
-        assert run.verdict().sound
+        assert run.verdict().healthy
 
 
 def test_program_starts_one_run_after_another(tmp_path: Path) -> None:

@@ -56,7 +56,7 @@ def test_two_replicas_of_two_ranks_survive_a_kill_and_a_stop(tmp_path, warm_proc
     with TrainingRun(tmp_path, *more, config=SMALL) as run:
         assert run.finish() == 0, run.terminal()
     assert [resumed.step for resumed in run.events(Resumed)] == [stopped]
-    assert len(run.events(ReplicaFailed)) == 1 and run.verdict().sound
+    assert len(run.events(ReplicaFailed)) == 1 and run.verdict().healthy
     models = run.last_models()  # of both replicas, at the stop and at the end
     assert len(models) == 4 and models[:2] == models[2:]
     losses = [step.loss for step in run.events(Step) if step.replica == 0]

@@ -48,7 +48,7 @@ def test_replica_that_was_cut_off_is_one_of_them_again(tmp_path: Path) -> None:
     soak = Soak()
     for step in steps:
         soak(step)
-    assert soak.verdict().sound
+    assert soak.verdict().healthy
     survivor = [step for step in steps if step.replica == 0]
     assert [step.outer_step for step in survivor] == list(range(1, OUTER_STEPS + 1))
     away = [step.outer_step for step in survivor if step.participants == 2]

@@ -66,7 +66,7 @@ def test_run_moves_from_2x1_to_3x2_to_1x4_ranks_with_a_kill_in_each_part(tmp_pat
         run = train(tmp_path, replicas, ranks, steps, *common, kill, *slow, *more)
     assert len(run.events(ReplicaFailed)) == 3
     assert [[note for note in event.notes if "divided" in note] for event in run.events(Resumed)] == [
-        [f"the data was divided among {before}, and now is among {now}; reading continues where it was"]
+        [f"the data was divided among {before}, and now is among {now}; reading resumes where it was"]
         for before, now in (("2 x 1 ranks (2 workers each)", "3 x 2 ranks"), ("3 x 2 ranks", "1 x 4 ranks"))
     ]
     assert assert_each_sample_once(tmp_path, 4) >= 1 * 20 + 4 * 20 + 4 * 20

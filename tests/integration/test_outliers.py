@@ -41,7 +41,7 @@ def test_batches_that_make_two_outliers_are_skipped_and_named(tmp_path):
         assert outliers(run) == [(1, 30, "left out"), (0, 35, "left out"), (1, 40, "left out")]
         assert skips(run) == [(1, 25, 5, "outlier"), (1, 30, 5, "outlier")]
         assert all(f"texts.jsonl line {line} to line {line + 80}" in run.terminal() for line in (400, 480))
-        assert run.events(ReplicaFailed) == [] and run.verdict().sound
+        assert run.events(ReplicaFailed) == [] and run.verdict().healthy
         assert (commits(run, 0)[-1].seen_batches, commits(run, 0)[-1].skipped_batches) == ([55, 50], 10)
 
 

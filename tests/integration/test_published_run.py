@@ -58,7 +58,7 @@ def test_chats_with_lora_from_one_command(tmp_path):
     options += ("monarch.faults.schedule=['SIGKILL replica 1 at step 13']",)
     with published_run(tmp_path, "llama_tied", *options) as run:
         assert run.finish() == 0, run.terminal()
-    assert [event.replica for event in run.events(ReplicaFailed)] == [1] and run.verdict().sound
+    assert [event.replica for event in run.events(ReplicaFailed)] == [1] and run.verdict().healthy
     assert "1 of the first 400 rows are skipped" in run.terminal()
     assert [event.rows for event in run.events(RowsLeftOut)] == [[7]]
     assert run.events(Step)[0].loss_tokens == 2 * len("\u00bbIt is 0.\n\u00bbYes.\n".encode())

@@ -52,7 +52,7 @@ def test_two_kills_in_one_window_leave_the_replicas_at_the_same_step(tmp_path):
         assert [event.step for event in commits(run)[:2]] == [10, 10]
         assert run.finish() == 0, run.terminal()
     assert failed(run) == [1, 0] and [event.replica for event in run.events(CopyRestored)] == [1, 0]
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_second_kill_while_healing_harms_no_peer(tmp_path):
@@ -60,7 +60,7 @@ def test_second_kill_while_healing_harms_no_peer(tmp_path):
     in_quorum = "monarch.recovery.heal_within_window=false"  # as for a replica that returns late in a window
     with TrainingRun(tmp_path, *BOTH, *plan, in_quorum, "monarch.recovery.commit_retries=0") as run:
         assert run.finish() == 0, run.terminal()
-    assert failed(run) == [1, 1] and run.verdict().sound
+    assert failed(run) == [1, 1] and run.verdict().healthy
 
 
 def test_replica_with_a_nan_loss_does_not_restore_the_weights_that_caused_it(tmp_path):
@@ -89,7 +89,7 @@ def test_all_replicas_fail_and_continue_from_the_newest_state(tmp_path, interval
     assert [(event.source, event.step) for event in run.events(Restarted)] == [(source, step)]
     assert sorted(event.replica for event in run.events(CopyRestored)) == [0, 1] * (source == "copies")
     assert all(event.weight == 1 for event in commits(run)), "no replica idles"
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_replica_whose_global_parameters_change_is_healed_before_it_spoils_its_peer(tmp_path):

@@ -37,7 +37,7 @@ def test_replicas_rejoin_within_a_window_and_stay_equal(tmp_path: Path) -> None:
     assert [(event.source, event.outer_step) for event in (first, second)] == [(0, 1), (1, 1)]
     assert [event.replica for event in run.events(ReplicaFailed)] == [1, 0]
     assert not any(event.healing for event in run.events(Quorum))
-    assert run.verdict().sound
+    assert run.verdict().healthy
     for back in (first, second):
         trained = sum(event.replica == back.replica and event.time > back.time for event in run.events(Step))
         weights = [event.weight for event in run.events(OuterStep) if event.replica == back.replica and event.committed]

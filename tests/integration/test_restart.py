@@ -89,7 +89,7 @@ def test_checkpoint_goes_on_with_other_replicas_and_ranks(
         run.assert_ended_well(survivors=(0, 1), delay=2)
         (resumed,) = run.events(Resumed)
         assert (resumed.step, resumed.replicas) == (20, [0, 1])
-        assert any("now is among 3 x 1 ranks; reading continues where it was" in note for note in resumed.notes)
+        assert any("now is among 3 x 1 ranks; reading resumes where it was" in note for note in resumed.notes)
         first = {event.replica: event.loss for event in killed.events(Step) if event.step == 1}
         losses = {event.replica: event.loss for event in run.events(Step) if event.step == 21}
         assert max(losses[0], losses[1]) < min(first.values()) - 0.3, "it has forgotten what it had learned"

@@ -38,7 +38,7 @@ def test_it_ends_its_windows_early_until_it_has_another_host(tmp_path):
     assert old != new and [event.hosts for event in run.events(HostsLeftOut)] == [[old]]
     assert f"replica 1 on {old} runs at " in run.terminal()
     assert f"replica 1 on {old} is slow and ended" in run.terminal()
-    assert not run.events(ReplicaFailed) and run.verdict().sound and len(set(run.last_models())) == 1
+    assert not run.events(ReplicaFailed) and run.verdict().healthy and len(set(run.last_models())) == 1
 
     cut = [step for step in run.events(OuterStep) if step.steps_cut and step.committed]
     assert len(cut) >= SLOW_WINDOWS and {step.replica for step in cut} == {1}

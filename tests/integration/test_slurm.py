@@ -86,7 +86,7 @@ def ended(run: TrainingRun, cluster: Cluster) -> None:
     """Replicas are equal, no batch was lost or read twice, and nothing is left."""
     assert run.left_over(120) == []
     cluster.wait_until_idle()
-    assert run.verdict().sound, run.terminal()
+    assert run.verdict().healthy, run.terminal()
     assert not (run.folder / "hosts.json").exists()
 
 

@@ -94,7 +94,7 @@ def test_stop_and_sigterm_save_in_the_middle_of_a_long_window(tmp_path: Path) ->
         assert len([*run.folder.glob(f"replica_*/checkpoint/step-{saved[-1]}/seal-*.json")]) == 4
     assert [(event.step, event.replicas) for event in run.events(Resumed)] == [(saved[1], [0, 1])]
     assert len({(state.step, state.lr) for state in run.events(ReplicaState)}) == 2
-    assert run.verdict().sound
+    assert run.verdict().healthy
     for shard in range(4):
         read = [sample for life in run.samples(shard) for sample in life]
         assert len(set(read)) == len(read) == run.events(OuterStep)[-1].seen_batches[shard // 2]

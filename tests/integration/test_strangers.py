@@ -84,7 +84,7 @@ def test_client_without_the_secret_is_refused_at_every_port(tmp_path):
             run.wait_for(OuterStep, lambda step: step.time > healed.time and step.replica == 1 and step.committed)
             assert_colleague_can_watch(run)
     assert len(run.events(ReplicaFailed)) == 1 and not run.events(LighthouseFailed)
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def assert_colleague_can_watch(run):

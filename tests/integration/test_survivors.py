@@ -72,7 +72,7 @@ def test_rank_lost_at_any_moment_costs_the_other_replica_nothing(tmp_path: Path)
     broken = [event.time for event in steps if not event.committed]
     assert len(broken) == 1 and times[-1] < broken[0], "only the exchange with the other replica is made again"
     run.assert_healed_like_peers()
-    assert run.verdict().sound
+    assert run.verdict().healthy
 
 
 def test_replica_that_heals_where_another_one_dies_asks_for_another_quorum(tmp_path: Path) -> None:

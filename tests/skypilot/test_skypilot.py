@@ -81,7 +81,7 @@ def test_page_trains_saves_at_an_eviction_and_heals_on_a_new_cluster(cluster, fo
         run.process.terminate()
         assert run.finish() == 128 + 15, run.terminal()
     run.assert_healed_like_peers()
-    assert len({event.number for event in run.events(HostsLent)}) == 3 and run.verdict().sound
+    assert len({event.number for event in run.events(HostsLent)}) == 3 and run.verdict().healthy
     assert {event.replica for event in run.events(Metrics) if "found" in event.values} == {0, 1}
     assert cluster.items("pods", "default") == []
 

@@ -20,7 +20,7 @@ from tests.soak.cluster import KILLED
 FOLLOW_UPS = "its copy in host memory is lost", "it failed when only some ranks had theirs"
 """Failures that a kill at the wrong moment may add."""
 
-AFTER_DAMAGE = "an outlier", "no replica is sound", "its last state cannot be saved"
+AFTER_DAMAGE = "an outlier", "no replica is healthy", "its last state cannot be saved"
 
 ENDS = "left to heal from", "monarch.min_replicas is", "replicas left", "a spike has outlasted"
 """Reasons for which a run may fail. The same command must then continue it."""

@@ -72,7 +72,7 @@ def test_replica_of_two_ranks_heals_with_its_callback(tmp_path):
     with TrainingRun(tmp_path, *options, config=SMALL) as run:
         run.assert_ended_well(survivors=(0,))
     assert [event.replica for event in run.events(ReplicaFailed)] == [1]
-    assert run.verdict().sound
+    assert run.verdict().healthy
     assert len(models := run.last_models()) == 2 and len(set(models)) == 1
     first, second = run.samples(3)
     assert second[:2] == first[10:], "the lost window is read again"
@@ -152,7 +152,7 @@ def test_spare_takes_over_a_folder_and_replicas_join_and_leave(tmp_path):
         subprocess.run([sys.executable, "-m", "monarch_titan", "stop", run.folder], check=True, timeout=120)
         assert run.finish() == 128 + signal.SIGTERM, run.terminal()
     run.assert_healed_like_peers()
-    assert run.verdict().sound
+    assert run.verdict().healthy
     assert run.events(OuterStep)[-1].step in saved_steps(run, 0) & saved_steps(run, 1)
     last = max(event.step for event in run.events(Step) if event.replica == 1)
     curves = EventAccumulator(str(max(run.folder.glob("replica_1/tb/*")))).Reload()

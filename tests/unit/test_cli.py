@@ -309,7 +309,9 @@ class Soaked:
 
 
 @pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize(("first_batch", "code", "verdict"), [(10, 0, "Verdict: sound"), (4, 1, "Verdict: not sound")])
+@pytest.mark.parametrize(
+    ("first_batch", "code", "verdict"), [(10, 0, "Verdict: healthy"), (4, 1, "Verdict: not healthy")]
+)
 def test_chaos_trains_for_its_time_and_judges(monkeypatch, file, capfd, first_batch, code, verdict):
     soaked = Soaked(monkeypatch, first_batch)
     assert main(["chaos", file, "--mtbf", "7", "--minutes", "0.005", "monarch.faults.seed=3"]) == code

@@ -147,7 +147,7 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
             raise corrupt[part]
         manifests = verified(part, read=False)
         if manifests[0].within_window:
-            raise CheckpointCorrupt("it was saved within a window; continue the run to average the replicas")
+            raise CheckpointCorrupt("it was saved within a window; resume the run to average the replicas")
         return manifests
 
     while (point := newest(folders, step, manifests_of=manifests_of)).step:
@@ -185,7 +185,7 @@ def _intact_parts(
     for replica, other in sorted((replica, each) for each in groups.keys() - {state} for replica in groups[each]):
         reason = "a different run" if other[0][0] == state[0][0] else "an earlier outer step"
         folder = folders[replica]
-        ignored.append(f"{folder.parent.name}/{folder.name}/step-{step}: from {reason} than the other parts")
+        ignored.append(f"{folder.parent.name}/{folder.name}/step-{step}: from {reason} than the other replicas")
     manifest = next(iter(groups[state].values()))
     parts = {replica: step_folder(folders[replica], step) for replica in groups[state]}
     options = next(filter(None, map(read_options, parts.values())), {})

@@ -193,7 +193,7 @@ def change_notes(previous: Mapping[str, Any], config: TrainerConfig, resume_poin
     if resume_point.saved_ranks != config.monarch.ranks_per_replica:
         notes = [note for note in notes if not note.startswith("debug.seed")]  # the seed does apply to new ranks
     if current[DATA_PATH] != previous[DATA_PATH] and "dataloader" not in excluded:
-        notes.append(f"{DATA_PATH} was changed: reading continues at the saved position; {_from_beginning()}")
+        notes.append(f"{DATA_PATH} was changed: reading resumes at the saved position; {_from_beginning()}")
     if type(lookup(view.to_record(), "lr_scheduler")) is view.Schedule and "lr_scheduler" not in excluded:
         notes += _lr_jump_notes(view.Schedule, previous, current, resume_point.step)
     return notes

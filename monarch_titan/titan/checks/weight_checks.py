@@ -79,7 +79,7 @@ def check_weights(config: TrainerConfig, previous: ResumePoint = NEW_RUN) -> Non
 
 
 def check_resumed(config: TrainerConfig, step: Path) -> None:
-    """Raise ConfigError if the checkpoint to continue from holds a different model, or needs a newer torch."""
+    """Raise ConfigError if the checkpoint to resume from holds a different model, or needs a newer torch."""
     Reader(step).read_metadata()
     options = read_options(step)
     now = recorded(config)
@@ -94,7 +94,7 @@ def check_resumed(config: TrainerConfig, step: Path) -> None:
     if same and written_by(options) == written_by(now):
         return
     if difference := _difference(config, str(step), in_hf=False):
-        rule = f"be that of the checkpoint to continue, {str(step)!r}, where {difference}"
+        rule = f"be that of the checkpoint to resume, {str(step)!r}, where {difference}"
         remedy = "use another dump_folder to start a new run"
         if same:
             remedy = f"this model cannot be migrated, so finish the run on TorchTitan 0.{written_by(options)}"
@@ -113,8 +113,8 @@ def _require_same_changes(config: TrainerConfig, options: Mapping[str, Any], ste
         now = model_record(installed.titan_options(installed.meta_model(config).config).model)[RECORD]
     except InspectionFailed:  # so it is not the stock model
         return
-    rule = f"be that of the checkpoint to continue, {str(step)!r}"
-    remedy = "continue with the program or the options that began the run, or use another dump_folder"
+    rule = f"be that of the checkpoint to resume, {str(step)!r}"
+    remedy = "resume with the program or the options that began the run, or use another dump_folder"
     if before["change"] and not now["change"] and written_by(options) == versions.torchtitan():
         raise ConfigError(f"the model must {rule}, where {before['change']}, got the stock model: {remedy}.")
     if before["adapters"].keys() != now["adapters"].keys():

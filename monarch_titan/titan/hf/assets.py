@@ -54,7 +54,7 @@ def replace_lost_files(config: TrainerConfig, part: Path | None) -> list[str]:
     if saved is not None and template and not Path(template).expanduser().exists() and _has_template(part, template):
         config.torchtitan = dataclasses.replace(config.torchtitan, chat_template=str(saved / hub.TEMPLATE_FILE))
         lost.append(f"{CHAT_TEMPLATE}: {template!r} does not exist")
-    return [f"{each}, so the run continues with the files in its checkpoint" for each in lost]
+    return [f"{each}, so the run resumes with the files in its checkpoint" for each in lost]
 
 
 def use_copy(config: TrainerConfig, run: RunFolder) -> None:

@@ -169,7 +169,7 @@ def _without_mode(given: SourcedValue) -> SourcedValue:
 def _with_model_only(given: SourcedValue) -> SourcedValue:
     """Add ``checkpoint.last_save_model_only`` if a model is to be exported, because TorchTitan requires both.
 
-    The run still saves a full checkpoint to continue from.
+    The run still saves a full checkpoint to resume from.
     """
     section = given.value.get("checkpoint")
     exported = section.value.get("last_save_in_hf") if section and isinstance(section.value, dict) else None

@@ -83,7 +83,7 @@ def _checkpointer(config: Any, settings: Settings) -> Any:
     enable = settings.take("checkpointer.enable", kind=bool)
     section = config.checkpointer or default_checkpointer(config)
     if settings.value("checkpointer.last_save_in_hf") is True:
-        # TorchTitan requires both. The run still saves a full checkpoint to continue from.
+        # TorchTitan requires both. The run still saves a full checkpoint to resume from.
         settings.items["checkpointer.last_save_model_only"] = settings.items["checkpointer.last_save_in_hf"]
     section = apply(section, table := settings.take_table("checkpointer"), "checkpointer")
     if not enable:  # a program may yet move the run to a cluster, which turns checkpoints on

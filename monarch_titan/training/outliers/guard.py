@@ -171,7 +171,7 @@ class OutlierGuard(Guard):
         if self._response.left_out:
             self._manager.refuse_outliers()
         if self.drops_window and self._needs_restart():
-            raise StateDamaged(f"no replica is sound: {self._explain(self._own_excess)}")
+            raise StateDamaged(f"no replica is healthy: {self._explain(self._own_excess)}")
 
     def _respond(self) -> Response:
         if not self._acts:

@@ -39,7 +39,7 @@ def check_lost_hosts(
     run.finish(180)
     assert [event.reason for event in run.events(RunFinished)] == ["monarch-titan stop"], run.terminal()
     assert [event.cause.partition(":")[0] for event in run.events(ReplicaFailed)] == [f"host {first}", f"host {second}"]
-    assert run.verdict().sound
+    assert run.verdict().healthy
     for shard in range(2):
         _check_samples(run, shard)
     assert run.left_over(60) == []

@@ -74,7 +74,7 @@ def peer_trains_on_while_a_returning_replica_compiles(folder, device):
         run.process.terminate()
         run.finish(120)
     run.assert_healed_like_peers()
-    assert run.verdict().sound and len(run.events(ReplicaFailed)) == 1
+    assert run.verdict().healthy and len(run.events(ReplicaFailed)) == 1
 
 
 def pass_before_joining_skips_a_fatal_document(folder, device):

@@ -42,4 +42,4 @@ def assert_left_out(run, step):
     assert [each.contributed for each in commits(run, 1) if each.step == step] == [False]
     assert [next(each.shard for each in commits(run, replica) if each.step > step) for replica in (0, 1)] == [1, 0]
     assert [(each.replica, each.shard) for each in run.events(BatchesCleared)] == [(0, 1)]
-    assert run.verdict().sound
+    assert run.verdict().healthy

@@ -32,7 +32,7 @@ def saved_steps(run: TrainingRun) -> list[int]:
 
 def assert_read_once(run: TrainingRun) -> None:
     """Check that each start of a run has continued with the next sample, and that all samples were committed."""
-    assert run.verdict().sound
+    assert run.verdict().healthy
     for shard in range(2):
         read = [sample for life in run.samples(shard) for sample in life]
         assert len(set(read)) == len(read) == run.events(OuterStep)[-1].seen_batches[shard]

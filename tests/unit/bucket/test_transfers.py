@@ -128,7 +128,7 @@ def test_download_outlasts_a_short_outage_but_not_a_long_one(here, store, monkey
     monkeypatch.setattr(store, "cat_file", fails_twice)
     monkeypatch.setattr(download, "RETRY_SECONDS", 0.01)
     answers = iter([unreachable] * 2)
-    with monkeypatch.context() as patch, pytest.raises(RunFailed, match=r"\(no route\): the same command continues"):
+    with monkeypatch.context() as patch, pytest.raises(RunFailed, match=r"\(no route\): the same command resumes"):
         patch.setattr(download, "BUCKET_OUTAGE_SECONDS", 0)
         here.download()
     answers = iter([unreachable] * 2)

@@ -25,7 +25,9 @@ def test_line_of_a_source_shows_its_folders_and_a_file_that_is_there_twice(tmp_p
     for name, text in {"output/a.txt": "kept", "output/a (1).txt": "kept", "removed/b.txt": "spam"}.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text, encoding="utf-8")
-    assert "in the folders output, removed, where output/a (1).txt looks like a copy of output/a.txt" in lines(tmp_path)
+    assert "in the folders output, removed, where output/a (1).txt looks like a duplicate of output/a.txt" in lines(
+        tmp_path
+    )
 
 
 def test_run_of_the_first_version_keeps_its_validation_files(tmp_path):

@@ -119,7 +119,7 @@ def test_start_without_the_folder_takes_the_files_of_its_step(run, tokenizer):
     run.train(*SAVING, f"hf_assets_path={tokenizer}", "training.steps=4")
     shutil.rmtree(tokenizer)
     run.train(*SAVING, f"hf_assets_path={tokenizer}")
-    assert "continues with the files in its checkpoint" in str(run.events(RunStarted, "notes"))
+    assert "resumes with the files in its checkpoint" in str(run.events(RunStarted, "notes"))
     assert Vocabulary.read(run.checkpoint(8) / "assets/tokenizer").ids["ba"] == 3
     assert load(run.folder / "config.toml").hf_assets_path == str(tokenizer)
 

@@ -193,7 +193,7 @@ def test_part_with_the_outer_step_goes_before_parts_without_it(folders):
         save(folder, 20, outer_step=outer_step)
     found = newest(three)
     assert (found.outer_step, found.replicas) == (4, [2])
-    assert found.ignored[0] == "replica_0/checkpoint/step-20: from an earlier outer step than the other parts"
+    assert found.ignored[0] == "replica_0/checkpoint/step-20: from an earlier outer step than the other replicas"
 
 
 def test_committed_step_goes_before_a_later_one_that_a_replica_has_saved_alone(folders):
@@ -238,7 +238,7 @@ def test_parts_of_different_runs_are_not_taken_for_one(folders):
         save(folder, 20, state=state, replicas=3)
     found = newest(three)
     assert (found.step, found.replicas) == (20, [1, 2])
-    assert found.ignored == ["replica_0/checkpoint/step-20: from a different run than the other parts"]
+    assert found.ignored == ["replica_0/checkpoint/step-20: from a different run than the other replicas"]
 
 
 def test_data_goes_on_where_whoever_read_it_has_saved_last(folders):

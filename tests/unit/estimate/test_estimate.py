@@ -530,7 +530,7 @@ def test_shortage_names_what_takes_most_and_what_would_help(plain):
     states = {"parameters": 10 * 2**30, "optimizer states": 200 * 2**30}
     fat = dataclasses.replace(plain.worst, memory=memory.Memory(state=states, training={}, exchange={}))
     assert dataclasses.replace(plain, gpu="H200", groups=[*plain.groups, fat]).shortage() == (
-        'monarch.target_gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB. The largest part is '
+        'monarch.target_gpu "H200" has 139.72 GiB, and rank 0 of each replica needs 210.00 GiB. The largest item is '
         '200.00 GiB for its optimizer states. Smaller with: optimizer.implementation = "fused_opt_states_bf16"; more '
         "monarch.hosts_per_replica, with parallelism.data_parallel_shard_degree = -1; "
         "training.enable_cpu_offload = true."

@@ -91,7 +91,7 @@ def test_copy_keeps_the_reasons_and_shows_what_to_edit(tmp_path):
     main(["recipes", "copy", DEEPSEEK, str(file := tmp_path / "a.toml"), "activation_checkpoint.mode=selective"])
     text = file.read_text()
     assert "would gather four times as much.\nexpert_parallel_degree = 8\n" in text
-    assert "# the same command continues from the newest one\nenable = true\n" in text
+    assert "# the same command resumes from the newest one\nenable = true\n" in text
     assert "[monarch]\n# 8 replicas of 16 hosts" in text and '# Hosts from SLURM.\nscheduler = "slurm"' in text
     assert "Selective checkpointing would keep" not in text, "that was the reason for another value"
     first = re.findall(r"^(\w+) = (\S+) # edit first: ", text, re.M)

@@ -52,7 +52,7 @@ def verdict(*events) -> Verdict:
 
 def test_undisturbed_run_has_all_its_goodput():
     found = verdict(*undisturbed(5))
-    assert found.sound
+    assert found.healthy
     assert (found.outer_steps, found.goodput, found.undisturbed) == (5, 1.0, [10.0] * 4)
     assert (found.lost, found.repeated, found.differences, found.failures, found.faults) == (0, 0, 0, 0, 0)
 
@@ -74,7 +74,7 @@ def test_window_that_a_failure_took_is_missing_in_the_goodput():
         *(commit(50.0, replica, 5, first, [50, 40]) for replica, first in enumerate([40, 30])),
     ]
     found = verdict(*events)
-    assert found.sound
+    assert found.healthy
     assert found.goodput == pytest.approx(7 / 8)
     assert (found.failures, found.faults, found.undisturbed) == (1, 1, [10.0, 10.0])
 
@@ -89,7 +89,7 @@ def test_time_that_a_failure_took_is_missing_in_the_goodput():
 def test_gaps_and_overlaps_in_the_data_are_found(first_batch, lost, repeated):
     found = verdict(*undisturbed(2), commit(30.0, 0, 3, first_batch, [30, 20]))
     assert (found.lost, found.repeated) == (lost, repeated)
-    assert found.sound == (not lost and not repeated)
+    assert found.healthy == (not lost and not repeated)
 
 
 def test_window_that_was_not_committed_is_not_counted():
@@ -98,18 +98,18 @@ def test_window_that_was_not_committed_is_not_counted():
 
 
 def test_first_outer_step_of_a_resumed_run_begins_where_it_says():
-    assert verdict(commit(10.0, 0, 7, 60, [70, 70]), commit(20.0, 0, 8, 70, [80, 80])).sound
+    assert verdict(commit(10.0, 0, 7, 60, [70, 70]), commit(20.0, 0, 8, 70, [80, 80])).healthy
 
 
 def test_replicas_that_differ_are_not_sound():
     found = verdict(*undisturbed(2), *(ReplicasDiffer(outer_step=2, rank=r, right=[0], wrong=[1]) for r in range(2)))
     assert found.differences == 1
-    assert not found.sound
+    assert not found.healthy
 
 
 def test_run_that_commits_nothing_is_not_sound():
     found = verdict(failed(1.0))
-    assert not found.sound
+    assert not found.healthy
     assert found.goodput is None
 
 
@@ -117,7 +117,7 @@ def test_figures_are_printed(capsys):
     print_verdict(Console(width=120), verdict(*undisturbed(3), failed(35.0)))
     assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == [
         "",
-        "Verdict: sound",
+        "Verdict: healthy",
         "outer steps committed              3",
         "failures                           1, of 0 injected faults",
         "goodput                            100.0% of what 2 replicas commit undisturbed (10.0 s per outer step, the "

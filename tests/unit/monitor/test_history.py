@@ -120,7 +120,7 @@ def test_continued_run_has_its_earlier_failures_and_curves_once():
     assert (found["failure_count"], found["failures_since"], found["resumed"]) == (1, 0, 20)
     (failure,) = found["failures"]
     assert (failure["time"], failure["step"]) == (None, 30)
-    assert "into an earlier part of the run" in failure["text"]
+    assert "into an earlier start of the run" in failure["text"]
     for points in found["curves"]["loss"].values():
         assert [x for x, _ in points] == sorted({x for x, _ in points})
 

@@ -173,8 +173,8 @@ def continued(step: int = 20) -> list[Event]:
 
 def test_failures_are_those_of_the_whole_run():
     text = " ".join(printed(iter(continued()), width=200))
-    assert "1 failure (1 before it continued from step 20), " in text
-    assert "Replica 1 rank 1 failed 17.4 s into an earlier part of the run, at step 30: killed by SIGKILL." in text
+    assert "1 failure (1 before it resumed from step 20), " in text
+    assert "Replica 1 rank 1 failed 17.4 s into an earlier start of the run, at step 30: killed by SIGKILL." in text
 
 
 def test_failures_are_counted_since_the_step_from_which_they_are_known():
@@ -189,7 +189,7 @@ def test_run_that_began_anew_in_between_is_no_part_of_it():
     place = next(place for place, event in enumerate(events) if isinstance(event, Resumed))
     other = dataclasses.replace(FAILED, time=events[place - 1].time + 1, replica=0, step=3, cause="another run's")
     text = " ".join(printed(iter([*events[:place], other, *events[place - 1 :]]), width=200))
-    assert "1 failure (1 before it continued from step 20), " in text
+    assert "1 failure (1 before it resumed from step 20), " in text
     assert "another run's" not in text
 
 
@@ -226,7 +226,7 @@ def test_report_names_the_files_that_are_there_and_how_to_go_on(tmp_path):
         part = tmp_path / "replica_1" / "checkpoint" / f"step-{step}"
         part.mkdir(parents=True)
         seal(part)
-        assert f"Saved at step {step}. To continue:\n{command}{more}\n" in "\n".join(lines())
+        assert f"Saved at step {step}. To resume:\n{command}{more}\n" in "\n".join(lines())
 
 
 def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[str]:
@@ -254,7 +254,7 @@ def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[st
 def test_the_suggested_command_changes_what_would_keep_it_from_continuing(tmp_path, config, more):
     lines = continuing(tmp_path, 40, config)
     assert lines[:2] == [
-        "Saved at step 40. To continue:",
+        "Saved at step 40. To resume:",
         f"monarch-titan train {tmp_path}/config.toml{more}",
     ]
 
@@ -279,7 +279,7 @@ def test_the_suggested_command_names_a_folder_that_was_moved(tmp_path):
 
 def test_no_command_is_suggested_for_what_only_a_python_program_can_start(tmp_path):
     lines = continuing(tmp_path, 40, "# Made in Python: ...")
-    assert lines[0] == ("Saved at step 40. To continue, start the same Python program again, with more training.steps")
+    assert lines[0] == ("Saved at step 40. To resume, start the same Python program again, with more training.steps")
     assert not any("monarch-titan train" in line for line in lines)
 
 
@@ -333,7 +333,7 @@ def test_report_of_one_kill_and_ctrl_c_fits_a_screen(tmp_path, monkeypatch):
     saved = {"step": 40, "outer_step": 2, "members": 3, "bytes": 2**30, "seconds": 12.0, "paused_seconds": 1.0}
     events += [RunEnding(reason="SIGINT"), *(CheckpointSaved(replica=each, **saved) for each in range(3))]
     lines = printed(iter([*events, dataclasses.replace(END, status="interrupted", reason="SIGINT")]))
-    assert "To continue:" in " ".join(lines) and len(lines) <= 22, "the last message and the prompt need lines, too"
+    assert "To resume:" in " ".join(lines) and len(lines) <= 22, "the last message and the prompt need lines, too"
 
 
 def test_models_are_called_equal_only_after_the_controller_has_compared_them():

@@ -61,4 +61,4 @@ def test_summary_names_replicas_that_differ():
 
 def test_outer_steps_that_a_restart_has_undone_are_not_compared_with_their_repetition():
     undone, repeated = [commit(2, 10, 17), commit(3, 17, 27)], [commit(2, 10, 20), commit(3, 20, 30)]
-    assert fold(Soak(), commit(1, 0, 10), *undone, RESTARTED, *repeated).verdict().sound
+    assert fold(Soak(), commit(1, 0, 10), *undone, RESTARTED, *repeated).verdict().healthy

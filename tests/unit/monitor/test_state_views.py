@@ -197,11 +197,11 @@ def test_the_dashboard_draws_waiting_and_the_readings(browser, tmp_path):
     [
         (
             [used("own copy", 23, transport="memory"), COPY, rejoined(None, 23)],
-            f"continues from its copy in memory at step 23, {BACK}",
+            f"restored its copy in memory at step 23, {BACK}",
         ),
         (
             [used("own copy", 23), COPY, rejoined(None)],
-            f"continues from its copy in memory (of step 23) at step 25, {BACK}",
+            f"restored its copy in memory (of step 23) at step 25, {BACK}",
         ),
         (
             [used("peer's copy", 25, peer=0, transport="rdma", passed_over=HOST_LOST), rejoined(0)],
@@ -227,7 +227,7 @@ def test_a_return_is_told_once(all_events, text):
 def test_a_return_without_a_source_keeps_its_old_lines():
     assert notes(FAILED, UP, COPY, rejoined(None))[1:] == [
         "replica 1 loaded its copy of step 23",
-        f"replica 1 continues from its copy in memory at step 25, {BACK}",
+        f"replica 1 restored its copy in memory at step 25, {BACK}",
     ]
 
 

@@ -73,7 +73,7 @@ def test_run_does_not_begin_again_because_all_its_steps_are_damaged(here, elsewh
     here.train(5)
     damage(bucket, 5, replica=0, file=".metadata")
     here.stop()
-    with pytest.raises(ConfigError, match="must have no checkpoints or one to continue from"):
+    with pytest.raises(ConfigError, match="must have no checkpoints or one to resume from"):
         elsewhere.start()
 
 
@@ -98,7 +98,7 @@ def test_folder_takes_no_step_of_another_folder(here, elsewhere):
     elsewhere.start()
     elsewhere.train(10)
     elsewhere.stop()
-    with pytest.raises(ConfigError, match=f"has continued from step 5 in {elsewhere.path}: use another URL"):
+    with pytest.raises(ConfigError, match=f"has resumed from step 5 in {elsewhere.path}: use another URL"):
         here.start()
 
 

@@ -216,7 +216,7 @@ def test_experiment_at_the_same_path_deletes_no_step_and_is_not_followed(run, bu
     assert steps_in(bucket) == [7, 6, 4]
     shutil.rmtree(run.folder)
     kept.rename(run.folder)
-    with pytest.raises(ConfigError, match="has continued from step 4 with other options"):
+    with pytest.raises(ConfigError, match="has resumed from step 4 with other options"):
         run.train(*options)
 
 

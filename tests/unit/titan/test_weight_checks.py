@@ -317,7 +317,7 @@ def test_model_that_a_program_has_changed_is_never_continued_as_the_stock_one(tm
     source = save_model(tmp_path / "model", "llama_tied")
     exported(change(configured(source)), tmp_path)
     titan.check_resumed(change(configured(source)), tmp_path / "step-1")
-    with pytest.raises(ConfigError, match="continue with the program"):
+    with pytest.raises(ConfigError, match="resume with the program"):
         titan.check_resumed(configured(source), tmp_path / "step-1")
     assert REPLACED in to_toml(change(configured(source))) and REPLACED not in to_toml(configured(source))
 

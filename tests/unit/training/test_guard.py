@@ -296,7 +296,7 @@ def test_synchronous_replicas_with_wrong_weights_return_to_their_copies(run):
     run.train(SYNCHRONOUS, COPIES, "training.steps=4", survives=RuntimeError)
     run.assert_weights(Reference().synchronous_steps(4))
     assert run.events(Restarted, "source", "step") == [("copies", 2)]
-    assert "no replica is sound: largest weight" in run.events(ReplicaFailed)[0].cause
+    assert "no replica is healthy: largest weight" in run.events(ReplicaFailed)[0].cause
 
 
 def test_replica_that_has_healed_from_an_outlier_heals_again(run):

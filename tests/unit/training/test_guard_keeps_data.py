@@ -119,7 +119,7 @@ def test_state_that_the_same_batches_give_three_times_is_trained(run):
 
 def test_ruined_weights_are_never_trained(run):
     each_time(run, 4, scale_weights())
-    with pytest.raises(StateDamaged, match="no replica is sound: largest update"):
+    with pytest.raises(StateDamaged, match="no replica is healthy: largest update"):
         run.train(ALONE, SHORT_WINDOWS, "training.steps=6")
 
 

@@ -326,7 +326,7 @@ def test_training_beyond_the_configured_steps_is_named(run, subclass):
     subclass(Longer)
     run.train("training.steps=4")
     assert run.commits("step") == [4, 5, 6]
-    assert warnings(run).startswith("Longer.should_continue_training goes on after training.steps")
+    assert warnings(run).startswith("Longer.should_continue_training continues beyond training.steps")
 
 
 def test_users_own_load_decides_about_the_initial_weights(run, monkeypatch):

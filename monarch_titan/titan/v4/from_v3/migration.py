@@ -38,7 +38,7 @@ from torchtitan.models.common.rope import RoPE
 from monarch_titan.titan.checkpoint_reader import Reader
 
 LOST_POSITION = (
-    "checkpointer.exclude_from_loading must contain 'dataloader' to continue this checkpoint of TorchTitan 0.3, "
+    "checkpointer.exclude_from_loading must contain 'dataloader' to resume this checkpoint of TorchTitan 0.3, "
     "because 0.4 cannot read its position in a Hugging Face dataset: set it to ['dataloader'] for one start, which "
     "reads the data from its beginning, or finish the run on 0.3."
 )
