@@ -124,7 +124,7 @@ def rdma_findings() -> Iterator[Finding]:
 def _findings(
     gpus: Devices, folder: Path, expected: int, *, table: bool, rates: Callable[[], Rates]
 ) -> Iterator[Finding]:
-    """Run all tests and yield each finding as soon as it is known. ``rates`` returns those of the findings so far."""
+    """Run all tests and yield each finding as soon as it is known. ``rates`` returns the rates measured so far."""
     yield from rocm_findings()
     yield from variable_findings()
     yield from rdma_findings()
@@ -151,5 +151,5 @@ def _findings(
     trainings = Trainings(runner, count, host.gpu, rates(), has_float8=not fault)
     yield from trainings.table() if table else [guarded("training", trainings.short)]
     for subject, reason in runner.fallbacks.items():
-        if subject != "ROCm":  # it has its lines above
+        if subject != "ROCm":  # rocm_findings() has reported this fallback
             yield Finding(subject=subject, note=True, message=reason)

@@ -37,7 +37,10 @@ NO_GPU = "torch finds no GPU for NCCL"
 
 
 async def sum_between(hosts: Sequence[Host], gpus: int, address: str) -> Finding | None:
-    """Sum on ``gpus`` GPUs of each host, or return None if no host has any. They reach this process at ``address``."""
+    """Sum on ``gpus`` GPUs of each host, or return None if no host has a GPU.
+
+    ``address`` is the address at which the hosts reach this process.
+    """
     store = nccl.new_store(address)
     request = {"gpus": gpus, "store": host_port(address, store.port), "size": len(hosts)}
     timeout = CLUSTER_SUM_SECONDS + LINK_SECONDS
@@ -58,7 +61,7 @@ def finding_of(results: dict[str, list[dict[str, Any]]]) -> Finding:
     if failed:
         causes = "; ".join(f"{_first(list(hosts))}: {error}" for error, hosts in failed.items())
         return Finding(subject=subject, wrong=True, message=f"no sum between the hosts: {causes}", figures=results)
-    # In a ring, each rank sends all but its own part of the tensor twice.
+    # In a ring, each rank sends all but its own chunk of the tensor twice.
     rate = 8 * BYTES * 2 * (1 - 1 / len(results)) / max(result["seconds"] for result in every)
     used = sorted({transport for result in every for transport in result["transports"]})
     named = " and ".join(f"{name} (TCP, not RDMA)" if name == "NET/Socket" else name for name in used)

@@ -57,7 +57,7 @@ class Measurement:
     teraflops: float
     """Matrix multiplication rate in bfloat16."""
     gigabytes: float
-    """Memory bandwidth of a copy in GB/s, counting reads and writes."""
+    """Memory bandwidth of memcpy in GB/s, counting reads and writes."""
 
     def merge(self, again: Measurement) -> Measurement:
         """Combine two measurements, keeping the higher rates and the higher error count."""

@@ -46,7 +46,7 @@ class Case:
     gap: int = 0
     """Bytes between the segments of a wire buffer; a multiple of 4."""
     columns: int = 3 * BLOCK
-    """Of the values as a matrix. With the default, the rows of codes and scales are only 4-byte aligned."""
+    """Width of the values as a matrix. With the default, the rows of codes and scales are only 4-byte aligned."""
 
     def place(self, tensor: torch.Tensor, device: torch.device, *, is_wire: bool = False) -> torch.Tensor:
         """Return a copy of a vector or matrix on the device, with this case's shift and, for a wire, its gap."""

@@ -1,4 +1,4 @@
-"""Tests of the FP8 kernels on a GPU: agreement with the reference, and speed relative to a copy."""
+"""Tests of the FP8 kernels on a GPU: agreement with the reference, and speed relative to memcpy."""
 
 from __future__ import annotations
 
@@ -141,12 +141,12 @@ def wrong(index: int) -> list[str]:
 
 
 def timed_numel(memory: int) -> int:
-    """Return the elements of a timed call on a GPU with that many bytes, of which the calls take about a tenth."""
+    """Return the elements of a timed call on a GPU with ``memory`` bytes. The calls use about a tenth of that."""
     return min(TIMED, memory // 256) // COLUMNS * COLUMNS
 
 
 def rates(index: int) -> dict[str, float]:
-    """Return each operation's memory throughput as a fraction of a copy's on the same GPU."""
+    """Return each operation's memory throughput as a fraction of memcpy's on the same GPU."""
     device = devices.select(index)
     memory = torch.get_device_module(device.type).get_device_properties(device).total_memory
     x = torch.randn(timed_numel(memory), device=device)

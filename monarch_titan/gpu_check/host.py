@@ -202,8 +202,9 @@ class HostCheck:
                 survivor.call(PROBE_SECONDS, time.sleep, nccl.WATCH_SECONDS)
         except ProbeFailed as error:
             message = f"{library} between two processes: {error}; the peer: {peer_status}."
-            remedy = " To avoid it between replicas, set fault_tolerance.process_group=gloo."
-            return Finding(subject="exchange", wrong=True, message=message + remedy * (backend == "nccl"))
+            if backend == "nccl":
+                message += " To avoid it between replicas, set fault_tolerance.process_group=gloo."
+            return Finding(subject="exchange", wrong=True, message=message)
         message = f"{library} sums {recovery.gigabytes:.3g} GB/s, gives up a sum with a dead process in "
         message += f"{recovery.let_go:.1f} s and joins its replacement in {recovery.reconnected:.1f} s"
         return Finding(subject="exchange", message=message, figures=asdict(recovery))
@@ -216,7 +217,7 @@ class HostCheck:
             return str(error)
 
     def runner(self) -> Runner:
-        """Return the means to train on all healthy GPUs."""
+        """Return a runner that trains on all healthy GPUs."""
         return Runner(self._folder, {**os.environ, **self._environment(self.healthy)})
 
 

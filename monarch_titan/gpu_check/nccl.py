@@ -129,7 +129,7 @@ def run_successor(index: int, store: str, backend: str, size: int) -> None:
 
 
 def wait_for_all(store: str, rank: int, size: int) -> None:
-    """Wait until all ranks have their last sum. A process that ends sooner may take its last bytes with it."""
+    """Wait until all ranks have finished their last sum. If a rank exits sooner, its last bytes may never arrive."""
     _announce(store, rank).wait([str(other) for other in range(size)])
 
 
@@ -140,7 +140,10 @@ def _announce(store: str, rank: int) -> dist.Store:
 
 
 def _start_default_group(device: torch.device) -> None:
-    """Have a replica's own group, with TorchTitan's settings. Its monitor would end the process in WATCH_SECONDS."""
+    """Start a default process group with TorchTitan's settings, as a replica does.
+
+    If NCCL's monitor of this group were still active, it would end the process within ``WATCH_SECONDS``.
+    """
     upstream.disable_nccl_monitor()
     settings = {
         "ASYNC_ERROR_HANDLING": "3",

@@ -21,7 +21,7 @@ TABLE_FOOT = (
 
 
 class Row(NamedTuple):
-    """One figure of ``--table``."""
+    """One measured value of ``--table``."""
 
     name: str
     value: float
@@ -66,7 +66,7 @@ def guarded(subject: str, test: Callable[[], Finding]) -> Finding:
 
 
 def slowest_rates(findings: Iterable[Finding]) -> dict[str, float]:
-    """Return the rates of all findings that are right. The slowest GPU sets the pace of a replica."""
+    """Return the minimum of each rate over the tests that passed. The slowest GPU sets the pace of a replica."""
     rates: dict[str, float] = {}
     for name, rate in (pair for finding in findings if not finding.wrong for pair in finding.rates.items()):
         rates[name] = min(rate, rates.get(name, rate))
@@ -103,7 +103,7 @@ def table_heading(host: Mapping[str, Any], date: str) -> str:
 
 
 def table_lines(finding: Finding) -> str:
-    """Return the Markdown rows of a finding: its message, and then its figures."""
+    """Return the Markdown rows of a finding: its message, and then its measured values."""
     cells = [(f"**{finding.subject}**", f"{'**WRONG:** ' if finding.wrong else ''}{finding.message}", "", "")]
     for row in finding.rows:
         predicted = "" if row.predicted is None else _number(row.predicted)

@@ -96,7 +96,7 @@ class Trainings:
         message = message.format(job.name, **figures)
         if kill:
             failure = RunSummary.read(RunFolder(run.folder).events).replicas[1].failures[0]
-            # One that returns after its peer's last step only heals, and trains no step.
+            # A replica that returns after its peer's last step only heals, and trains no step.
             figures["recovery"] = failure.recovery_seconds or run.of(ReplicaFinished, 1)[-1].time - failure.since
             message += f"; a rank was killed, and its replica was back after {figures['recovery']:.1f} s"
         return Finding(subject="training", message=message, figures=figures)
@@ -140,7 +140,7 @@ class Trainings:
         reserved = max(map(float, re.findall(r"memory: +([\d.]+)GiB", log)), default=math.nan)
         estimate = predicted.estimate
         off = run.of(CopiesOff)
-        copy = statistics.median(step.seconds for step in steps[3:6]) - alone  # the first 6 steps each have one
+        copy = statistics.median(step.seconds for step in steps[3:6]) - alone  # the first 6 steps each take a copy
         rows = [
             Row(
                 "speed of steps 21 to 60",
@@ -163,7 +163,7 @@ class Trainings:
         return Finding(subject="two replicas", message=message, rows=rows)
 
     def _kill(self, subject: str, options: tuple[str, ...]) -> Finding:
-        """The run succeeds only if the replicas end equal bit for bit."""
+        """Kill a rank and time each phase of the recovery. The run fails unless the replicas end equal bit for bit."""
         options += (f"training.steps={self._window}", f"fault_tolerance.sync_steps={self._window}")
         fault = f"monarch.faults.schedule=['SIGKILL replica 1 at step {KILLED_AT}']"
         run = self._runner.run(subject.replace(", ", "_").replace(" ", "_"), self._job, *options, fault)

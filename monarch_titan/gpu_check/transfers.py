@@ -12,10 +12,10 @@ from monarch_titan.gpu_check import devices
 from monarch_titan.store.memory import Memory
 
 KINDS = ("first touch", "pinned", "pageable")
-"""A snapshot into new memory, one into memory that is pinned by now, and a copy into a plain tensor."""
+"""A snapshot into new memory, one into memory that is pinned by now, and a transfer into a plain tensor."""
 
-_copies: dict[str, Callable[[], object]] = {}
-"""Prepared in one call and timed in others, so that the processes of all GPUs can copy at the same time."""
+_transfers: dict[str, Callable[[], object]] = {}
+"""Kind -> its transfer. ``prepare`` and ``seconds`` are separate calls, so that all GPUs can transfer at once."""
 
 
 def prepare(index: int) -> int:
@@ -25,18 +25,18 @@ def prepare(index: int) -> int:
     values = torch.zeros(devices.copied_bytes(device), dtype=torch.uint8, device=device)
     (offset,) = memory.allocate([values.nbytes], ())
     plain = torch.zeros(values.nbytes, dtype=torch.uint8)
-    _copies["first touch"] = _copies["pinned"] = lambda: memory.write(offset, values)
-    _copies["pageable"] = lambda: plain.copy_(values)
+    _transfers["first touch"] = _transfers["pinned"] = lambda: memory.write(offset, values)
+    _transfers["pageable"] = lambda: plain.copy_(values)
     torch.accelerator.synchronize()
     return values.nbytes
 
 
 def seconds(kind: str) -> float:
-    """Return the time of one copy. Ask for the ``KINDS`` in their order."""
-    copy = _copies.pop(kind)
+    """Return the time of one transfer. Ask for the ``KINDS`` in their order."""
+    transfer = _transfers.pop(kind)
     count = 1 if kind == "first touch" else 8
     begin = time.perf_counter()
     for _ in range(count):
-        copy()
+        transfer()
     torch.accelerator.synchronize()
     return (time.perf_counter() - begin) / count

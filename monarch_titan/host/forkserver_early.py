@@ -48,7 +48,7 @@ def early_server() -> Generator[None]:
     finally:
         _waiting.clear()
         server.stop()
-        log.unlink(missing_ok=True)  # or this process's next run would get the rest of it
+        log.unlink(missing_ok=True)  # otherwise this process's next run would log the leftover output
 
 
 def discard_server() -> None:

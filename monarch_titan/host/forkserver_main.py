@@ -170,7 +170,7 @@ class Server:
                 os.kill(proc.pid, number)
 
     def close_in_fork(self) -> None:
-        """Close the server's descriptors in a proc, where open copies would hide an exit from other clients."""
+        """Close the server's descriptors in a proc, where open duplicates would hide an exit from other clients."""
         for key in list(self.events.get_map().values()):
             cast(socket.socket | FileIO, key.fileobj).close()
 

@@ -4,7 +4,8 @@ The agent connects to the controller, so a job's hosts need not be known in adva
 controller is unreachable. If it has died or stays away, the trainers save a checkpoint. The agent then kills them,
 keeps its fork server and waits for a new controller.
 
-After SIGTERM, an agent that the controller has told to stay serves on until a checkpoint is saved. Any other leaves.
+After SIGTERM, an agent that the controller has told to stay keeps serving until a checkpoint is saved. Any other
+agent exits.
 """
 
 from __future__ import annotations
@@ -141,7 +142,7 @@ class HostAgent:
         self._services = HostServices(self._fork_server, shared=False, warn=self._note_fallback)
         self._gpus = GpuCheck()
         self.is_refused = False
-        """Whether this host has joined without ever having what the run needs."""
+        """Whether this host was added with ``monarch-titan join``, but has never met the run's requirements."""
         self._session = ""
         """Name of the latest session with a controller."""
         self._job_directory = os.getcwd()
@@ -209,7 +210,7 @@ class HostAgent:
         except OSError as error:
             os.chdir(self._job_directory if os.path.isdir(self._job_directory) else "/")
             _print_once(f"this host works in {os.getcwd()}, not in the controller's {directory}: {error.strerror}")
-        if os.getcwd() != self._job_directory:  # its modules stay importable, as those of an image
+        if os.getcwd() != self._job_directory:  # keep that directory's modules importable, such as an image's
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [self._job_directory, self._job_python_path]))
 
     async def _prepare(
@@ -318,7 +319,7 @@ class HostAgent:
 
 
 async def _move(connection: Session, share: str) -> None:
-    """Move a share of a checkpoint, and send the outcome to the controller."""
+    """Upload or download this host's share of a checkpoint, and send the outcome to the controller."""
     connection.send(moved=share, outcome=dataclasses.asdict(await run_mover(Path(share))))
 
 
@@ -389,7 +390,7 @@ def main(folder: str, job: str | None = None) -> int:
     try:
         return asyncio.run(serve(Path(folder).absolute(), job))
     except Exception as error:
-        print(one_line(error), file=scheduler)  # it quotes the last line as the reason
+        print(one_line(error), file=scheduler)  # the scheduler quotes the last line as the reason
         raise
 
 

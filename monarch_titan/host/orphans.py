@@ -76,7 +76,10 @@ class LocalRanks:
 
 
 async def follow_agent(path: str, end: Callable[[], Awaitable[bool]]) -> None:
-    """In a rank: wait for the agent's request, then call ``end`` periodically. It returns whether work is unsaved."""
+    """In a rank: wait for the agent's request to save, then call ``end`` periodically.
+
+    ``end`` returns whether the rank still has unsaved work.
+    """
     loop = asyncio.get_running_loop()
     # After an error, this process ends with the agent.
     with contextlib.suppress(OSError), await stream_to_host(path, "follow") as stream:

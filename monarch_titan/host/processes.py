@@ -20,8 +20,10 @@ PR_SET_PDEATHSIG = 1
 HUNG = -1000
 """Stands in for the exit code of a process that a watchdog has killed."""
 
-LAST_LINES, LAST_BYTES = 4, 4096
-"""Size of the log tail in a failure report."""
+LAST_LINES = 4
+"""Lines of the log tail in a failure report."""
+LAST_BYTES = 4096
+"""Bytes at the end of a log that are read to find those lines."""
 
 ROUTINE = re.compile(r" - torchft[\w.]* - INFO -|Unable to reset NCCL flight recorder")
 """Lines that TorchFT logs in every quorum, which a report would show in place of useful ones."""

@@ -43,7 +43,10 @@ def allow_forks() -> None:
 
 
 def _drop_connections() -> None:
-    """Replace inherited sockets with a closed connection. A copy would hide from peers that the rank has closed one."""
+    """Replace the sockets that a fork has inherited with a closed connection.
+
+    While the fork holds a duplicate of a socket, the peer does not notice that the rank has closed it.
+    """
     closed, other_end = socket.socketpair()
     other_end.close()
     with closed:

@@ -35,7 +35,7 @@ class Card(NamedTuple):
 def rdma_fault() -> str:
     """Describe the cards that NCCL would use but cannot open, or return an empty string.
 
-    Cards without a device file count only if all are like that, because then nothing but TCP is left.
+    Cards without a device file are reported only if no card has one, because then nothing but TCP is left.
     """
     if not (cards := list(_wanted_cards())):
         return ""

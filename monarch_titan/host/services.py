@@ -1,4 +1,4 @@
-"""What a host does for the processes of a run. The host agent provides it, or the controller of a local run."""
+"""A host's services for the processes of a run. They run in the host agent, or in the controller of a local run."""
 
 from __future__ import annotations
 

@@ -88,14 +88,14 @@ def compare(stacks: Mapping[int, str]) -> tuple[int | None, str]:
     others.sort(key=weight.__getitem__)
     count = len(groups[usual])
     subject = f"rank {groups[usual][0]} was" if count == 1 else f"{count} of {len(stacks)} ranks were"
-    parts = [f"{subject} {_place(usual, others[0])}"]
-    parts += [f"{_ranks(groups[stack])} {_place(stack, usual)}" for stack in others[: SHOWN_GROUPS - 1]]
+    phrases = [f"{subject} {_place(usual, others[0])}"]
+    phrases += [f"{_ranks(groups[stack])} {_place(stack, usual)}" for stack in others[: SHOWN_GROUPS - 1]]
     if hidden := sum(len(groups[stack]) for stack in others[SHOWN_GROUPS - 1 :]):
-        parts.append(f"{hidden} more elsewhere")
+        phrases.append(f"{hidden} more elsewhere")
     # Pipeline stages wait in different places, so the odd rank need not be the only one outside the largest group.
     odd, runner_up = [*others, usual][:2]
     stands_out = len(groups[odd]) == 1 and weight[odd] < weight[runner_up] and usual != MISSING
-    return groups[odd][0] if stands_out else None, ", ".join(parts)
+    return groups[odd][0] if stands_out else None, ", ".join(phrases)
 
 
 def innermost(stack: str) -> list[str]:

@@ -17,7 +17,7 @@ from monarch_titan.store.connection import Connection, socket_path, stream_to_ho
 async def send_heartbeats() -> None:
     """Show this host's watchdog that the running event loop is alive. Cancelling ends the watch."""
     path = socket_path(os.environ["XDG_RUNTIME_DIR"])
-    # After an error, this process ends with the watchdog's.
+    # Errors are ignored: if the watchdog's process has ended, this process ends with it.
     with contextlib.suppress(OSError), await stream_to_host(path, "watch", pid=os.getpid()) as stream:
         while True:
             await asyncio.get_running_loop().sock_sendall(stream, b".")
@@ -42,7 +42,7 @@ class Watchdog:
                     return
                 missed = 0
             except TimeoutError:
-                missed += 1  # a suspension of the whole host counts as one
+                missed += 1  # a suspension of the whole host counts as one missed heartbeat
         self.killed.add(pid)  # before anyone can notice the exit
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)

@@ -17,8 +17,9 @@ CUDA = "CUDA_VISIBLE_DEVICES"
 HIP = "HIP_VISIBLE_DEVICES"
 ROCR = "ROCR_VISIBLE_DEVICES"
 
-NVIDIA, NVIDIA_DRIVER = "NVIDIA", Path("/proc/driver/nvidia")
-"""Every command looks for the driver's folder, so it must not wait for nvidia-smi."""
+NVIDIA = "NVIDIA"
+NVIDIA_DRIVER = Path("/proc/driver/nvidia")
+"""The folder by which NVIDIA's GPUs are detected. Every command does so, and must not wait for nvidia-smi."""
 
 EXPANDABLE = (NVIDIA, "gfx90a", "gfx942", "gfx950")
 """The GPUs that get expandable segments. On a Radeon, they have caused NaN losses: pytorch/pytorch#195202."""

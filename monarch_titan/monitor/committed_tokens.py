@@ -33,8 +33,10 @@ class CommittedTokens:
         self._step_tokens = 0
         self._discarded: Counter[int] = Counter()
         """Replica -> discarded tokens that its next ``Step`` event includes, where gradients are averaged."""
-        self._furthest = self._repeated = 0
-        """The last committed step, and the last one that a restart of all replicas has undone. Each counts once."""
+        self._furthest = 0
+        """The highest committed step."""
+        self._repeated = 0
+        """The last step that a restart of all replicas has undone. Steps up to it are not counted a second time."""
 
     def __call__(self, event: events.Event) -> None:
         match event:

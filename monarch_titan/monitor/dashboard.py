@@ -99,7 +99,8 @@ class Dashboard(ThreadingHTTPServer):
     def _publish(self, history: History, lives: bool, read: float = 1.0) -> None:
         state = as_json(history, self.run_dir, lives=lives, live=True, read=read)
         with self._changed:
-            self._state, self._version = state, self._version + 1
+            self._state = state
+            self._version += 1
             self._changed.notify_all()
 
 

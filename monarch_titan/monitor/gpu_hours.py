@@ -48,16 +48,16 @@ class GpuHours:
 
     def __init__(self, started: events.RunStarted | None, hosts: HostStates) -> None:
         self.outage: events.OutageBegan | None = None
-        """The outage that lasts."""
+        """The current outage, if there is one."""
         self._hosts = hosts
         self._ranks = started.ranks_per_replica if started else 0
         self._has_outer_steps = started is None or started.method != "none"
         self._hosts_per_replica = 0
         self._replica_seconds = dict.fromkeys(Cause, 0.0)
         self._host_seconds = dict.fromkeys(Cause, 0.0)
-        """Kept apart, because the size of a host is unknown until a replica gets some."""
+        """Separate from ``_replica_seconds``, because the hosts per replica are unknown until the first are lent."""
         self._useful = StepTotals()
-        """Microseconds of a replica."""
+        """Useful time by step, in microseconds summed over the replicas."""
         self._windows: dict[int, _Window] = {}
         self._failed: dict[int, _Window] = {}
         self._spares: set[int] = set()
@@ -271,7 +271,7 @@ class GpuHours:
             self._failed[replica] = window
 
     def _book(self, window: _Window, time: float, cause: Cause, limit: float = math.inf) -> float:
-        """Take up to ``limit`` of the seconds that a window has at ``time``, and return them."""
+        """Book up to ``limit`` of a window's unbooked seconds before ``time`` to ``cause``, and return the amount."""
         seconds = max(0.0, min(limit, self._clock(time) - window.began))
         window.began += seconds
         self._replica_seconds[cause] += seconds

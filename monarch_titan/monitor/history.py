@@ -50,7 +50,7 @@ PHASE_PRIORITY = ("away", "healing", "starting", "training", "ready", "finished"
 
 
 class History:
-    """Folds events into the page's data. A continued run keeps the earlier curves up to its checkpoint."""
+    """Folds events into the page's data. A resumed run keeps the earlier curves up to its checkpoint."""
 
     def __init__(self) -> None:
         self.summary = RunSummary()
@@ -138,7 +138,7 @@ class History:
                 self._readings[reading].add(mean.step, value)
 
     def _add_validation(self, event: events.Event) -> None:
-        """Draw the run's validation loss if it is new, which it can be for the same reasons as its loss."""
+        """Draw the run's validation loss if it is new. It can advance without a report, as in ``_add_mean``."""
         before = self._validated
         self._validated = self.summary.mean_validation
         if self._validated and (isinstance(event, events.Validation) or not before or self._validated[0] > before[0]):
@@ -294,16 +294,16 @@ class History:
         return [
             {
                 "number": len(failures) - index,
-                "time": self.summary.seconds_at(failure.event.time) if part is self.summary else None,
+                "time": self.summary.seconds_at(failure.event.time) if start is self.summary else None,
                 "replica": failure.event.replica,
                 "step": failure.event.step,
                 "cause": failure.cause,
-                "text": paragraph(failure, part, earlier=part is not self.summary),
+                "text": paragraph(failure, start, earlier=start is not self.summary),
                 "back": None if failure.back is None else failure.back - failure.event.time,
                 "log": failure.event.log,
                 "last_lines": failure.event.last_lines,
             }
-            for index, (failure, part) in enumerate(reversed(failures[-MAX_SHOWN:]))
+            for index, (failure, start) in enumerate(reversed(failures[-MAX_SHOWN:]))
         ]
 
     def _curve_data(self) -> dict[str, Any]:

@@ -91,14 +91,14 @@ class _Log:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._file = _parts(path)[0].open(encoding="utf-8", errors="replace")
+        self._file = _rotated_files(path)[0].open(encoding="utf-8", errors="replace")
         self._replica, self._rank = (int(name.rpartition("_")[2]) for name in (path.parent.name, path.stem))
         self._time = 0.0
         self._partial_line = ""
 
     def read(self) -> Iterator[LogLine]:
         """Yield the complete lines written since the last call."""
-        while text := self._file.readline() or self._next_part():
+        while text := self._file.readline() or self._next_file():
             self._partial_line += text
             if not text.endswith("\n"):
                 return
@@ -108,15 +108,15 @@ class _Log:
                 self._time = max(self._time, datetime.strptime(stamp[0], "%Y-%m-%d %H:%M:%S,%f").timestamp())
             yield LogLine(self._time, self._replica, self._rank, line)
 
-    def _next_part(self) -> str:
+    def _next_file(self) -> str:
         """Switch to the next newer file and return its first line; empty if there is none yet."""
         current = os.fstat(self._file.fileno())
         try:
-            parts = _parts(self._path)
-            index = next((index for index, part in enumerate(parts) if os.path.samestat(part.stat(), current)), -1)
-            if index == len(parts) - 1:
+            files = _rotated_files(self._path)
+            index = next((index for index, file in enumerate(files) if os.path.samestat(file.stat(), current)), -1)
+            if index == len(files) - 1:
                 return ""
-            following = parts[index + 1].open(encoding="utf-8", errors="replace")
+            following = files[index + 1].open(encoding="utf-8", errors="replace")
         except FileNotFoundError:  # the log is being rotated
             return ""
         self._file.close()
@@ -124,10 +124,10 @@ class _Log:
         return self._file.readline()
 
 
-def _parts(log: Path) -> list[Path]:
+def _rotated_files(log: Path) -> list[Path]:
     """Return the files of a rotated log, oldest first."""
     older = [older_part(log, age) for age in range(Log.OLDER, 0, -1)]
-    return [part for part in (*older, log) if part.exists()]
+    return [file for file in (*older, log) if file.exists()]
 
 
 class _Steps:
@@ -136,7 +136,7 @@ class _Steps:
     def __init__(self) -> None:
         self._ended: dict[int, list[tuple[float, int]]] = defaultdict(list)
         self._first = 0
-        """The step that the run started, continued or restarted from."""
+        """The step that the run started, resumed or restarted from."""
 
     def __call__(self, event: events.Event) -> None:
         match event:

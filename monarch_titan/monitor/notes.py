@@ -257,12 +257,12 @@ def _replica(run: RunState, number: int) -> ReplicaSummary:
 
 
 def outlier_line(event: events.OutlierFound, run: RunState) -> str:
-    """Describe an outlier: its figures, what the run has done, and what the user can do."""
-    figures = ", ".join(
+    """Describe an outlier: its statistics, what the run has done, and what the user can do."""
+    statistics = ", ".join(
         f"{name.replace('_', ' ')} {value:.3g} (limit {event.limits[name]:.3g})" for name, value in event.values.items()
     )
     replica = _replica(run, event.replica).name_with_hosts
-    found = f"at step {event.step}: {figures}; {OUTLIER_ACTIONS.get(event.action, event.action)}"
+    found = f"at step {event.step}: {statistics}; {OUTLIER_ACTIONS.get(event.action, event.action)}"
     if event.action == "differs":
         advice = f"Check its hosts and shard {event.shard}"
         return f"{replica} has differed from its peers for several windows {found}. {advice}"
@@ -292,7 +292,7 @@ def _outer_step(event: events.OuterStep, run: RunState) -> Lines:
     if event.steps_cut and (replica.last_cut is None or event.outer_step > replica.last_cut + QUIET_WINDOWS):
         early = plural(event.steps_cut, "step") + " early"
         yield "warning", f"{replica.name_with_hosts} is slow and ended its window {early}"
-    # Without a restart, it has healed because its peers did not wait for it.
+    # If a replica has healed without a restart, its peers did not wait for it.
     missed = (replica.outer_steps or replica.failures) and event.outer_step > replica.outer_step + 1
     if missed and replica.healed and not (replica.source or replica.open_failures or run.method == "none"):
         yield "good", _return(event, replica, f"{MISSED} healed from its peers")
@@ -337,9 +337,10 @@ def _write_failed(event: events.WriteFailed) -> str:
     subject = "events.jsonl"
     action = "training continues, its events are kept in memory"
     if event.replica is not None:
-        part, it = (f"checkpoint of step {event.step}", "it") if event.step else ("metrics", "them")
+        unwritten = f"checkpoint of step {event.step}" if event.step else "metrics"
+        it = "it" if event.step else "them"
         action = "retrying" if event.again else f"training continues without {it}"
-        subject = f"replica {event.replica}'s {part}"
+        subject = f"replica {event.replica}'s {unwritten}"
     return f"{subject} could not be written: {event.error}; {action}"
 
 
@@ -402,8 +403,8 @@ def paragraph(failure: Failure, summary: RunState, *, earlier: bool = False) -> 
     """Describe a failure in prose: its location and cause, the peers' next commit, and the recovery time.
 
     Args:
-        summary: the part of the run in which the failure occurred.
-        earlier: whether the run was continued after that part.
+        summary: the start of the run during which the failure occurred.
+        earlier: whether the run was resumed after that start.
     """
     event = failure.event
     subject = f"Replica {event.replica}" + ("" if event.rank is None else f" rank {event.rank}")

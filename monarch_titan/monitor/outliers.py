@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from monarch_titan.control import events
 
 SHOWN_IN_A_ROW = 6
-"""Consecutive skips in a shard, or trained outliers, that get a line. Where gradients are averaged, each is a step."""
+"""Number of consecutive skips in a shard, or outliers that stay in the weights, that get a line each. Where gradients
+are averaged, every step can add one."""
 
 MAX_FINDINGS = 300
 
@@ -42,14 +43,14 @@ class Outliers:
         self.spikes = 0
         """Spikes in all replicas. One that lasts for several windows counts once."""
         self.findings: dict[object, Finding] = {}
-        """The recent ones, oldest first. All replicas' reports of a spike are one finding."""
+        """The recent findings, oldest first. All replicas' reports of a spike are one finding."""
         self.last_with_checkpoint: events.OutlierFound | None = None
         self.skipped_batches = 0
         """Batches of each rank, in all shards together."""
         self.has_skipped = False
-        """Whether this start has skipped batches, or continues a state that has."""
+        """Whether this start has skipped batches, or resumes from a state that has."""
         self.readers: dict[int, int] = {}
-        """Shard -> the last replica whose window of it was discarded."""
+        """Shard -> the last replica that had a window discarded while it read this shard."""
         self._averages_gradients = False
         self._resumed = 0
         self._last_commit = 0

@@ -1,4 +1,4 @@
-"""The figures besides the loss that a step reports, with their names in each view."""
+"""The statistics besides the loss that a step reports, with their names in each view."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Reading:
     gauge_help: str
     gauge_factor: float = 1.0
     combine: Callable[[list[float]], float] = fmean
-    """Makes the run's value of those of its replicas."""
+    """Combines the replicas' values into the value of the run."""
 
 
 READINGS = (

@@ -69,7 +69,7 @@ class ReplicaSummary:
     """The step at which ``loss`` was measured."""
     newest: events.Step | None = None
     update_norm: float | None = None
-    """That of its last committed outer step."""
+    """Norm of the replica's update in its last committed outer step."""
     waiting_seconds: float = 0.0
     """Time for which it has waited for its peers before outer steps."""
     reports_from: int = 0
@@ -83,7 +83,7 @@ class ReplicaSummary:
     outer_failures: int = 0
     """Outer steps that it took part in and that did not commit."""
     sums_refused: int = 0
-    """Those of them whose sum was wrong or had an outlier."""
+    """Number of ``outer_failures`` whose sum was wrong or had an outlier."""
     failures: list[Failure] = field(default_factory=list)
     heals: bool = False
     """Whether its current or next attempt starts without a state."""
@@ -100,9 +100,9 @@ class ReplicaSummary:
     windows_cut: int = 0
     """Windows that it has ended early because it was slow."""
     steps_cut: int = 0
-    """Steps that it has left out in them."""
+    """Steps that it has left out by ending windows early."""
     last_cut: int | None = None
-    """The outer step that ended the last of them."""
+    """The outer step of the last window that it ended early."""
 
     @property
     def name_with_hosts(self) -> str:

@@ -1,4 +1,4 @@
-"""The report at the end of a run: replicas, failures, outcome, files, and the command that continues it."""
+"""The report at the end of a run: replicas, failures, outcome, files, and the command that resumes it."""
 
 from __future__ import annotations
 
@@ -38,8 +38,10 @@ FILES = {
 }
 VERDICT_STYLES = {"succeeded": "bold green", "failed": "bold red"}
 
-MAX_FAILURES_SHOWN, MAX_NOTES = 5, 6
-"""The report has the newest of the failures of earlier parts, and of the notes of this part."""
+MAX_FAILURES_SHOWN = 5
+"""The report shows this many failures of earlier starts of the run, the newest ones."""
+MAX_NOTES = 6
+"""The short report shows this many notes of this start, the newest ones."""
 
 MAX_EARLIER_HOSTS = 20
 """Limit on the hosts that have failed, but are no longer bad or down."""
@@ -96,7 +98,7 @@ def print_report(console: Console, summary: RunSummary, dump_folder: Path | str,
     console.print(_verdict(summary))
     if not whole and (hours := summary.all_hours().line):
         console.print(Text(hours))
-    _print_continue_command(console, summary, Path(dump_folder))
+    _print_resume_command(console, summary, Path(dump_folder))
     _print_way_back(console, summary, Path(dump_folder))
     if notes and not whole:  # so that what happened stays on the screen
         console.print(Text(f"Files in {dump_folder}; monarch-titan report lists them"), overflow="fold")
@@ -197,28 +199,28 @@ def _verdict(summary: RunSummary) -> Text:
     seconds = f"{summary.elapsed:.1f} s" + (f" ({clock_text(summary.elapsed)})" if summary.elapsed >= 60 else "")
     since = f" since step {summary.resumed}" if summary.resumed else ""
     uncommitted = max((each.outer_failures - each.sums_refused for each in summary.replicas.values()), default=0)
-    figures = [
+    statistics = [
         f"step {summary.step} of {summary.steps}",
         plural(summary.outer_steps, "outer step") + since + (f" ({uncommitted} not committed)" if uncommitted else ""),
         _failure_count(summary),
         f"{summary.tokens_per_second:,.0f} tokens/s overall",
     ]
     if refused := max((each.sums_refused for each in summary.replicas.values()), default=0):
-        figures.insert(3, f"{plural(refused, 'sum')} repeated")
+        statistics.insert(3, f"{plural(refused, 'sum')} repeated")
     if spikes := summary.outliers.spikes:
-        figures.insert(3, plural(spikes, "spike"))
+        statistics.insert(3, plural(spikes, "spike"))
     if outliers := summary.outliers.alone.total():
-        figures.insert(3, plural(outliers, "outlier"))
+        statistics.insert(3, plural(outliers, "outlier"))
     if batches := summary.outliers.skipped_batches:
-        figures.append(f"{plural(batches, 'batch')} skipped")
+        statistics.append(f"{plural(batches, 'batch')} skipped")
     if summary.rows_left_out:
-        figures.append(f"{plural(summary.rows_left_out, 'unusable row')} of the data skipped")
+        statistics.append(f"{plural(summary.rows_left_out, 'unusable row')} of the data skipped")
     if summary.loss_phrase:
-        figures.insert(1, summary.loss_phrase)
+        statistics.insert(1, summary.loss_phrase)
     if summary.validation is not None:
-        figures.insert(2, summary.validation)
+        statistics.insert(2, summary.validation)
     styled = (status, VERDICT_STYLES.get(status, "bold yellow"))
-    return Text.assemble(styled, f" after {seconds}" + (f": {reason}" if reason else ""), "\n", ", ".join(figures))
+    return Text.assemble(styled, f" after {seconds}" + (f": {reason}" if reason else ""), "\n", ", ".join(statistics))
 
 
 def _failure_count(summary: RunSummary) -> str:
@@ -230,8 +232,8 @@ def _failure_count(summary: RunSummary) -> str:
     return total + since + (f" ({before} before it resumed from step {summary.resumed})" if before else "")
 
 
-def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
-    """Print the last saved step and the command that continues from it, unwrapped so that it can be copied."""
+def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path) -> None:
+    """Print the last saved step and the command that resumes from it, unwrapped so that it can be copied."""
     run = find_run(run_dir)
     point = newest_checkpoint(run.all_checkpoints(), manifests_of=read_manifests)
     saved = point.step
@@ -239,13 +241,14 @@ def _print_continue_command(console: Console, summary: RunSummary, run_dir: Path
     if newest is not None and newest.cost:
         console.print(Text(f"Newest complete checkpoint: step {newest.step}, {newest.cost}"))
     if summary.data_ended:
-        skipped = any(part.outliers.has_skipped or part.rows_left_out for part in summary.parts)
+        skipped = any(start.outliers.has_skipped or start.rows_left_out for start in summary.parts)
         ended = "The data has ended, but some of it was skipped" if skipped else "All data is trained"
         console.print(f"{ended}. {f'Saved at step {saved}' if saved else 'No checkpoint was saved'}")
     elif saved:
         unfinished = point.within_window  # the outer step of that window remains, even after the last step
-        if (command := continue_command(run, saved - unfinished, steps=summary.steps, resumed=summary.resumed)) is None:
-            more = ", with more training.steps" if saved - unfinished >= summary.steps else ""
+        completed = saved - 1 if unfinished else saved
+        if (command := continue_command(run, completed, steps=summary.steps, resumed=summary.resumed)) is None:
+            more = ", with more training.steps" if completed >= summary.steps else ""
             console.print(f"Saved at step {saved}. To resume, start the same Python program again{more}")
         else:
             console.print(f"Saved at step {saved}. To resume:")
@@ -289,10 +292,10 @@ def _files(run_dir: Path) -> Table:
 
 
 def print_failures(console: Console, summary: RunSummary) -> None:
-    """Print what the notes lack: the newest failures of earlier parts, and the end of the newest failure's log."""
+    """Print what the notes lack: the newest failures of earlier starts, and the end of the newest failure's log."""
     failures = summary.all_failures
-    for failure, part in [each for each in failures if each[1] is not summary][-MAX_FAILURES_SHOWN:]:
-        console.print(Text(paragraph(failure, part, earlier=True)), end="\n\n")
+    for failure, start in [each for each in failures if each[1] is not summary][-MAX_FAILURES_SHOWN:]:
+        console.print(Text(paragraph(failure, start, earlier=True)), end="\n\n")
     # A process that is killed writes nothing about it.
     killed = failures and re.search("SIG(KILL|TERM|HUP)", failures[-1][0].cause)
     if failures and not killed and (event := failures[-1][0].event).last_lines:
@@ -301,7 +304,7 @@ def print_failures(console: Console, summary: RunSummary) -> None:
 
 
 def continue_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> str | None:
-    """Return the command that continues a run, or None if only the Python program that started it can.
+    """Return the command that resumes a run, or None if only the Python program that started it can.
 
     ``config.toml`` holds all options of the last start. The command overrides options that would skip the newest
     checkpoint or end the run before it.
@@ -309,7 +312,7 @@ def continue_command(run: RunFolder, saved: int, *, steps: int, resumed: int) ->
     Args:
         saved: the step of the newest checkpoint.
         steps: the target step of the last start.
-        resumed: the step that it continued from.
+        resumed: the step that the last start resumed from.
     """
     try:
         text = run.config.read_text(encoding="utf-8")

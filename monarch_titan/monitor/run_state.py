@@ -36,7 +36,7 @@ class RunState:
 
     def __init__(self) -> None:
         self._previous: Self | None = None
-        """The run before this one in the same folder, whether this one continues it or not."""
+        """The run before this one in the same folder, whether this one resumes it or not."""
         self._clear(None)
 
     def _clear(self, started: events.RunStarted | None) -> None:
@@ -56,18 +56,18 @@ class RunState:
         self._has_empty_share = False
         self._trained_at_end: dict[int, int] | None = None
         self.resumed = 0
-        """The step that the run continued from; 0 if it started from scratch."""
+        """The step that the run resumed from; 0 if it started from scratch."""
         self._resumed: Self | None = None
-        """The run that this one continues, if its events are known."""
+        """The run that this one resumes, if its events are known."""
         self._committed = CommittedTokens()
         self._committed_before = 0
-        """Tokens that the earlier parts had committed up to the checkpoint that this run continued from."""
+        """Tokens that the earlier starts had committed up to the checkpoint that this run resumed from."""
         self.hosts = HostStates()
         self.hours = GpuHours(started, self.hosts)
         self._seconds_before = dict.fromkeys(Cause, 0.0)
         """GPU seconds of the earlier starts."""
         self._outer_steps_before = 0
-        """Outer steps committed before the checkpoint that this run continued from."""
+        """Outer steps committed before the checkpoint that this run resumed from."""
         self.skipped_rows: set[int] = set()
         """Indices of the unusable documents, as far as the ranks have listed them."""
         self._more_left_out = 0
@@ -101,7 +101,7 @@ class RunState:
         return summary
 
     def read_earlier_parts(self, path: Path) -> None:
-        """Add the parts that this run continues from its ``events.jsonl``, if it has seen only its own events."""
+        """Read the earlier starts of a resumed run from ``events.jsonl``, if this state has only the newest start."""
         if self.started is None or not self.resumed:
             return
         earlier = type(self)()
@@ -151,7 +151,7 @@ class RunState:
 
     @property
     def parts(self) -> list[Self]:
-        """The recorded runs that this one continues, oldest first, followed by this run."""
+        """The recorded runs that this one resumes, oldest first, followed by this run."""
         parts: list[Self] = [self]
         while (before := parts[0]._resumed) is not None:
             parts.insert(0, before)
@@ -159,12 +159,12 @@ class RunState:
 
     @property
     def all_failures(self) -> list[tuple[Failure, Self]]:
-        """Failures in all ``parts``, oldest first, each with its part."""
-        return [(failure, part) for part in self.parts for failure in part.failures]
+        """Failures in all starts of the run (``parts``), oldest first, each with its start."""
+        return [(failure, start) for start in self.parts for failure in start.failures]
 
     @property
     def committed_tokens(self) -> int:
-        """Tokens that have reached the global parameters since the run started or continued."""
+        """Tokens that have reached the global parameters since the run started or resumed."""
         return self._committed.total
 
     @property
@@ -174,7 +174,7 @@ class RunState:
 
     @property
     def outer_steps(self) -> int:
-        """Outer steps committed by the furthest replica since the run started or continued."""
+        """Outer steps committed by the furthest replica since the run started or resumed."""
         furthest = max((replica.outer_step for replica in self.replicas.values()), default=0)
         return max(0, furthest - self._outer_steps_before)
 
@@ -383,8 +383,9 @@ class RunState:
     def _find_resumed(self) -> None:
         """Find the run that wrote the checkpoint. A run in between may have started from scratch and saved nothing.
 
-        It is the newest with that checkpoint among its events. Older files have no such events, and hosts without their
-        controller write none. Then it is the newest that reached the step, or that trained and did not succeed.
+        Choose the newest run with that checkpoint among its events. Older files have no such events, and hosts without
+        their controller write none. In that case, choose the newest run that reached the step, or that trained and did
+        not succeed.
         """
         runs: list[Self] = []
         run = self._previous
@@ -412,11 +413,11 @@ class RunState:
         return total
 
     def _committed_up_to(self, step: int) -> int:
-        """Return the tokens of all parts that a checkpoint of ``step`` holds."""
-        part = self
-        while step < part.resumed and part._resumed is not None:
-            part = part._resumed
-        return part._committed_before + part._committed.up_to(step)
+        """Return the tokens of all starts that a checkpoint of ``step`` holds."""
+        start = self
+        while step < start.resumed and start._resumed is not None:
+            start = start._resumed
+        return start._committed_before + start._committed.up_to(step)
 
     def _add_restarted(self, event: events.Restarted) -> None:
         self.step = event.step

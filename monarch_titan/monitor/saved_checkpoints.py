@@ -1,4 +1,4 @@
-"""The complete checkpoints of a run, folded from the parts that its replicas report."""
+"""The complete checkpoints of a run, folded from each replica's report of its own checkpoint."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MAX_CHECKPOINTS = 1000
 """Number of complete checkpoints above which the older half is thinned out."""
 
 MAX_INCOMPLETE = 16
-"""Number of steps whose missing parts are awaited. The part of a replica that died never arrives."""
+"""Number of steps whose missing reports are awaited. The report of a replica that died never arrives."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -19,9 +19,9 @@ class SavedCheckpoint:
 
     step: int
     time: float
-    """Epoch seconds of its last part or, if its parts are unknown, of the run's return to it."""
+    """Epoch seconds of the last replica's report or, without reports, of the run's return to this checkpoint."""
     cost: str = ""
-    """Size, duration and pause as text; empty if its parts are unknown."""
+    """Size, duration and pause as text; empty if the replicas' reports are unknown."""
 
     def __str__(self) -> str:
         return f"checkpoint of step {self.step} saved: {self.cost}"
@@ -33,8 +33,8 @@ class SavedCheckpoints:
     def __init__(self) -> None:
         self.complete: list[SavedCheckpoint] = []
         """In ascending order of the steps. A long run has the recent ones and a sample of the others."""
-        self._parts: dict[int, dict[int, events.CheckpointSaved]] = {}
-        """Incomplete step -> replica -> its part."""
+        self._reports: dict[int, dict[int, events.CheckpointSaved]] = {}
+        """Incomplete step -> replica -> its report."""
 
     @property
     def newest(self) -> SavedCheckpoint | None:
@@ -43,38 +43,38 @@ class SavedCheckpoints:
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.CheckpointSaved() if self.newest is None or event.step >= self.newest.step:
-                self._add_part(event)
+                self._add_report(event)
             case events.Resumed() | events.Restarted(source="checkpoint"):
-                self._parts.clear()
+                self._reports.clear()
                 self.complete = [each for each in self.complete if each.step <= event.step]
                 if event.step > (self.newest.step if self.newest else 0):
                     self.complete.append(SavedCheckpoint(step=event.step, time=event.time))
-            case events.Restarted():  # parts of the steps that are now repeated do not fit the new ones
-                self._parts = {step: parts for step, parts in self._parts.items() if step <= event.step}
+            case events.Restarted():  # reports of the steps that are now repeated do not fit the new ones
+                self._reports = {step: reports for step, reports in self._reports.items() if step <= event.step}
 
-    def _add_part(self, event: events.CheckpointSaved) -> None:
-        self._parts.setdefault(event.step, {})[event.replica] = event
-        parts = list(self._parts[event.step].values())
-        if len(parts) < max(part.members for part in parts):
-            if len(self._parts) > MAX_INCOMPLETE:
-                del self._parts[min(self._parts)]
+    def _add_report(self, event: events.CheckpointSaved) -> None:
+        self._reports.setdefault(event.step, {})[event.replica] = event
+        reports = list(self._reports[event.step].values())
+        if len(reports) < max(report.members for report in reports):
+            if len(self._reports) > MAX_INCOMPLETE:
+                del self._reports[min(self._reports)]
             return
-        del self._parts[event.step]
+        del self._reports[event.step]
         if self.newest is not None and self.newest.step == event.step:
             self.complete.pop()
-        self.complete.append(SavedCheckpoint(step=event.step, time=event.time, cost=_cost(parts)))
+        self.complete.append(SavedCheckpoint(step=event.step, time=event.time, cost=_cost(reports)))
         if len(self.complete) > MAX_CHECKPOINTS:
             half = MAX_CHECKPOINTS // 2
             older = {each.step: each for each in self.complete[:half]}
             self.complete[:half] = [older[step] for step in thinned(list(older))]
 
 
-def _cost(parts: list[events.CheckpointSaved]) -> str:
+def _cost(reports: list[events.CheckpointSaved]) -> str:
     """Describe the total size and the longest times, because replicas save in parallel."""
-    size = sum(part.bytes for part in parts)
+    size = sum(report.bytes for report in reports)
     amount = f"{size / 2**30:,.1f} GiB" if size >= 2**30 else f"{size / 2**20:.1f} MiB"
-    seconds = max(part.seconds for part in parts)
-    paused = max(part.paused_seconds for part in parts)
+    seconds = max(report.seconds for report in reports)
+    paused = max(report.paused_seconds for report in reports)
     return f"{amount} in {seconds:.1f} s, training paused for {paused:.1f} s"
 
 

@@ -33,7 +33,7 @@ class Mean:
 
 
 class StepMeans:
-    """Averages a value that replicas report per step, weighted by its tokens if all of them tell these.
+    """Averages a value that replicas report per step, weighted by tokens if all replicas report their tokens.
 
     Args:
         from_all: whether every training replica reports the value. If not, wait only for replicas that have reported it
@@ -53,7 +53,7 @@ class StepMeans:
         """Whether any replica has reported twice. By then every reporting replica should have reported once."""
         self._newest: tuple[int, float] | None = None
         self._means: deque[Mean] = deque(maxlen=min(2 * window + 1, MAX_STEPS))
-        """Those that ``newest`` has returned, in ascending order of the steps."""
+        """The means that ``newest`` has returned, in ascending order of the steps."""
 
     def add(self, replica: int, step: int, value: float, tokens: int = 0, event: Step | None = None) -> None:
         """Add one replica's value. If the replica went back to an earlier step, drop its later values."""
@@ -80,7 +80,10 @@ class StepMeans:
             del self._excused[next(iter(self._excused))]
 
     def discard(self, outlier: OutlierFound, first_step: int) -> None:
-        """Take an outlier's values from ``first_step`` on out of the means. A spike takes the whole means with it."""
+        """Remove an outlier's values from the means, from ``first_step`` on.
+
+        After a spike in all replicas, the means of those steps are removed entirely.
+        """
         for step, values in self._reported.items():
             if step >= first_step:
                 values.pop(outlier.replica, None)

@@ -15,9 +15,9 @@ class StepTotals:
 
     def __init__(self) -> None:
         self.start = 0
-        """The step that the run continued from."""
+        """The step that the run resumed from."""
         self._counts: Counter[int] = Counter()
-        """Step -> amount after the previous step in here, up to this one."""
+        """Step -> the sum for all steps after the next lower key, up to and including this step."""
 
     def add(self, step: int, amount: int) -> None:
         self._counts[step] += amount

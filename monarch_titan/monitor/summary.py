@@ -15,8 +15,8 @@ class RunSummary(RunState):
 
     ``replicas`` maps a replica's number to its :class:`ReplicaSummary`; ``notes`` are in the order of arrival.
 
-    A run that was stopped and continued has several ``parts``, one for each start. The attributes describe the newest
-    part, except those whose names begin with ``all_``.
+    A run that was stopped and resumed has several ``parts``, one for each start. The attributes describe the newest
+    start, except those whose names begin with ``all_``.
     """
 
     def _clear(self, started: events.RunStarted | None) -> None:

@@ -66,7 +66,7 @@ class Tracker:
         self._since = 0.0, 0
         self._job_values: dict[str, float] = {}
         self._update_norms: dict[str, float] = {}
-        """Those that are written with the next loss. During an outer step, ``TRAINED`` is no steady axis."""
+        """Update norms that are written with the next loss. During an outer step, the axis ``TRAINED`` is unsteady."""
 
     def __call__(self, event: events.Event) -> None:
         """Handle one event. Pending values are written with the run's last event at the latest."""
@@ -104,7 +104,7 @@ class Tracker:
                 self._end(event)
 
     def _discard(self, event: events.OutlierFound) -> None:
-        """Take an outlier's window out of the means. W&B cannot change the points that it has."""
+        """Take an outlier's window out of the means. W&B cannot change the points that were already logged."""
         first = self._summary.outliers.first_step(event)
         self._windows.pop(event.replica, None)
         corrected: dict[int, dict[str, float]] = {}
@@ -202,7 +202,7 @@ class Tracker:
             writers.append(_TensorBoard(self._folder / options.tensorboard_folder, summary.resumed + 1))
         if options.wandb:
             first = summary.parts[0].started
-            began = round(first.time, 3) if first else 0.0  # as in the file, where later parts read it
+            began = round(first.time, 3) if first else 0.0  # as in the file, where later starts read it
             writers.append(_WandB(self._config, self._folder, began))
         return writers
 

@@ -43,7 +43,7 @@ from monarch_titan.runtime.timeouts import (
     SILENCE_SECONDS,
 )
 
-if not TYPE_CHECKING:  # or it would accept any name
+if not TYPE_CHECKING:  # otherwise a type checker would accept any name
     __getattr__ = moved_names(__name__)
 
 HOSTS_FILE = "hosts.json"
@@ -174,7 +174,10 @@ class ControllerEndpoint:
         return await connection.receive()
 
     def _proof(self, role: str, *challenges: str) -> str:
-        """Sign both challenges. With the port in it, a program at an earlier port cannot pass proofs on."""
+        """Sign both challenges with the token.
+
+        The port is signed too, so that a program at the controller's earlier port cannot relay proofs.
+        """
         text = json.dumps([role, self.address, self.port, *challenges])
         return hmac.new(self.token.encode(), text.encode(), "sha256").hexdigest()
 

@@ -83,7 +83,7 @@ class AgentLauncher:
         self.network = HostNetwork(network, self.table.ready_by_owner, self.table.suspect)
         self._has_seen_gpus = False
         self._warned: dict[str, set[str]] = {}
-        """The reason of a warning -> the hosts that it has named."""
+        """The reason of a warning -> the hosts for which the warning was logged."""
         self._is_open = False
         self._keeps_jobs = False
         self._connections: set[asyncio.Task[None]] = set()
@@ -98,7 +98,7 @@ class AgentLauncher:
         upstream.close_local_monarch()
         for name, number in previous.jobs.items() if previous else ():
             self.queue.adopt(name, number)
-            if job_owner(name).startswith("spare"):  # it asks only after the replicas have started
+            if job_owner(name).startswith("spare"):  # a spare requests hosts only after the replicas have started
                 self.lending.expect(job_owner(name))
         try:
             self._server = await asyncio.start_server(
@@ -152,7 +152,7 @@ class AgentLauncher:
     async def allocate(self, name: str) -> LentHosts:
         """Wait until the table has enough free hosts, and lend them."""
         slots = await self.lending.lend(name)
-        while not all(slot.host for slot in slots):  # one was lost before this task has woken up
+        while not all(slot.host for slot in slots):  # a host was lost before this task has woken up
             self.lending.take_back(slots)
             slots = await self.lending.lend(name)
         lent = LentHosts(slots, self.table, self.queue, self.lending, self.network)
@@ -228,7 +228,7 @@ class AgentLauncher:
         """Register an agent's host and handle its messages until the host is lost."""
         job = self.table.joined if hello["job"] is None else self.table.jobs.get(hello["job"])
         if job is None or hello["place"] in job.dismissed:
-            if hello["job"] not in self.queue.submitting:  # otherwise it tries again
+            if hello["job"] not in self.queue.submitting:  # otherwise the agent tries again
                 connection.send(release=True)
             return
         slot = self.table.connect(job, hello["place"], hello["host"], connection)
@@ -251,7 +251,7 @@ class AgentLauncher:
             ready: dict[str, Any] = {"unfit": TOO_OLD} if "word" in hello else await connection.receive()
             if "host_fault" in ready:
                 self.table.note_fault(slot, ready["host_fault"])
-                await connection.receive()  # until it leaves for its next check
+                await connection.receive()  # until the agent disconnects for its next check
                 return
             if "unfit" in ready:
                 self._note_unfit(slot, ready["unfit"])
@@ -281,7 +281,11 @@ class AgentLauncher:
                 host.lost.set_result(f"host {host.name}: {cause}")
 
     def _note_unfit(self, slot: Slot, reason: str) -> None:
-        """Fail a job that is starting. In a running one, the host may lack a file only for a while."""
+        """Handle a host that lacks a file or a package version.
+
+        A job that is starting fails. In a running job only the host is excluded, because a file may be missing only for
+        a while.
+        """
         if slot.job.started is None:
             slot.job.unfit = f"host {slot.name}: {reason}"
             self.table.dismiss(slot)

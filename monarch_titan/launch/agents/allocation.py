@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from monarch.actor import HostMesh
 
 RECENT_FAILURES = 4
-"""The failures of a replica that decide which of its hosts is blamed."""
+"""Number of a replica's recent failures that decide which of its hosts is blamed."""
 
 
 class LentHosts:

@@ -29,7 +29,8 @@ VALID_FROM = datetime.datetime(2000, 1, 1)
 VALID_UNTIL = datetime.datetime(9999, 12, 31)
 
 
-# Monarch's transport lasts as long as the process, also through several runs. So do these two.
+# Monarch's transport lasts as long as the process, also through several runs. So do the authority's key and the
+# controller's certificate files.
 _authority = functools.cache(Ed25519PrivateKey.generate)
 _open_files = contextlib.ExitStack()
 

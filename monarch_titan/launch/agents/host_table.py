@@ -40,14 +40,14 @@ class Job:
     started: float | None = None
     """The time since which its hosts may be lent."""
     deadline: float = math.inf
-    """The time of its limit."""
+    """The time at which the job reaches its time limit."""
     is_retired: bool = False
     """Whether its hosts are lent no more, because its limit is near or it has become incomplete."""
     kept_until: float = 0.0
     """The time before which it is not cancelled, so that other hosts can fetch the copies in its memory."""
 
     def time_at(self, share: float) -> float:
-        """Return when this share of its time is over."""
+        """Return the time at which the job has used this fraction of the span from its start to its deadline."""
         started = self.started or 0.0
         return started + share * (self.deadline - started)
 
@@ -60,21 +60,21 @@ class Slot:
     job: Job
     index: int
     owner: str
-    """The replica or spare that has it, had it last, or has caused its job."""
+    """The replica or spare that uses the host or used it last; at first, the one for which the job was submitted."""
     position: int | None = None
-    """Its place among the hosts of that owner."""
+    """The host's index among the hosts of its owner."""
     is_lent: bool = False
     connection: AgentConnection | None = None
     """The agent's newest connection, until that or its session ends."""
     host: Host | None = None
-    """Set while it has passed its check and has a session."""
+    """The ready host. None until it has passed its check, and after its session has ended."""
     awaited_until: float = math.inf
     """Without a connection: the time at which the slot is removed."""
     lost: str = ""
-    """The reason why it has no connection, unless the controller has closed that."""
+    """The reason why the agent's connection was lost; empty if the controller itself has closed it."""
     bad: str = ""
     retest_at: float = 0.0
-    """A bad host's check does not count before this time."""
+    """Before this time, a bad host stays excluded even if it passes its check."""
 
     @property
     def is_free(self) -> bool:
@@ -92,9 +92,9 @@ class Health:
     """The reason why new jobs exclude it."""
     excluded_at: float = -math.inf
     is_faulty: bool = False
-    """Whether it has failed its check. An excluded host that has not is a suspect."""
+    """Whether the machine has failed its check. A machine that is excluded for another reason is a *suspect*."""
     pause: float = 0.0
-    """The length of its last pause as a suspect."""
+    """Seconds for which the machine had to wait for its retest when it was last a suspect."""
     down: str = ""
 
 
@@ -213,7 +213,7 @@ class HostTable:
         self._exclude([slot.name], reason, is_faulty=True)
 
     def suspect(self, names: list[str], reason: str, *, longer_each_time: bool = True) -> None:
-        """Exclude hosts that may well pass their check. They must pause before it counts."""
+        """Exclude hosts for a fault that their check may not find. Only a check after a pause can readmit them."""
         names = list(dict.fromkeys(names))
         for health in (self.health[name] for name in names):
             is_repeated = longer_each_time and now() < health.excluded_at + EXCLUSION_SECONDS

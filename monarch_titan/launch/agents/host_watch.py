@@ -55,7 +55,7 @@ class HostWatch:
         return 2 * hosts >= len(self.sessions)
 
     def witnesses(self, since: float) -> list[AgentConnection]:
-        """Return the connections that still work, clearly after another one fell silent."""
+        """Return the working connections that were still heard well after ``since``, when another host fell silent."""
         heard = (each.connection for each in self.sessions.values() if each.heard)
         return [connection for connection in heard if connection.last_received >= since + PROBE_AFTER_SECONDS]
 
@@ -148,7 +148,7 @@ class HostSession(Session):
         return None
 
     async def _lease_expired(self, since: float) -> str:
-        """Return when a host without enough witnesses is silent in the run's folder, too.
+        """Wait until a silent host without enough witnesses stops renewing its lease too, and return the cause.
 
         If all of several hosts are silent, the cut more likely separates them from the file server as well.
         """

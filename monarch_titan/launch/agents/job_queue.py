@@ -58,7 +58,7 @@ CANCEL_ATTEMPTS = 13
 """Attempts to cancel a job. The agents of a job that remains are released when they connect."""
 
 RECENT_WAITS = 16
-"""The jobs from which the usual wait in the queue is taken."""
+"""Number of recent jobs from which the usual wait in the queue is taken."""
 
 
 def agent_command(folder: Path, job: str) -> list[str]:
@@ -97,7 +97,7 @@ class Order:
     """The need for one more job. Jobs are submitted until one has started."""
 
     owner: str
-    """The replica or spare that gives the jobs their names. Any other may get their hosts."""
+    """The replica or spare after which the jobs are named. Their hosts may be lent to any replica or spare."""
     size: int
     reports_errors: bool
     task: asyncio.Task[None] = field(init=False)
@@ -209,7 +209,7 @@ class JobQueue:
         waits = itertools.chain([0.0], growing_waits(RESUBMIT_SECONDS))
         for attempt in itertools.count():
             try:
-                if self.has_own_hosts:  # they take turns, so that each is retested
+                if self.has_own_hosts:  # the hosts take turns, so that each is retested
                     return await self._request(order, () if attempt else self._table.excluded())
                 return await self._avoid_bad_hosts(order)
             except HostFaulty:
@@ -303,7 +303,7 @@ class JobQueue:
 
         async def checked() -> None:
             nonlocal is_overdue
-            if is_adopted or (self.mixes_jobs and job.size > 1):  # it may run with fewer hosts than expected
+            if is_adopted or (self.mixes_jobs and job.size > 1):  # the job may run with fewer hosts than expected
                 await changes.until(lambda: bool(job.slots or job.unfit))
                 was_running = is_adopted and now() < began + RECONNECT_SECONDS
                 await changes.until(is_checked, within=RECONNECT_SECONDS if was_running else REPLACEMENT_SECONDS)
@@ -339,7 +339,7 @@ class JobQueue:
         return sum(bool(slot.bad) for slot in job.slots.values()) < (max(1, job.size) if self.mixes_jobs else 1)
 
     async def _poll(self, job: Job) -> None:
-        """Log why a job has no hosts yet. Never returns; raises if it never will have."""
+        """Keep logging why a job has no hosts yet. Never returns; raises if the job has ended or can never start."""
         began = now()
         await self._pending_reason(job)
         while True:
@@ -370,7 +370,10 @@ class JobQueue:
         return (JobEnded if slot.name in known_faults else HostFaulty)(f"host {slot.name}: {slot.bad}")
 
     async def _any_host_passes(self) -> bool:
-        """Return whether a host has passed its check. Waits for running checks, because failing is faster."""
+        """Return whether any host has passed its check.
+
+        Waits for the checks that are running, because a check fails sooner than it passes.
+        """
         table = self._table
         await table.changes.until(
             lambda: table.has_passed or all(slot.bad for slot in table.slots()), within=GPU_CHECK_SECONDS

@@ -16,7 +16,7 @@ EXTRA = "extra"
 """The owner of the jobs for ``monarch.extra_hosts``."""
 
 OLD = 0.9
-"""The share of a job's time after which its hosts are not worth a replica's start."""
+"""Fraction of a job's time limit after which its hosts are no longer lent: a start would not be worth it."""
 
 
 @dataclass(eq=False, slots=True)
@@ -45,15 +45,15 @@ class Lending:
         self._expected: dict[str, float] = {}
         """Replica or spare -> the time until which free hosts are kept for its next request."""
         self.moving: list[str] = []
-        """The replicas that need other hosts before the time limit of theirs."""
+        """The replicas that need new hosts, because their current hosts are near their time limit."""
         self.holds_copies = False
         """Whether the hosts of a replica keep each other's copies in memory."""
         self.min_replicas = 1
-        """The replicas that must train on while another one moves."""
+        """Number of replicas that must keep training while another replica moves."""
         self._keeping: asyncio.Task[None] | None = None
 
     async def lend(self, name: str) -> list[Slot]:
-        """Wait for the hosts of a replica. Raises the error of its job while the queue is not patient."""
+        """Wait for the hosts of a replica. Raises the error of a failed job, unless ``JobQueue.is_patient()``."""
         self._keeping = self._keeping or asyncio.create_task(self._keep())
         self._expected.pop(name, None)
         self._requests.append(request := Request(name))
@@ -167,7 +167,10 @@ class Lending:
         return last + sorted((slot for slot in free if slot not in last), key=rank)[:missing]
 
     def can_move(self, name: str) -> bool:
-        """Return whether young hosts are ready for one of ``moving``, and for all that come before it."""
+        """Return whether enough young hosts are ready for a replica in ``moving``, and for all requests ahead of it.
+
+        A host is young during the first half of its job's time limit.
+        """
         time = now()
         young = sum(slot.host is not None and time < slot.job.time_at(0.5) for slot in self._free())
         replicas = [request for request in self._waiting() if not request.name.startswith("spare")]

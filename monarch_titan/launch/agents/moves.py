@@ -12,7 +12,8 @@ from monarch_titan.launch.agents.lending import OLD, Lending
 from monarch_titan.runtime.timeouts import LAST_MOVE_SECONDS, MOVE_SECONDS
 
 WAIT_FACTOR = 6
-"""A successor gets this many times the usual wait in the queue, and at most half of the job's time."""
+"""A replica requests its next job this many mean queue waits before it must leave, but not before half of its current
+job's time is over."""
 
 
 async def until_move(slots: list[Slot], table: HostTable, lending: Lending, waits: Sequence[float]) -> float:
@@ -27,7 +28,8 @@ async def until_move(slots: list[Slot], table: HostTable, lending: Lending, wait
     await asyncio.sleep(job.time_at(0.5) - now())
     lead = WAIT_FACTOR * statistics.fmean(waits)
     replicas = {slot.owner for slot in table.slots() if slot.is_lent and not slot.owner.startswith("spare")}
-    if len(replicas) > lending.min_replicas:  # otherwise it stays until the limit, and an early successor is idle
+    # If the run cannot spare the replica, it stays until the limit, and a next job that starts early would be idle.
+    if len(replicas) > lending.min_replicas:
         lead = max(lead, job.deadline - job.time_at(0.75))
     await asyncio.sleep(_last_moment(name, table) - lead - now())
     if name not in lending.moving:

@@ -71,7 +71,8 @@ class Session(abc.ABC):
     def continue_on(self, connection: AgentConnection, delivered: int) -> None:
         """Switch to a new connection, whose other end has received our first ``delivered`` messages."""
         self.disconnect()
-        self.connection, self.reading = connection, asyncio.create_task(self._read(connection))
+        self.connection = connection
+        self.reading = asyncio.create_task(self._read(connection))
         for message in self._sent[delivered:]:
             connection.send(**message)
 

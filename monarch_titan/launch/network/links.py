@@ -24,8 +24,9 @@ REPEATED_ROUNDS = 4
 SLOW = 1 / 3
 """Fraction of the median throughput below which a link is slow."""
 
-LATE_FACTOR, LATE_SECONDS = 10, 0.002
-"""A round trip is too long if it exceeds both this multiple of the median and this time."""
+LATE_FACTOR = 10
+LATE_SECONDS = 0.002
+"""A round trip is too long if it exceeds both ``LATE_FACTOR`` times the median and ``LATE_SECONDS``."""
 
 WITNESSES = 2
 """Hosts of other replicas that help to find the faulty end of a broken link."""
@@ -53,7 +54,10 @@ class LinkReport:
     """Hosts whose agent did not answer. Their links are left out."""
 
     def median(self) -> Link | None:
-        """Return the median of the hosts' medians; None if no link works. Of three links, a bad host spoils two."""
+        """Return the median of the hosts' medians; None if no link works.
+
+        A plain median of the links would not do: among three hosts, one bad host spoils two of the three links.
+        """
         by_host: dict[int, list[Link]] = {}
         for pair, link in self.links.items():
             for host in () if link.error else pair:

@@ -63,7 +63,7 @@ class Record:
 
     @property
     def job_file(self) -> Path:
-        """The pickled job, for as long as it has to be killed."""
+        """The pickled job. The file exists until the job has been killed."""
         return self.folder / "hosts" / f"{self.name}.job"
 
     @property
@@ -98,7 +98,7 @@ def mesh_name(job: str) -> str:
 def environment() -> dict[str, str]:
     """Return the variables of a keeper: those of this process, with only the timeouts among its settings for Monarch.
 
-    They let a job outlast an outage of this machine for as long as the run does.
+    The timeouts let a job outlast an outage of this machine for as long as the run does.
     """
     timeouts = upstream.monarch_cluster_timeouts(cut=0, save=0)
     return {name: value for name, value in os.environ.items() if name in timeouts or not name.startswith("HYPERACTOR_")}
@@ -191,7 +191,7 @@ def main(folder: str, name: str, factory: str = "", hosts: str = "", *command: s
     record = Record(Path(folder), name)
     if len(tempfile.gettempdir()) > LONGEST_TEMPORARY_PATH:
         tempfile.tempdir = "/tmp"
-    sockets = os.environ["XDG_RUNTIME_DIR"] = upstream.socket_folder()  # the controller's ends with the controller
+    sockets = os.environ["XDG_RUNTIME_DIR"] = upstream.socket_folder()  # the controller deletes its own at exit
     code = keep(record, factory, int(hosts), command) if factory else kill(record)
     shutil.rmtree(sockets, ignore_errors=True)
     sys.stderr.flush()

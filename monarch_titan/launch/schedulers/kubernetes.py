@@ -53,8 +53,10 @@ SHARED_MEMORY = "/dev/shm"
 LABELS = {"app.kubernetes.io/name": "monarch-titan"}
 """Labels of every pod of every run."""
 
-RUN_LABEL, RUN_VARIABLE = "monarch-titan/run", "MONARCH_TITAN_KUBERNETES_RUN"
-"""The label of all objects of a run whose controller is a Job, and the controller's variable with its value."""
+RUN_LABEL = "monarch-titan/run"
+"""The label of all objects of a run whose controller is a Job."""
+RUN_VARIABLE = "MONARCH_TITAN_KUBERNETES_RUN"
+"""The controller's environment variable with the value of ``RUN_LABEL``."""
 
 
 class Kubernetes:
@@ -70,7 +72,7 @@ class Kubernetes:
         self._run = label(run)
         self._client = api
         self.frees_single_hosts = not options.kueue_queue
-        """Kueue admits and places a Job as a whole."""
+        """False with Kueue, which admits and places a Job as a whole."""
         self._failing_since: dict[str, float] = {}
         """Job -> time at which one of its containers first failed to start."""
         self._nodes: dict[str, list[str]] = {}
@@ -119,7 +121,7 @@ class Kubernetes:
             raise LaunchError(f"Kubernetes' client refuses the Job: {message_of(error)[:400]}") from error
 
     async def submit(self, name: str, hosts: int, command: Sequence[str], exclude: Sequence[str] = ()) -> str:
-        # A node that has just died is still Ready, and is the emptiest.
+        # Avoid the previous Job's nodes: a node that has just died is still Ready, and is the emptiest.
         previous = self._nodes.get(f"{self._run}-{label(job_owner(name))}", [])
         manifest = self.manifest(name, hosts, command, [*dict.fromkeys([*exclude, *previous])])
         await self._call("create_namespaced_job", self._options.namespace, manifest, field_validation="Strict")

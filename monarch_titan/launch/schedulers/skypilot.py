@@ -22,10 +22,12 @@ from monarch_titan.runtime.files import COLOURS
 from monarch_titan.runtime.tasks import run_in_thread, start
 
 GRACE_SECONDS = 300
-"""Default time that an evicted pod has for a checkpoint. It ends as soon as that is saved."""
+"""Default time that an evicted pod has for a checkpoint. The pod ends as soon as the checkpoint is saved."""
 
-AGENT, SKYLET = "^python -m monarch_titan.host.host_agent", "-m sky[.]skylet[.]skylet"
-"""Patterns for the commands of our agent, and of SkyPilot's, which runs the task's hooks."""
+AGENT = "^python -m monarch_titan.host.host_agent"
+"""Pattern for the command of our host agent."""
+SKYLET = "-m sky[.]skylet[.]skylet"
+"""Pattern for the command of SkyPilot's agent, which runs the task's hooks."""
 
 END_POD = "kill -KILL $(ps -o ppid= -p $(pgrep -d, -xf 'sleep infinity'))"
 """Kills the shell that would keep the pod and its GPUs for the whole grace time. It must not be process 1."""

@@ -125,7 +125,7 @@ class Slurm:
     def _sbatch(self, name: str, hosts: int, exclude: Sequence[str] = ()) -> list[str]:
         options = self._options
         flags = {key: getattr(options, key) for key in ("partition", "account", "qos", "time", "constraint")}
-        # A job step does not get the GPUs that its job has only because it is exclusive.
+        # Request the GPUs explicitly: --exclusive alone gives them to the job, but not to its job steps.
         flags["gres"] = ",".join(filter(None, [options.gres, f"gpu:{self._gpus}" if self._gpus else ""]))
         log = str(self._folder / job_log(name)).replace("%", "%%")
         # sbatch uses only the last --exclude.

@@ -11,7 +11,7 @@ from monarch_titan.errors import ConfigError
 
 
 def read_mapping(path: str, option: str, content: str) -> dict[str, Any]:
-    """Return the mapping in the file that an option names; empty if the option is. Raises ConfigError."""
+    """Return the mapping in the file that an option names; empty if ``path`` is empty. Raises ConfigError."""
     message = f'{option} must be a YAML file with {content}, got "{path}"'
     try:
         mapping = yaml.safe_load(Path(path).read_bytes()) if path else {}
