@@ -106,7 +106,7 @@ class HostedLighthouse:
 
         async def connect() -> None:
             nonlocal port
-            with contextlib.suppress(Exception):  # one of the two has died, which its supervisor reports
+            with contextlib.suppress(Exception):  # the lighthouse or the replica died; its supervisor reports it
                 port = await placement.process.admit()
                 await route(placement.attempt, (placement.hosts.address, port))
 

@@ -1,6 +1,6 @@
 """Process exits: noticing them at once, and finding out how a process died.
 
-``ProcessExits.exit_of`` gives the one answer, whichever process started the dead one.
+``ProcessExits.exit_of`` is the one place that finds the cause, no matter which process was the parent.
 """
 
 from __future__ import annotations

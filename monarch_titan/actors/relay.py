@@ -102,7 +102,9 @@ async def guard(port: int, *, at: int = 0) -> tuple[Relay, int]:
 
 
 def through_guard(url: str, connect: Callable[[str], T]) -> T:
-    """Return a client of a server that is guarded at its own port number, given a function that connects to a URL.
+    """Return a client of a server that is behind a ``guard`` relay with the same port number as the server.
+
+    ``connect`` builds the client from a URL.
 
     The relay on this side lasts as long as the client.
     """

@@ -1,4 +1,4 @@
-"""Downloads parts of a step in this process: their small files for a start, or all files for an export or a branch."""
+"""Downloads checkpoints in this process: the small files to start a run, or all files for an export or a branch."""
 
 from __future__ import annotations
 
@@ -22,54 +22,57 @@ class StoredStep:
         self.url = f"{bucket.url}/{name}"
         self.index = index
         sizes = bucket.sizes(name)
-        files = (file for part in index.parts.values() for file in part.values())
+        files = (file for checkpoint in index.parts.values() for file in checkpoint.values())
         self.intact = {file.sha256 for file in files if sizes.get(file.sha256) == file.size}
-        """The hashes of the objects that have their size, and in which no download has found damage."""
+        """The hashes of the objects that have the expected size, and in which no download has found damage."""
 
     def download(self, parts: Mapping[int, ReplicaFiles], staging: Path, *, large: bool) -> dict[int, Path]:
-        """Download and verify parts, and return the folder of each intact one.
+        """Download and verify replicas' checkpoints, and return the folder of each intact one.
 
         Args:
             staging: the folder for the results. Files that an earlier call has left there are used.
             large: whether to include the files of tensors.
         """
         wanted = {
-            replica: {name: file for name, file in part.items() if large or not is_large(name)}
-            for replica, part in parts.items()
-            if hashes(part) <= self.intact
+            replica: {name: file for name, file in checkpoint.items() if large or not is_large(name)}
+            for replica, checkpoint in parts.items()
+            if hashes(checkpoint) <= self.intact
         }
-        files = {file.sha256: file for part in wanted.values() for file in part.values()}
+        files = {file.sha256: file for checkpoint in wanted.values() for file in checkpoint.values()}
         staging.mkdir(parents=True, exist_ok=True)
         missing = [file for file in files.values() if not (staging / file.sha256).exists()]
         self.intact -= self.bucket.transfer(
             lambda file: self.bucket.get(staging / file.sha256, self.name, file), missing
         )
         return {
-            replica: _assemble(part, staging, staging / f"part_{replica}")
-            for replica, part in wanted.items()
-            if hashes(part) <= self.intact
+            replica: _assemble(checkpoint, staging, staging / f"part_{replica}")
+            for replica, checkpoint in wanted.items()
+            if hashes(checkpoint) <= self.intact
         }
 
     def problems(self, parts: Mapping[int, ReplicaFiles]) -> list[str]:
-        """Return a line for each file that rules out some of the parts."""
+        """Return a line for each file that makes some of these replicas' checkpoints unusable."""
         replicas: dict[str, list[str]] = {}
-        for replica, part in parts.items():
-            if damaged := [name for name, file in part.items() if file.sha256 not in self.intact]:
+        for replica, checkpoint in parts.items():
+            if damaged := [name for name, file in checkpoint.items() if file.sha256 not in self.intact]:
                 replicas.setdefault(damaged[0], []).append(str(replica))
         return [
             f"{self.url}: {name} of replica {', '.join(each)} is missing or damaged" for name, each in replicas.items()
         ]
 
     def announcement(self, parts: Mapping[int, ReplicaFiles]) -> str:
-        """Return the line that precedes the download of whole parts."""
-        sizes = {file.sha256: file.size for part in parts.values() for file in part.values()}
+        """Return the line that precedes the download of all files of these replicas' checkpoints."""
+        sizes = {file.sha256: file.size for checkpoint in parts.values() for file in checkpoint.values()}
         return f"downloading {self.url}, {sum(sizes.values()) / 2**20:,.1f} MiB"
 
 
-def _assemble(part: ReplicaFiles, staging: Path, folder: Path) -> Path:
-    """Give a part's files their names. Equal files that were no links get none."""
+def _assemble(checkpoint: ReplicaFiles, staging: Path, folder: Path) -> Path:
+    """Build a replica's checkpoint folder from the downloaded files, which are named by their hashes.
+
+    Files with equal content become hard links to each other only if they were hard links when they were uploaded.
+    """
     shutil.rmtree(folder, ignore_errors=True)
-    for name, file in part.items():
+    for name, file in checkpoint.items():
         source = staging / file.sha256
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         if file.shared or source.stat().st_nlink == 1:
@@ -82,7 +85,7 @@ def _assemble(part: ReplicaFiles, staging: Path, folder: Path) -> Path:
 def download_step(
     url: str, step: int | None, take: Callable[[StoredStep], dict[int, Path]], skip: Callable[[str], None]
 ) -> tuple[StoredStep, dict[int, Path]]:
-    """Offer the steps of a URL to ``take``, the newest first, until it returns parts. Raises ConfigError.
+    """Offer the steps of a URL to ``take``, the newest first, until it returns folders. Raises ConfigError.
 
     Args:
         url: of a run's checkpoints, or of one step's folder among them, which may be of an abandoned history.
@@ -114,15 +117,15 @@ def download_weights(
     step: int | None,
     staging: Path,
     say: Callable[[str], None],
-    check: Callable[[Path, str], object] = lambda part, url: None,
+    check: Callable[[Path, str], object] = lambda checkpoint, url: None,
 ) -> tuple[Path, str]:
-    """Download one replica's part of a step that has the global weights, as ``download_step`` does.
+    """Download one replica's checkpoint of a step that has the global weights, as ``download_step`` does.
 
     Args:
-        check: gets a folder with only the part's small files, and the step's URL. It may raise ConfigError.
+        check: gets a folder with only the checkpoint's small files, and the step's URL. It may raise ConfigError.
 
     Returns:
-        The part's folder in ``staging``, and the URL of its step.
+        The checkpoint's folder in ``staging``, and the URL of its step.
     """
 
     def skip(reason: str) -> None:
@@ -133,16 +136,16 @@ def download_weights(
             skip(f"{stored.url}: it was saved within a window")
             return {}
         for replica, files in stored.index.parts.items():
-            part = {replica: files}
-            if small := stored.download(part, staging, large=False):
+            checkpoint = {replica: files}
+            if small := stored.download(checkpoint, staging, large=False):
                 check(small[replica], stored.url)
-                say(stored.announcement(part))
-            if whole := stored.download(part, staging, large=True):
+                say(stored.announcement(checkpoint))
+            if whole := stored.download(checkpoint, staging, large=True):
                 return whole
-            skip(stored.problems(part)[0])
+            skip(stored.problems(checkpoint)[0])
         shutil.rmtree(staging, ignore_errors=True)  # make room for the step before
         return {}
 
     stored, parts = download_step(url, step, first_intact, skip)
-    (part,) = parts.values()
-    return part, stored.url
+    (checkpoint,) = parts.values()
+    return checkpoint, stored.url

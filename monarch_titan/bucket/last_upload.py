@@ -45,7 +45,9 @@ async def train_and_upload(
         if not at_once.is_set():
             with contextlib.suppress(Interrupted):
                 error = await _wait(uploader, remote, release_hosts, stopping=stopping)
-        return error and f"step {steps[-1]} may not be in {remote.bucket.url} ({error}): the same command uploads it"
+        if not error:
+            return ""
+        return f"step {steps[-1]} may not be in {remote.bucket.url} ({error}): the same command uploads it"
 
     try:
         await train(at_once.set)

@@ -1,4 +1,4 @@
-"""The objects below a run's URL, which are copies of the files that trainers have sealed in the run's folder::
+"""The objects below a run's URL, which are uploaded from the finished checkpoints in the run's folder::
 
 history.json                 the run's starts, which tell the steps of its history from abandoned ones
 owner.json                   the start that is training now
@@ -23,7 +23,7 @@ HISTORY = "history.json"
 OWNER = "owner.json"
 
 ReplicaFiles = dict[str, File]
-"""The files of one replica's checkpoint, with its seals, by name."""
+"""The files of one replica's checkpoint, with its manifests, by name."""
 
 
 def read_history(bucket: Bucket) -> History:
@@ -53,7 +53,7 @@ class Index:
     """The files of one step."""
 
     parts: dict[int, ReplicaFiles]
-    """By replica."""
+    """Replica -> the files of its checkpoint."""
     outer_step: int
     within_window: bool
 
@@ -63,13 +63,13 @@ class Index:
         try:
             stored = json.loads(bucket.read(f"{name}.json") or b"")
             parts = {
-                int(replica): {name: File(**file) for name, file in part.items()}
-                for replica, part in stored["parts"].items()
+                int(replica): {name: File(**file) for name, file in files.items()}
+                for replica, files in stored["parts"].items()
             }
             index = cls(parts=parts, outer_step=int(stored["outer_step"]), within_window=stored["within_window"])
         except (ValueError, KeyError, TypeError, AttributeError):
             return None
-        paths = {each for part in parts.values() for name, file in part.items() for each in (name, file.sha256)}
+        paths = {each for files in parts.values() for name, file in files.items() for each in (name, file.sha256)}
         return None if any(path.startswith("/") or ".." in Path(path).parts for path in paths) else index
 
     def write(self, bucket: Bucket, name: str) -> None:
@@ -77,6 +77,6 @@ class Index:
         bucket.write(f"{name}.json", json.dumps(dataclasses.asdict(self)))
 
 
-def hashes(part: ReplicaFiles) -> set[str]:
-    """Return the hashes of a part's files."""
-    return {file.sha256 for file in part.values()}
+def hashes(files: ReplicaFiles) -> set[str]:
+    """Return the hashes of the files of a replica's checkpoint."""
+    return {file.sha256 for file in files.values()}

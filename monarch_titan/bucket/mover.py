@@ -29,7 +29,7 @@ from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS, EXIT_CODE_SECON
 COMMAND = (sys.executable, "-m", "monarch_titan.bucket.mover")
 
 NICENESS = 10
-"""The trainers of its host come first."""
+"""Lowers the CPU priority of this process, so that the trainers on its host come first."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -47,7 +47,8 @@ class Share:
 
     url: str
     run: str
-    """The id of the run that the URL has. With other settings, a host could reach another server."""
+    """The id of the run that is expected at the URL. A host checks it, because with other client settings the same URL
+    could lead to another server."""
     step_name: str
     upload: bool
     contents: list[Content]
@@ -111,7 +112,10 @@ def move_share(path: Path, on_block: Callable[[], object] = lambda: None) -> Out
             staged = path.with_name(f"{path.stem}-{file.sha256}")  # a host that was given up may still be writing
             if intact := bucket.get(staged, share.step_name, file):
                 _place(staged, paths, on_block)
-        (outcome.arrived if intact else outcome.damaged).append(file.sha256)
+        if intact:
+            outcome.arrived.append(file.sha256)
+        else:
+            outcome.damaged.append(file.sha256)
         on_block()
         return intact
 

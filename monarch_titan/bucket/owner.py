@@ -34,7 +34,7 @@ class Stamp:
     host: str
     folder: str
     inode: int
-    """That of the folder, which tells it from a copy."""
+    """The inode of the folder, which distinguishes the folder from a duplicate of it."""
     renewal: str
     """A random value."""
 
@@ -110,8 +110,9 @@ class Owner:
         patience = OWNER_SECONDS
         if stamp.inode == self._folder.path.stat().st_ino and stamp.start in self._folder.history().ids:
             if stamp.host == socket.gethostname():
-                return None  # it has held the lock that we hold now
-            patience = OWNER_SECONDS / 3  # so it has, unless this is a snapshot of its volume
+                return None  # that start has ended: it held the folder's lock, which we hold now
+            # The same holds for a start on another host, unless our folder is a snapshot of that host's volume.
+            patience = OWNER_SECONDS / 3
         if stamp != self._seen:
             self._seen = stamp
             self._seen_at = time.monotonic()

@@ -21,7 +21,7 @@ def retire(remote: RunBucket, newest: int) -> str:
     now = history.starts[-1]
     listing = bucket.sizes()
     steps = steps_of(history, listing)
-    kept = _copy_marks(remote, history, steps)
+    kept = _sync_keep_files(remote, history, steps)
     limited = [step_name(history, step) for step in steps if step <= newest and _counts(history, step)]
     old = [name for name in limited if bucket.read(f"{name}/{KEEP}") is None][now.keep :]
     unfinished = [
@@ -54,22 +54,22 @@ def _delete(bucket: Bucket, prefix: str, names: Collection[str]) -> bool:
     return bucket.sizes(prefix).keys().isdisjoint(names)
 
 
-def _copy_marks(remote: RunBucket, history: History, steps: Collection[int]) -> Collection[int]:
-    """Copy each local file ``KEEP`` to the bucket, and remove the copies of deleted ones. Returns the kept steps."""
+def _sync_keep_files(remote: RunBucket, history: History, steps: Collection[int]) -> Collection[int]:
+    """Upload each local ``KEEP`` file, and remove from the bucket those deleted locally. Returns the kept steps."""
     folders = remote.folder.all_checkpoints()
     kept = kept_steps(folders)
-    for step, parts in kept.items():
-        mark = f"{step_name(history, step)}/{KEEP}"
-        if step in steps and remote.bucket.read(mark) is None:
-            (parts[0] / KEPT_IN_BUCKET).touch()
-            remote.bucket.write(mark, "")
-    for step, parts in marked_steps(folders, KEPT_IN_BUCKET).items():
+    for step, step_dirs in kept.items():
+        marker = f"{step_name(history, step)}/{KEEP}"
+        if step in steps and remote.bucket.read(marker) is None:
+            (step_dirs[0] / KEPT_IN_BUCKET).touch()
+            remote.bucket.write(marker, "")
+    for step, step_dirs in marked_steps(folders, KEPT_IN_BUCKET).items():
         if step in kept:
             continue
         name = step_name(history, step)
         is_ours = history.is_ours(history.start_of(step))
         if is_ours and remote.bucket.read(f"{name}/{KEEP}") is not None:
             _delete(remote.bucket, f"{name}/", [KEEP])
-        for part in parts:
-            (part / KEPT_IN_BUCKET).unlink(missing_ok=True)
+        for step_dir in step_dirs:
+            (step_dir / KEPT_IN_BUCKET).unlink(missing_ok=True)
     return kept

@@ -28,10 +28,10 @@ class RunBucket:
         self.compared = False
         """Whether the two histories have been compared. After an outage at the start, an upload does that."""
         self.last_folder = ""
-        """The ``dump_folder`` of the bucket's last start that counts, before this one."""
+        """The ``dump_folder`` of the bucket's last earlier start that belongs to the chosen history."""
 
     def compare(self, here: History, say: Callable[[str], None], *, saves: bool) -> History:
-        """Return the history to continue, given that of the folder's steps. Nothing is written.
+        """Return the history to resume, given the history of the folder's steps. Nothing is written.
 
         Args:
             say: gets a line for the user before a long wait.
@@ -140,7 +140,7 @@ class RunBucket:
 
 
 def _has_moved_on(here: History, there: History, listing: Collection[str]) -> bool:
-    """Return whether a start that the folder does not know has saved a step. Without one, it does not count."""
+    """Return whether a start that the folder does not know has saved a step. Starts that saved none are ignored."""
     unknown = there.ids - here.ids
     return any(start in unknown for _, start in complete_steps(listing))
 

@@ -48,7 +48,7 @@ async def upload_missing(
     """Upload the newest checkpoint, and those with a file ``KEEP``, until none is missing. Raises OSError.
 
     Args:
-        ended: whether no replica saves any more, so that the newest step counts even if it lacks a replica's part.
+        ended: whether no replica saves any more, so that the newest step counts even if it lacks a replica's files.
     """
     while True:
         missing, newest_step = await run_in_thread(lambda: _next_step(remote, ended=ended))
@@ -74,39 +74,40 @@ def _next_step(remote: RunBucket, *, ended: bool) -> tuple[_Step | None, int]:
 
 
 class _LocalSteps:
-    """The sealed steps in a run's folder that belong to its history."""
+    """The steps in a run's folder that have a manifest and belong to its history."""
 
     def __init__(self, remote: RunBucket, history: History, *, ended: bool) -> None:
         self._history = history
         self._start = remote.start
         self._folders = remote.folder.all_checkpoints()
-        self._sealed = remote.folder.steps()
-        self._in_progress = None if ended else max(self._sealed, default=None)
-        """The step that further replicas may be about to seal. One that lacks an earlier step has failed to save it."""
+        self._saved_steps = remote.folder.steps()
+        self._in_progress = None if ended else max(self._saved_steps, default=None)
+        """The step that further replicas may still be saving. A replica that lacks an earlier step has failed to save
+        it."""
 
     def newest(self) -> _Step | None:
         """Return the newest step that is ready for its upload."""
-        for step in filter(None, map(self.describe, reversed(self._sealed))):
+        for step in filter(None, map(self.describe, reversed(self._saved_steps))):
             # A start prefers an earlier step if this one, which a replica has saved alone, lacks its outer step.
             if not step.index.within_window or step.number <= newest(self._folders).step:
                 return step
         return None
 
     def describe(self, step: int) -> _Step | None:
-        """Describe a step. Returns None if no replica has sealed it, or if further replicas are about to."""
+        """Describe a step. Returns None if no replica has finished saving it, or if further replicas are about to."""
         is_new = step > self._history.starts[-1].step
 
-        def own_manifests(part: Path) -> list[RankManifest]:
-            manifests = verified(part, read=False)
+        def own_manifests(checkpoint: Path) -> list[RankManifest]:
+            manifests = verified(checkpoint, read=False)
             if is_new and manifests[0].start != self._start:
                 raise CheckpointCorrupt("this start has passed over it")
             return manifests
 
         point = newest(self._folders, step, manifests_of=own_manifests)
         parts = {}
-        for replica, part in point.parts.items():
+        for replica, checkpoint in point.parts.items():
             with contextlib.suppress(CheckpointCorrupt, FileNotFoundError):  # it is being deleted
-                parts[replica] = _files(part)
+                parts[replica] = _files(checkpoint)
         if not parts or (is_new and step == self._in_progress and len(parts) < point.saved_members):
             return None
         index = Index(parts=parts, outer_step=point.outer_step, within_window=point.within_window)
@@ -114,12 +115,12 @@ class _LocalSteps:
 
 
 def _files(folder: Path) -> ReplicaFiles:
-    """Return the files that a replica's seals name, and the seals."""
+    """Return the files that a replica's manifests list, and the manifests themselves."""
     manifests = read_manifests(folder)
     named = {name: entry for manifest in manifests for name, entry in manifest.files.items()}
-    for seal in (manifest_path(folder, manifest.rank) for manifest in manifests):
-        content = seal.read_bytes()
-        named[seal.name] = len(content), hashlib.sha256(content).hexdigest()
+    for path in (manifest_path(folder, manifest.rank) for manifest in manifests):
+        content = path.read_bytes()
+        named[path.name] = len(content), hashlib.sha256(content).hexdigest()
     return {
         name: File(size=size, sha256=sha256, shared=(folder / name).stat().st_nlink > 1)
         for name, (size, sha256) in named.items()
@@ -131,7 +132,9 @@ def _is_uploaded(remote: RunBucket, history: History, step: _Step) -> bool:
         return False
     if not history.is_ours(history.start_of(step.number)):
         return True  # the step of another folder is never replaced
-    return all(hashes(part) == hashes(there.parts.get(replica, {})) for replica, part in step.index.parts.items())
+    return all(
+        hashes(checkpoint) == hashes(there.parts.get(replica, {})) for replica, checkpoint in step.index.parts.items()
+    )
 
 
 async def _upload(remote: RunBucket, transfers: Transfers, step: _Step, report: Callable[[Event], None]) -> None:
@@ -154,8 +157,8 @@ async def _upload(remote: RunBucket, transfers: Transfers, step: _Step, report: 
 def _missing_contents(remote: RunBucket, step: _Step) -> list[Content]:
     present = remote.bucket.sizes(step.name)
     contents = {}
-    for replica, part in step.index.parts.items():
-        for name, file in part.items():
+    for replica, checkpoint in step.index.parts.items():
+        for name, file in checkpoint.items():
             if present.get(file.sha256) != file.size and file.sha256 not in contents:
                 path = remote.folder.part(replica, step.number) / name
                 contents[file.sha256] = Content(size=file.size, sha256=file.sha256, paths=[str(path)])
@@ -176,11 +179,13 @@ def _hold(content: Content, folder: Path) -> Content:
 
 
 def _complete(remote: RunBucket, step: _Step, damaged: set[str]) -> None:
-    """Write the index of the parts that have arrived. Raises OSError if any has not."""
+    """Write an index of the replicas whose files have all arrived. Raises OSError if any file has not."""
     remote.publish()  # another start may have taken over during the upload
     missing = _missing_contents(remote, step)
     absent = {content.sha256 for content in missing}
-    if intact := {replica: part for replica, part in step.index.parts.items() if not hashes(part) & absent}:
+    if intact := {
+        replica: checkpoint for replica, checkpoint in step.index.parts.items() if not hashes(checkpoint) & absent
+    }:
         dataclasses.replace(step.index, parts=intact).write(remote.bucket, step.name)
     if missing:
         problem = "has changed since it was written" if missing[0].sha256 in damaged else "has not arrived"

@@ -30,7 +30,7 @@ class Uploader:
         self._log = log
         self._due = asyncio.Event()
         self._uploading = asyncio.Lock()
-        self._parts: Counter[int] = Counter()
+        self._saved_replicas: Counter[int] = Counter()
         """Step -> number of replicas that have saved it, since the last restart."""
         self._failing_since: float | None = None
         self._has_warned = False
@@ -39,11 +39,12 @@ class Uploader:
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.CheckpointSaved():
-                self._parts[event.step] += 1
-                if not 1 < self._parts[event.step] < event.members:  # the first part ends the wait for the step before
+                self._saved_replicas[event.step] += 1
+                # The last replica completes this step. The first one ends the wait for replicas at the previous step.
+                if not 1 < self._saved_replicas[event.step] < event.members:
                     self._due.set()
             case events.Restarted():  # later steps are now trained again
-                self._parts.clear()
+                self._saved_replicas.clear()
 
     async def finish(self) -> str:
         """Upload the last checkpoint, once the replicas have ended. Returns why that has failed, or an empty string.

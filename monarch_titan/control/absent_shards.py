@@ -1,4 +1,4 @@
-"""Data positions of shards that change their reader while it runs.
+"""Passes on the data positions of a shard that moves to another replica while its previous reader is still running.
 
 A replica may miss outer steps, for example behind a network partition. Its peers then continue reading its shards, and
 it continues where they stopped when it returns. With data that ends, a shard also passes to a replica without data.

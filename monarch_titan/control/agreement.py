@@ -73,7 +73,10 @@ class Agreement:
         return {record.replica_id for record in self._records if record.attempt.votes}
 
     def judge(self, report: MembersDiffer) -> None:
-        """Choose among the members of an exchange. Each of them reports, and repeats it until one has left."""
+        """Decide which members of an exchange have the right state, and stop the others.
+
+        Every member sends this report, and the members repeat the exchange until one of them has left.
+        """
         attempts = [(self._records[replica].attempt, each.attempt) for replica, each in report.members.items()]
         if self._failed or any(now.number != number or now.forced_failure is not None for now, number in attempts):
             return

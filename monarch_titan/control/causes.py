@@ -49,7 +49,10 @@ _PATTERNS = {
 
 
 def kind_of(cause: str, *, lacks_hosts: bool = False, was_starting: bool = False) -> Kind:
-    """Classify a failure. ``was_starting``: the trainer was not built yet, so it only repeated an earlier start."""
+    """Classify a failure.
+
+    ``was_starting`` says that the trainer was not built yet, so it was only repeating what an earlier start had done.
+    """
     kind = next((kind for kind, pattern in _PATTERNS.items() if re.search(pattern, cause)), None)
     if lacks_hosts and kind is not Kind.MISTAKE:
         return Kind.NO_HOSTS

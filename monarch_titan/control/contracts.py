@@ -51,7 +51,7 @@ class Allocation(Protocol):
         return
 
     def note_wrong_numbers(self) -> bool:
-        """Count a strike for each host, and return whether that is the second for any."""
+        """Count a strike for silent data corruption against each host. Return whether any host now has two."""
         return False
 
     async def pass_check(self) -> bool:

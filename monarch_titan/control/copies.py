@@ -28,13 +28,13 @@ class StateFault(Enum):
     DIFFERS = auto()
     """Its global state is not that of its peers, or it is an outlier."""
     BAD_HOST = auto()
-    """One of its hosts computes wrong numbers, so it needs others."""
+    """One of its hosts shows silent data corruption, so the replica needs other hosts."""
     COPY_LOST = auto()
-    """It was to continue from a copy that not all of its ranks can read."""
+    """The replica was to resume from a copy that not all of its ranks can read."""
 
 
 class CopyLost(RuntimeError):
-    """A replica cannot read its copy, and has no other state to continue from."""
+    """A replica cannot read its copy, and has no other state to resume from."""
 
     def __init__(self) -> None:
         super().__init__("its copy in host memory is lost")
@@ -49,13 +49,14 @@ def automatic_interval(copy_seconds: float, step_seconds: float) -> int:
 class CopySchedule:
     """The steps after which a replica takes a copy.
 
-    An automatic interval follows the windows. A copy from before the last outer step is of no use beside the peers, and
-    undoes that step if all replicas fail. So a short interval restarts with each window, and a long one ends with one.
+    An automatic interval is aligned with the windows. A copy from before the last outer step is useless while peers are
+    running, and restoring it after all replicas have failed undoes that outer step. So an interval shorter than a
+    window is counted from the start of each window, and a longer interval is extended to the end of a window.
     """
 
     interval: int
     window: int = 0
-    """Steps of the windows that it follows, or 0."""
+    """Steps per window if the schedule is aligned with the windows, otherwise 0."""
 
     @classmethod
     def of(cls, fixed: int | None, automatic: int, *, window: int, has_peers: bool) -> CopySchedule:
@@ -122,7 +123,7 @@ class CopyRecord:
     outer_step: int = 0
     lineage: str = ""
     failures: int = 0
-    """Consecutive failures without a copy from beyond the step of the failure before."""
+    """Number of consecutive failures. A copy of a later step than ``failed_at`` resets it."""
     failed_at: int = 0
 
     @property

@@ -85,7 +85,7 @@ class Injector:
     Args:
         log: receives an event for each injected fault.
         send: sends a signal to a process, given the host name, process id and signal number.
-        resumed: the step that the run continues from. The faults scheduled up to it belong to an earlier start.
+        resumed: the step that the run resumes from. The faults scheduled up to it belong to an earlier start.
     """
 
     def __init__(

@@ -17,7 +17,7 @@ class Fingerprint(NamedTuple):
     settings: int
     """Hash of the options of this outer step, including the momentum."""
     checksum: int
-    """Of the global parameters and the outer optimizer's state."""
+    """Checksum of the global parameters and the outer optimizer's state."""
     changed: bool = False
     """Whether the checksum has changed since the last outer step, which only a fault can cause."""
     healed: bool = False
@@ -39,7 +39,7 @@ def right_members(members: Mapping[int, Fingerprint]) -> list[int]:
     """Return the replicas whose state continues, or none if the right state cannot be told from the wrong one.
 
     A state that has changed by itself is wrong. Of the others, the one with the most members wins, not counting those
-    that have just copied it. In a tie, any state may continue unless the same history led to different parameters.
+    that have just healed to it. In a tie, any state may continue unless the same history led to different parameters.
     """
     groups: dict[tuple[int, ...], list[int]] = {}
     for replica, fingerprint in sorted(members.items()):

@@ -1,4 +1,4 @@
-"""For how long a run that has trained waits out what is not its own fault."""
+"""Limits how long a run waits for an outage to end or for hosts to arrive, once it has trained a step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from monarch_titan.runtime.tasks import ConditionSignal
 
 
 class Patience:
-    """Measures outages. One lasts until the run gets further than ever before.
+    """Measures outages. An outage lasts until the run trains a higher step than ever before.
 
     Args:
         minimum: the fewest replicas that can take an outer step.
@@ -54,7 +54,7 @@ class Patience:
         """Record an error that has stopped all replicas. Raises RunFailed if the outage has lasted too long."""
         now = asyncio.get_running_loop().time()
         limit = self._policy.max_outage_seconds
-        if self._since is None or step not in self._steps:  # another one, while the run repeats lost steps
+        if self._since is None or step not in self._steps:  # a new outage, while the run repeats lost steps
             self._since = now
             self._steps.add(step)
         elif now - self._since > limit:
@@ -64,7 +64,7 @@ class Patience:
             self._log(OutageBegan(reason=cause, limit_seconds=limit))
 
     def is_waiting(self) -> bool:
-        """Return whether an outage is under way. The replicas' failures end it at its limit."""
+        """Return whether an outage is under way. Its time limit is enforced when replicas fail, in ``wait_out``."""
         return self._since is not None
 
     def lacks_hosts(self) -> bool:

@@ -70,12 +70,11 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
 
     max_window_factor: float | None = None
     """A replica that would train this many times as long as most others, and 5 s longer, ends its window early. After
-    5 such windows in a row it is replaced. 0 makes the others wait. Default: 1.25, or that of the run that
-    continues."""
+    5 such windows in a row it is replaced. 0 makes the others wait. Default: 1.25, or that of the resumed run."""
 
     outliers: Literal["leave_out", "skip", "report", "off"] | None = None
     """What to do about a replica whose loss, gradients, weights or optimizer are finite but far from its peers' and
-    from the run's past. Only ``skip`` drops data. Default: ``leave_out``, or that of the run that continues."""
+    from the run's baseline. Only ``skip`` drops data. Default: ``leave_out``, or that of the resumed run."""
 
     max_spike_steps: int = 100
     """With ``outliers = "skip"``: steps for which windows with a spike are repeated on the next data. If it lasts
@@ -87,7 +86,7 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
     ``hang_timeout_seconds``."""
 
     copy_interval: int | None = None
-    """Steps between two copies of each rank's state in host memory, from which a failed replica continues. 0 turns
+    """Steps between two copies of each rank's state in host memory, from which a failed replica resumes. 0 turns
     copies off. Default: chosen during training so that copies take less than 1% of the time."""
 
     copies: int = 0

@@ -25,7 +25,7 @@ class QuorumRequested(Report):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class WindowTimed(Report):
-    """This rank has ended a window that shows its pace, and has spent these times in it."""
+    """This rank has ended a window that is representative of its speed. The fields give its time by category."""
 
     outer_step: int
     """Outer steps before the window."""
@@ -46,7 +46,7 @@ class QuorumFormed(Report):
     has_state: bool
     """Whether peers can heal from the rank: it had a state already or has just healed."""
     is_behind: bool = False
-    """Whether it had to heal, and its peer failed before it had."""
+    """Whether the rank had to heal, but its peer failed before the healing was complete."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -72,7 +72,7 @@ class OuterStepCommitted(Report):
     shard: int
     """The shard read in this window."""
     batches: int
-    """Total batches drawn from this rank's part of the shard."""
+    """Total batches drawn from this rank's slice of the shard."""
     data: Any
     """``state_dict()`` of the rank's dataloader there."""
     lineage: str

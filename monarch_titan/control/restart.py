@@ -1,6 +1,6 @@
 """The restart of all replicas from the newest saved state, when none of them has a state that is new enough.
 
-The candidates are the copies in host memory of every replica, and the newest checkpoint. Replicas that have a part of
+The candidates are the copies in host memory of every replica, and the newest checkpoint. Replicas that have saved
 the chosen state load it, and the others heal from them.
 """
 
@@ -29,7 +29,7 @@ class Checkpoint:
     step: int = 0
     outer_step: int = 0
     replicas: Sequence[int] = ()
-    """Replicas whose part is intact."""
+    """Replicas whose checkpoint is intact."""
     ledger: DataLedger = field(default_factory=DataLedger)
     """The data positions at that step."""
 
@@ -40,7 +40,7 @@ class Damage:
 
     reason: str
     replicas: Sequence[int]
-    """Replicas whose parts are known to have the same file."""
+    """Replicas whose checkpoints are known to have the same file."""
 
 
 class Checkpoints(Protocol):
@@ -60,7 +60,7 @@ class Checkpoints(Protocol):
 
 
 class Restart:
-    """Gives replicas a state again whenever the last one is lost.
+    """Restarts the replicas from a saved state whenever the last replica with a training state has lost it.
 
     Args:
         checkpoints: None if the run has none.
@@ -95,7 +95,8 @@ class Restart:
         self._reached = 0
         """The highest step of the whole start, at that time."""
         self._fruitless = 0
-        """Returns since the run has last got further, without those after an excused failure."""
+        """Number of returns to a checkpoint since the run last made progress. Those after an excused failure do not
+        count."""
         self._is_excused = False
         self._saved = 0
         """The newest step that is known to be on the disk."""
@@ -188,7 +189,7 @@ class Restart:
 
     def _stranded(self) -> list[ReplicaRecord]:
         """Return the queued replicas with a saved state, while one with hosts waits for a quorum."""
-        attempts = (record.attempt for record in self._records)  # one without a state asks again and again
+        attempts = (record.attempt for record in self._records)  # a replica without a state keeps requesting quorums
         if not any(each.asking or (each.has_begun and not each.has_state) for each in attempts):
             return []
         holders = [record for record in self._records if record.has_state]
@@ -222,13 +223,16 @@ class Restart:
                 saved = Checkpoint()
                 with contextlib.suppress(OSError):  # the survivors train on
                     saved = await self._checkpoints.newest_unread()
-                owners = self._with_part_of(saved)
+                owners = self._holders_of(saved)
                 newer = saved.outer_step > checked[0] and not any(record.has_state for record in owners)
                 if owners and newer and self._setback() == checked:
                     return
 
     def _setback(self) -> tuple[int, int] | None:
-        """Return the newest outer step of a state and that of the run, if all replicas that took the latter failed."""
+        """Detect that all replicas that took the run's newest outer step have failed.
+
+        Returns the survivors' newest outer step and the run's newest outer step in that case, otherwise None.
+        """
         live = [record for record in self._records if record.has_state]
         if not (live and self._use_disk and all(record.attempt.missed_commit for record in live)):
             return None
@@ -236,7 +240,7 @@ class Restart:
         return (kept, reached) if kept < reached else None
 
     async def _choose(self, stopped: list[int]) -> bool:
-        """Give the newest saved state to the replicas that have a part of it. Returns whether there is one."""
+        """Give the newest saved state to the replicas that have saved it. Returns whether there is one."""
         checkpoint = None
         saved = 0
         if self._checkpoints is not None:  # even if it may not be loaded, a checkpoint rules out older copies
@@ -252,7 +256,7 @@ class Restart:
             step = self._copy_step()
             outer_step = chosen[0].copies.outer_step
             origin = Origin(from_copy=True, step=saved)
-        elif checkpoint is not None and self._use_disk and (chosen := self._with_part_of(checkpoint)):
+        elif checkpoint is not None and self._use_disk and (chosen := self._holders_of(checkpoint)):
             source = "checkpoint"
             step = checkpoint.step
             outer_step = checkpoint.outer_step
@@ -267,7 +271,7 @@ class Restart:
             self._ledger.add(checkpoint.ledger)
         else:
             return False
-        # If a long replay were no progress, all failures in it would count as consecutive.
+        # Retraining lost steps counts as progress. Otherwise all failures in a long replay would count as consecutive.
         replay_from = None if self.single or origin.from_copy else step
         for record in self._records:
             record.roll_back(outer_step, replay_from=replay_from)
@@ -279,7 +283,7 @@ class Restart:
         self._log(Restarted(source=source, step=step, outer_step=outer_step, replicas=replicas, stopped=stopped))
         return True
 
-    def _with_part_of(self, checkpoint: Checkpoint) -> list[ReplicaRecord]:
+    def _holders_of(self, checkpoint: Checkpoint) -> list[ReplicaRecord]:
         return [each for each in self._candidates() if not checkpoint.step or each.replica_id in checkpoint.replicas]
 
     def _newest_copies(self) -> list[ReplicaRecord]:

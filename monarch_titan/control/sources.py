@@ -10,13 +10,13 @@ from monarch_titan.control.copies import CopyLocation
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class OwnCopy:
-    """The copies of an earlier attempt. Beside peers, a copy must have their global state."""
+    """The copies of an earlier attempt. If peers are running, a copy must have their global state."""
 
     name: ClassVar[str] = "own copy"
 
     location: CopyLocation
     min_step: int = 0
-    """Step of the oldest copy that may be used. A checkpoint is newer than earlier ones."""
+    """Step of the oldest copy that may be used. Earlier copies are older than a checkpoint."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -50,7 +50,7 @@ class NextQuorum:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """The replica's part of a checkpoint. Step 0 stands for the initial state."""
+    """The replica's checkpoint. Step 0 stands for the initial state."""
 
     step: int = 0
 
@@ -84,7 +84,10 @@ class Sources:
     @property
     def load_step(self) -> int | None:
         """Step of the checkpoint to load, if any. A healing replica loads none: it may have been deleted by now."""
-        return (saved.step or None) if (saved := self.saved) else None
+        saved = self.saved
+        if saved is None:
+            return None
+        return saved.step or None
 
     def peers(self, rank: int) -> dict[int, str]:
         """Return replica -> address of a rank's counterpart, for the running peers."""

@@ -48,7 +48,7 @@ class Spares:
         cluster: provides their hosts and starts their processes. An assigned spare keeps its hosts.
         log: receives every event, in order.
         ranks: the ranks of a spare.
-        is_excused: returns whether a kind of failure never gives a spare up.
+        is_excused: returns whether a kind of failure is exempt from ``max_failures``.
     """
 
     def __init__(
@@ -72,7 +72,8 @@ class Spares:
     def note_ready(self, number: int) -> None:
         """Record that a spare has finished building."""
         for spare in self._waiting:
-            spare.ready = spare.ready or spare.number == number
+            if spare.number == number:
+                spare.ready = True
         self._changes.notify()
 
     @property
@@ -120,7 +121,8 @@ class Spares:
             failures = 1 if was_ready else failures + 1
             if failures == 1:
                 excused = 0
-            excused += self._is_excused(kind_of(failure.cause, was_starting=True))
+            if self._is_excused(kind_of(failure.cause, was_starting=True)):
+                excused += 1
             hopeless = failure.hopeless or failures - excused >= self._policy.max_failures
             action = Action.GIVE_UP if hopeless else Action.RESPAWN
             self._log_failure(number, failure, action)

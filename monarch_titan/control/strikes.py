@@ -11,7 +11,7 @@ from monarch_titan.runtime.timeouts import STRIKE_SECONDS
 
 @dataclass(slots=True)
 class Strikes:
-    """The faults that a host's GPUs have reported, and the wrong numbers that a replica has computed on it."""
+    """The strikes against one host: faults that its GPUs report, and silent data corruption in a replica on it."""
 
     last: float = -math.inf
 

@@ -1,4 +1,4 @@
-"""Finds the hosts that compute wrong numbers: their replica was an outlier on batches that proved to be sound."""
+"""Finds hosts with silent data corruption: their replica was an outlier on batches that proved to be healthy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class SuspectHosts:
     def __init__(self, records: Sequence[ReplicaRecord]) -> None:
         self._records = records
         self._outliers: dict[int, tuple[ReplicaRecord, Allocation]] = {}
-        """Shard -> its last outlier, and the hosts of that."""
+        """Shard -> the replica that was last an outlier on it, and that replica's hosts at the time."""
 
     def note_outlier(self, event: OutlierFound) -> None:
         """Remember a replica that was left out, and use its copies no more."""

@@ -6,7 +6,10 @@ from typing import Any
 
 
 class Watched:
-    """An object that records assignments after ``watch``. A copy keeps the record; ``dataclasses.replace`` drops it."""
+    """An object that records assignments after ``watch``.
+
+    A copy of the object keeps the record; ``dataclasses.replace`` drops it.
+    """
 
     __slots__ = ("_assigned",)
     _assigned: frozenset[str]

@@ -49,7 +49,7 @@ def sync_paths(*paths: Path) -> None:
 
 
 def link_or_copy(source: str | Path, target: str | Path) -> None:
-    """Make a hard link or, where that is not possible, a durable copy with the same times. Raises OSError."""
+    """Make a hard link or, where that is not possible, a durable duplicate with the same times. Raises OSError."""
     try:
         os.link(source, target)
     except OSError:
@@ -121,8 +121,8 @@ class Log:
         with contextlib.suppress(OSError):
             if os.fstat(1).st_size < self._max_bytes:
                 return
-            parts = [self._path, *(older_part(self._path, age) for age in range(1, self.OLDER + 1))]
-            for newer, older in zip(reversed(parts[:-1]), reversed(parts), strict=False):
+            paths = [self._path, *(older_part(self._path, age) for age in range(1, self.OLDER + 1))]
+            for newer, older in zip(reversed(paths[:-1]), reversed(paths), strict=False):
                 if newer.exists():
                     newer.replace(older)
             self._open()

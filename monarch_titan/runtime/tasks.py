@@ -92,7 +92,7 @@ def suspend_running_loop() -> Generator[None]:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         loop = None
-    if loop is None:  # not within ``except``, or each error of the block would begin with that one
+    if loop is None:  # not within ``except``, or the block's errors would be chained to that RuntimeError
         yield
         return
     task = asyncio.current_task()

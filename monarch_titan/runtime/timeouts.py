@@ -35,8 +35,8 @@ LEASE_SECONDS = 30.0
 """Time without a change of its lease file after which a host without a controller counts as dead."""
 
 ORPHAN_PEER_SECONDS = 10.0
-"""Wait for a quorum or an exchange, beyond twice a step and an exchange, after which a replica without a controller
-saves alone."""
+"""A replica without a controller saves alone if it waits too long for a quorum or an exchange. The limit is this time
+plus twice the duration of a step and an exchange."""
 
 ORPHAN_SAVE_SECONDS = 3600.0
 """Time that trainers without a controller get to save a checkpoint before they are killed."""
@@ -124,10 +124,10 @@ SUSPECT_SECONDS = 120.0
 """First pause of a host that is blamed although it passes its check. It doubles if the host is blamed again."""
 
 MAX_SUSPECT_SECONDS = 21600.0
-"""The limit of that pause."""
+"""Upper limit of the pause that begins at ``SUSPECT_SECONDS``."""
 
 STRIKE_SECONDS = 86400.0
-"""A host is blamed for two strikes within this time: faults that its GPUs report, or a replica's wrong numbers."""
+"""A host is blamed for two strikes within this time: faults that its GPUs report, or silent data corruption."""
 
 EXCLUSION_SECONDS = 604800.0
 """Time for which new jobs avoid a bad host that the run has not seen again."""
@@ -136,7 +136,7 @@ SETTLE_SECONDS = 0.05
 """Changes of the table of hosts within this time are handled together."""
 
 GATHER_SECONDS = 120.0
-"""Time for which a replica that lacks hosts keeps its others from a replica that could use them."""
+"""Time for which a replica with too few hosts keeps the hosts that it has, although another replica could use them."""
 
 NEXT_REQUEST_SECONDS = 900.0
 """Time for which free hosts are kept for a replica or spare that is about to ask for them."""
@@ -298,7 +298,7 @@ OWNER_SECONDS = 60.0
 """Time without a renewal after which a start in another folder takes the URL."""
 
 OWNER_RELEASE_SECONDS = 5.0
-"""Longest wait at the end of a start until the bucket shows that."""
+"""Longest wait at the end of a start for the write that marks the bucket's URL as free."""
 
 FIRST_MOVER_SECONDS = 120.0
 """Time for which a transfer waits if the run has no host, before the controller's host begins it."""
@@ -310,7 +310,7 @@ MOVER_PAUSE_SECONDS = 60.0
 """Time for which a host whose transfer has failed gets no other. It doubles with each failure."""
 
 MAX_MOVER_PAUSE_SECONDS = 3600.0
-"""The limit of that time."""
+"""Upper limit of the pause that begins at ``MOVER_PAUSE_SECONDS``."""
 
 MOVER_SILENCE_SECONDS = 3 * BUCKET_CALL_SECONDS
 """Time without a moved block after which a transfer's process is killed."""

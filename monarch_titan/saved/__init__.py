@@ -1,1 +1,1 @@
-"""The owner of a run's checkpoints, in its folder and its bucket: it answers which one a start continues."""
+"""The owner of a run's checkpoints, in its folder and its bucket: it chooses the one to resume from."""

@@ -40,7 +40,7 @@ def branch(source: Path | str, step: int | None, target: Path, say: Callable[[st
     if isinstance(source, str):
         step = _from_bucket(source, step, new, say)
     elif STEP.fullmatch(source.name):
-        step = _from_part(source, step, new)
+        step = _from_step_folder(source, step, new)
     else:
         step = _from_run(find_run(source), step, new, say)
     config = new.part(new.replicas()[0], step) / CONFIG
@@ -60,7 +60,7 @@ def _from_bucket(url: str, step: int | None, new: RunFolder, say: Callable[[str]
     def skip(reason: str) -> None:
         say(f"not used: {reason}")
 
-    def intact_parts(stored: StoredStep) -> dict[int, Path]:
+    def intact_checkpoints(stored: StoredStep) -> dict[int, Path]:
         shutil.rmtree(new.transfers, ignore_errors=True)
         say(stored.announcement(stored.index.parts))
         parts = stored.download(stored.index.parts, new.transfers, large=True)
@@ -68,26 +68,26 @@ def _from_bucket(url: str, step: int | None, new: RunFolder, say: Callable[[str]
             skip(problem)
         return parts
 
-    stored, parts = download_step(url, step, intact_parts, skip)
+    stored, parts = download_step(url, step, intact_checkpoints, skip)
     step = step_of(Path(stored.name).with_suffix(""))
-    for replica, part in parts.items():
+    for replica, step_dir in parts.items():
         new.checkpoints(replica).mkdir(parents=True)
-        part.rename(new.part(replica, step))
+        step_dir.rename(new.part(replica, step))
     shutil.rmtree(new.transfers)
     return step
 
 
-def _from_part(part: Path, step: int | None, new: RunFolder) -> int:
+def _from_step_folder(step_dir: Path, step: int | None, new: RunFolder) -> int:
     if step is not None:
         raise ConfigError(f"--step must be omitted for the folder of one step, got {step}.")
     try:
-        verified(part, read=False)
+        verified(step_dir, read=False)
     except CheckpointCorrupt as error:
-        raise ConfigError(f"{part} must be a whole checkpoint: {error}.") from error
-    _copy_part(part, new.part(0, step_of(part)), {})
-    if (run := RunFolder.of_part(part)) is not None:
+        raise ConfigError(f"{step_dir} must be a whole checkpoint: {error}.") from error
+    _copy_checkpoint(step_dir, new.part(0, step_of(step_dir)), {})
+    if (run := RunFolder.of_part(step_dir)) is not None:
         _copy_run_files(run, new)
-    return step_of(part)
+    return step_of(step_dir)
 
 
 def _from_run(run: RunFolder, step: int | None, new: RunFolder, say: Callable[[str], None]) -> int:
@@ -99,26 +99,29 @@ def _from_run(run: RunFolder, step: int | None, new: RunFolder, say: Callable[[s
         steps = ", ".join(map(str, run.steps())) or "none"
         raise ConfigError(f"RUN_DIR must have a whole checkpoint{wanted}, got '{run.path}': its steps are {steps}.")
     copied: dict[str, Path] = {}
-    for replica, part in point.parts.items():
-        _copy_part(part, new.part(replica, point.step), copied)
+    for replica, step_dir in point.parts.items():
+        _copy_checkpoint(step_dir, new.part(replica, point.step), copied)
     _copy_run_files(run, new)
     return point.step
 
 
-def _copy_part(part: Path, target: Path, copied: dict[str, Path]) -> None:
-    """Copy a part. Large files never change, so they are linked: to the source, or to the first copy of their hash."""
+def _copy_checkpoint(step_dir: Path, target: Path, copied: dict[str, Path]) -> None:
+    """Copy a replica's checkpoint.
+
+    Large files never change, so they are hard-linked: to the source, or to an already copied file with the same hash.
+    """
     target.mkdir(parents=True)
-    if (part / OPTIONS).is_file():  # the oldest steps have got it after their manifests
-        shutil.copyfile(part / OPTIONS, target / OPTIONS)
-    for manifest in read_manifests(part):
+    if (step_dir / OPTIONS).is_file():  # in the oldest checkpoints, it was written after the manifests
+        shutil.copyfile(step_dir / OPTIONS, target / OPTIONS)
+    for manifest in read_manifests(step_dir):
         for name, (_, sha256) in manifest.files.items():
             (target / name).parent.mkdir(parents=True, exist_ok=True)
             if is_large(name):
-                link_or_copy(copied.get(sha256, part / name), target / name)
+                link_or_copy(copied.get(sha256, step_dir / name), target / name)
                 copied[sha256] = target / name
             else:
-                sync_paths(Path(shutil.copyfile(part / name, target / name)))
-        sync_paths(Path(shutil.copy(manifest_path(part, manifest.rank), target)))
+                sync_paths(Path(shutil.copyfile(step_dir / name, target / name)))
+        sync_paths(Path(shutil.copy(manifest_path(step_dir, manifest.rank), target)))
 
 
 def _copy_run_files(run: RunFolder, new: RunFolder) -> None:

@@ -26,7 +26,7 @@ from monarch_titan.control.folder.checkpoint_files import (
 from monarch_titan.control.folder.run_folder import RunFolder
 
 MAX_DOWNLOADS = 2
-"""Of one file in one start. If it is damaged after that, the disk is at fault."""
+"""Most downloads of one file in one start of the run. If the file is still damaged, the disk is at fault."""
 
 
 class SavedFiles:
@@ -42,36 +42,36 @@ class SavedFiles:
         self._reading = threading.Lock()
 
     def checker(self) -> Callable[[Path], list[RankManifest]]:
-        """Return a function that gives a usable part's manifests, or raises CheckpointCorrupt.
+        """Return a function that gives the manifests of a replica's usable checkpoint, or raises CheckpointCorrupt.
 
         It reads small files, each content once. A large file must have its size, or be in the bucket.
         """
         return functools.partial(self._usable_manifests, hashes={})
 
-    def _usable_manifests(self, part: Path, hashes: Hashes) -> list[RankManifest]:
-        manifests = read_manifests(part)
+    def _usable_manifests(self, step_dir: Path, hashes: Hashes) -> list[RankManifest]:
+        manifests = read_manifests(step_dir)
         for manifest in manifests:
             for name, (_, sha256) in manifest.files.items():
                 if not is_large(name):
-                    verify(part, manifest, name, hashes=hashes)
-                elif not self._is_stored(part, sha256) and (fault := self._fault(part, manifest, name)):
+                    verify(step_dir, manifest, name, hashes=hashes)
+                elif not self._is_stored(step_dir, sha256) and (fault := self._fault(step_dir, manifest, name)):
                     raise fault
         return manifests
 
-    def _is_stored(self, part: Path, sha256: str) -> bool:
-        stored = self.stored.get(step_of(part))
+    def _is_stored(self, step_dir: Path, sha256: str) -> bool:
+        stored = self.stored.get(step_of(step_dir))
         return stored is not None and sha256 in stored.intact
 
-    def _fault(self, part: Path, manifest: RankManifest, name: str) -> FileDamaged | None:
-        """Return what is known against a large file, without reading it."""
+    def _fault(self, step_dir: Path, manifest: RankManifest, name: str) -> FileDamaged | None:
+        """Return the known damage of a large file, if any, without reading the file."""
         try:
-            verify(part, manifest, name, read=False)
+            verify(step_dir, manifest, name, read=False)
         except FileDamaged as fault:
-            return self.damaged.get(part / name, fault)
-        return self.damaged.get(part / name)
+            return self.damaged.get(step_dir / name, fault)
+        return self.damaged.get(step_dir / name)
 
     def usable_replicas(self, step: int) -> dict[int, list[RankManifest]]:
-        """Return the manifests of each replica whose part of a step is usable."""
+        """Return the manifests of each replica whose checkpoint of a step is usable."""
         check = self.checker()
         usable = {}
         for replica in self._folder.replicas():
@@ -86,46 +86,46 @@ class SavedFiles:
 
     # Damage ----------------------------------------------------------------------------------------------------------
 
-    def examine(self, part: Path, name: str) -> CheckpointCorrupt | None:
+    def examine(self, step_dir: Path, name: str) -> CheckpointCorrupt | None:
         """Read one file, and return its fault. All links to a damaged file are ruled out.
 
-        Raises OSError if the storage is at fault. That would rule out all steps, one after the other.
+        Raises OSError if the storage is at fault. Treating that as damage would rule out all steps, one by one.
         """
         with self._reading:  # all replicas report a share that they have in common
-            if (part / name) in self.damaged:
-                return self.damaged[part / name]
+            if (step_dir / name) in self.damaged:
+                return self.damaged[step_dir / name]
             try:
-                for manifest in (each for each in read_manifests(part) if name in each.files):
-                    verify(part, manifest, name)
+                for manifest in (each for each in read_manifests(step_dir) if name in each.files):
+                    verify(step_dir, manifest, name)
             except CheckpointCorrupt as fault:
                 is_unreadable = isinstance(fault.__cause__, OSError) and fault.__cause__.errno != errno.ENOENT
-                if is_unreadable or self._downloads[part / name] >= MAX_DOWNLOADS:
+                if is_unreadable or self._downloads[step_dir / name] >= MAX_DOWNLOADS:
                     raise OSError(str(fault)) from fault
                 if isinstance(fault, FileDamaged) and is_large(fault.name):
-                    self.damaged |= dict.fromkeys(self._links(part, name), fault)
+                    self.damaged |= dict.fromkeys(self._links(step_dir, name), fault)
                 return fault
         return None
 
-    def _links(self, part: Path, name: str) -> list[Path]:
-        links = [part / name]
+    def _links(self, step_dir: Path, name: str) -> list[Path]:
+        links = [step_dir / name]
         for replica in self._folder.replicas():
             with contextlib.suppress(OSError):
-                if (path := self._folder.part(replica, step_of(part)) / name).samefile(part / name):
+                if (path := self._folder.part(replica, step_of(step_dir)) / name).samefile(step_dir / name):
                     links.append(path)
         return links
 
-    def require_intact(self, part: Path, names: Iterable[str]) -> None:
+    def require_intact(self, step_dir: Path, names: Iterable[str]) -> None:
         """Get and verify large files that this process is about to read. Raises CheckpointCorrupt, OSError."""
-        step = step_of(part)
+        step = step_of(step_dir)
         for name in filter(is_large, names):
-            for content in (each for each in self.missing(step) if str(part / name) in each.paths):
+            for content in (each for each in self.missing(step) if str(step_dir / name) in each.paths):
                 stored = self.stored[step]
                 file = File(size=content.size, sha256=content.sha256, shared=False)
-                if stored.bucket.get(part / name, stored.name, file):
-                    self.damaged.pop(part / name, None)
+                if stored.bucket.get(step_dir / name, stored.name, file):
+                    self.damaged.pop(step_dir / name, None)
                 else:
                     self.note_downloaded(step, [content], Outcome(damaged=[content.sha256]))
-            if fault := self.examine(part, name):
+            if fault := self.examine(step_dir, name):
                 raise fault
 
     # Downloads -------------------------------------------------------------------------------------------------------
@@ -137,17 +137,17 @@ class SavedFiles:
         self.stored[step] = stored
 
     def missing(self, step: int) -> list[Content]:
-        """Return the objects that the usable parts of a step need from the bucket."""
+        """Return the objects that the replicas' usable checkpoints of a step need from the bucket."""
         if step not in self.stored:
             return []
         contents: dict[str, Content] = {}
         for replica, manifests in self.usable_replicas(step).items():
-            part = self._folder.part(replica, step)
+            step_dir = self._folder.part(replica, step)
             for manifest in manifests:
                 for name, (size, sha256) in manifest.files.items():
-                    if is_large(name) and self._fault(part, manifest, name):
+                    if is_large(name) and self._fault(step_dir, manifest, name):
                         content = contents.setdefault(sha256, Content(size=size, sha256=sha256, paths=[]))
-                        content.paths.append(str(part / name))
+                        content.paths.append(str(step_dir / name))
         return list(contents.values())
 
     def note_downloaded(self, step: int, contents: Iterable[Content], outcome: Outcome) -> None:

@@ -1,4 +1,4 @@
-"""The answer of ``SavedRun`` for a command that starts nothing. It takes no lock, and changes nothing."""
+"""Finds the checkpoint to resume from, for commands that start no run. Takes no lock, and changes nothing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from monarch_titan.titan import stored_options
 
 
 def find_run(path: Path) -> RunFolder:
-    """Return the run in a folder without its options at hand: that of its last start, or else any that has saved."""
+    """Return the run in a folder, for a caller that does not know its ``checkpoint.folder``.
+
+    Uses the checkpoint folder of the run's last start or, if that has no steps, any other that has a saved step.
+    """
     stored = read_config(RunFolder(path).config)
     folder = RunFolder(path, local_name(stored_options.checkpoint_location(stored)))
     if not folder.steps() and (name := folder.other_checkpoint_name()):

@@ -1,7 +1,7 @@
-"""Answers which checkpoint a start continues, and records that start.
+"""Chooses the checkpoint that a start of the run resumes from, and records that start.
 
-The answer comes from small files and from sizes. Hosts download the large files that the folder lacks, and ranks verify
-them before they load them. A damaged one is ruled out here, which changes the next answer.
+The choice comes from small files and from sizes. Hosts download the large files that the folder lacks, and ranks verify
+them before they load them. A damaged one is ruled out here, which changes the next choice.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ class SavedRun:
         """Why the bucket was unreachable when the start began."""
         self._bucket_steps: list[int] = []
         self._fetched: list[tuple[int, Path]] = []
-        """The step and the folder of each part that only has small files from the bucket, and may not be needed."""
+        """The step and the folder of each replica's checkpoint of which only the small files were downloaded. These
+        folders are removed unless the run resumes from their step."""
         self._first_step: int | None = None
-        """The earliest step that this start has continued from. It has saved all later ones itself."""
+        """The earliest step that this start has resumed from. It has saved all later ones itself."""
 
     def open(self, say: Callable[[str], None] = lambda line: None) -> None:
         """Compare the folder with the bucket. ``say`` gets a line before a long wait. Raises ConfigError."""
@@ -88,7 +89,7 @@ class SavedRun:
             shutil.rmtree(self.folder.transfers, ignore_errors=True)
             self.remote.owner.release()
 
-    # The answer ------------------------------------------------------------------------------------------------------
+    # The choice ------------------------------------------------------------------------------------------------------
 
     def choose(self, step: int | None = None) -> ResumePoint:
         """Return ``step``, or the newest usable one, with its small files in the folder. Raises ConfigError."""
@@ -112,9 +113,9 @@ class SavedRun:
         """Return the result of ``choose`` without asking the bucket."""
         usable_manifests = self.files.checker()
 
-        def manifests_of(part: Path) -> list[RankManifest]:
-            manifests = usable_manifests(part)
-            if self._is_new(step_of(part)) and manifests[0].start != self.start:
+        def manifests_of(checkpoint: Path) -> list[RankManifest]:
+            manifests = usable_manifests(checkpoint)
+            if self._is_new(step_of(checkpoint)) and manifests[0].start != self.start:
                 raise CheckpointCorrupt("another start has saved it")
             return manifests
 
@@ -125,7 +126,11 @@ class SavedRun:
         return self._first_step is not None and step > self._first_step
 
     def _config_file(self, point: ResumePoint) -> Path | None:
-        """Prefer the folder's file, unless its start has not known this step."""
+        """Return the ``config.toml`` that describes a checkpoint, if any.
+
+        The file in the run's folder is preferred to the checkpoint's own, unless the start that wrote it did not know
+        this step.
+        """
         if not point.step:
             return None
         stored = read_config(self.folder.config)
@@ -157,10 +162,10 @@ class SavedRun:
         return dataclasses.replace(point, ignored=[*ignored, *point.ignored])
 
     def _fetch(self, step: int, stored: StoredStep) -> list[str]:
-        """Download the small files of the parts that the folder lacks. Returns a line for each problem."""
+        """Download the small files of the checkpoints that the folder lacks. Returns a line for each problem."""
         self.files.note_stored(step, stored)
         usable = self.files.usable_replicas(step)
-        parts = {replica: part for replica, part in stored.index.parts.items() if replica not in usable}
+        parts = {replica: checkpoint for replica, checkpoint in stored.index.parts.items() if replica not in usable}
         staging = self.folder.transfers / f"{stored.name}.small"
         folders = stored.download(parts, staging, large=False)
         lines = stored.problems(parts)
@@ -177,16 +182,16 @@ class SavedRun:
         return lines
 
     def _remove_fetched(self, *, but: int) -> None:
-        for step, part in self._fetched:
+        for step, checkpoint in self._fetched:
             if step != but:
-                shutil.rmtree(part, ignore_errors=True)
+                shutil.rmtree(checkpoint, ignore_errors=True)
                 with contextlib.suppress(OSError):  # unless they have other files
-                    part.parent.rmdir()
-                    part.parents[1].rmdir()
+                    checkpoint.parent.rmdir()
+                    checkpoint.parents[1].rmdir()
         self._fetched.clear()
 
     def require_usable(self, point: ResumePoint) -> None:
-        """Raise ConfigError if a start from ``point`` would overwrite saved work, or continue that of another run."""
+        """Raise ConfigError if a start from ``point`` would overwrite saved work, or resume another run."""
         if not point.step:
             self._require_nothing_saved(point)
         elif self._is_foreign(point):
@@ -194,9 +199,9 @@ class SavedRun:
             if self.remote is None and all(map(self._is_foreign, earlier)):
                 self.history = History()  # its starts have left nothing here
                 return
-            part = point.parts[point.replicas[0]].relative_to(self.folder.path)
+            checkpoint = point.parts[point.replicas[0]].relative_to(self.folder.path)
             remedy = "move it away, and resume it in a folder of its own with monarch-titan branch"
-            raise self._refusal("hold the checkpoints of one run", f"another run has saved {part}: {remedy}.")
+            raise self._refusal("hold the checkpoints of one run", f"another run has saved {checkpoint}: {remedy}.")
 
     def other_home(self) -> RunFolder | None:
         """Return the folder of the bucket's last start, if that is another one and still has the run."""
@@ -209,7 +214,10 @@ class SavedRun:
         return None
 
     def _is_foreign(self, point: ResumePoint) -> bool:
-        """Return whether a step was put among those of the run. The steps before its first start are its origin."""
+        """Return whether another run has saved this step.
+
+        Steps from before this run's first start are not foreign: the run began from them.
+        """
         starts = self.history.starts
         return bool(starts and point.start) and point.step > starts[0].step and point.start not in self.history.ids
 
@@ -245,17 +253,17 @@ class SavedRun:
         """
         self._write_to_bucket(lambda remote: remote.claim(self.history), required=not point.step)
         try:
-            point = self._continue_from(point, replicas, self.start, keep, changed=changed)
+            point = self._resume_from(point, replicas, self.start, keep, changed=changed)
         except OSError as error:
             raise self._refusal("be writable", f"{error.strerror or error}.") from error
         self._write_to_bucket(RunBucket.publish, required=not point.step)
         return dataclasses.replace(point, notes=[*point.notes, *self._retention_notes(point.step)])
 
     def return_to(self, point: ResumePoint, replicas: Collection[int]) -> ResumePoint:
-        """Leave the steps after a checkpoint. Returns it with those of ``replicas`` that load it. Raises OSError."""
-        return self._continue_from(point, replicas, new_id(), self.history.starts[-1].keep if self.saves else 0)
+        """Abandon the steps after a checkpoint. Returns it with those of ``replicas`` that load it. Raises OSError."""
+        return self._resume_from(point, replicas, new_id(), self.history.starts[-1].keep if self.saves else 0)
 
-    def _continue_from(
+    def _resume_from(
         self, point: ResumePoint, replicas: Collection[int], start: str, keep: int, *, changed: bool = False
     ) -> ResumePoint:
         folders = self.folder.all_checkpoints(max(replicas, default=0) + 1)

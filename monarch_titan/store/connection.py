@@ -155,7 +155,7 @@ class Server:
 
     Args:
         verbs: the first message names one, which is called with the connection and the message's other values.
-        timeout: limits each silence of a client on another host. The default is that of a copy.
+        timeout: limits each silence of a client on another host. The default is ``COPY_SILENCE_SECONDS``.
     """
 
     def __init__(

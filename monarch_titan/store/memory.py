@@ -1,4 +1,4 @@
-"""A rank's memory file in the store: its division into blocks, its mapping, and copies from the device into it.
+"""A rank's memory file in the store: its division into blocks, its mapping, and transfers from the device into it.
 
 The file is a sequence of segments, and a segment is a sequence of blocks. A block keeps its size for ever and holds one
 tensor. States have the same tensors each time, so free blocks always fit, and the file stops growing after a window.
@@ -50,7 +50,7 @@ class Mapping(mmap.mmap):
         return torch.frombuffer(self, dtype=torch.uint8, count=size, offset=offset)
 
     def pin(self, offset: int, size: int, device: torch.device) -> bool:
-        """Let the device write to a range directly, and return whether the range is new to it.
+        """Let the device write to a range directly, and return whether this was the first attempt to pin it.
 
         If the device cannot, its driver copies through a buffer.
         """
@@ -168,7 +168,7 @@ class Memory:
         return memoryview(mapping)[offset : offset + block[1]]
 
     def pin(self, offset: int, device: torch.device) -> bool:
-        """Pin the segment of a block for copies from a device. Returns False if there was nothing to do."""
+        """Pin the segment of a block for transfers from a device. Returns False if there was nothing to do."""
         if device.type == "cpu":
             return False
         segment = self._segment(offset)
@@ -180,6 +180,6 @@ class Memory:
         return max((segment.mapping.pin_error for segment in self._segments), default="")
 
     def write(self, offset: int, tensor: torch.Tensor) -> None:
-        """Copy a tensor to a block. From a device, the copy is only queued on the current stream."""
+        """Copy a tensor to a block. From a device, the transfer is only queued on the current stream."""
         self.pin(offset, tensor.device)
         self.tensor((offset, tensor.nbytes)).copy_(as_bytes(tensor), non_blocking=True)

@@ -28,8 +28,10 @@ from monarch_titan.store.transfer import Move, Piece, in_parallel, pieces
 
 T = TypeVar("T")
 
-LANES, PIECE_BYTES = 4, 2**26
-"""Pieces in flight and their size. ``ulimit -l`` must cover their product."""
+LANES = 4
+"""Number of pieces in flight."""
+PIECE_BYTES = 2**26
+"""Size of one piece. ``ulimit -l`` must cover ``LANES * PIECE_BYTES``."""
 POLL_SECONDS = 0.05
 
 NO_NIC = "Monarch finds no RDMA NIC that it supports, so snapshots use its slower fallback over TCP"

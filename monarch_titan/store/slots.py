@@ -98,7 +98,7 @@ class RankSlots:
         self.keeps_copies = keeps_copies
         """Whether the slots hold copies. If not, their memory is freed when no snapshot is in use."""
         self.keeps_memory = False
-        """Whether the memory stays even so, for the next snapshot."""
+        """Whether the memory stays allocated for the next snapshot even if ``keeps_copies`` is false."""
         self._memory: Memory | None = None
         self._last: Label | None = None
         self._unchanged: dict[Hashable, int] = {}
@@ -144,7 +144,10 @@ class RankSlots:
         return {*self._ask(self.store, "labels", **self._owner)["in_use"], *(label.slot for label in list(self._held))}
 
     def spare_slot(self, in_use: Collection[int]) -> int:
-        """Return the slot to overwrite: the older one, unless only that is in use, which keeps it complete."""
+        """Return the slot to overwrite, which is usually the older one.
+
+        If only the older slot is being read, the newer one is returned. The older snapshot then stays complete.
+        """
         older = (self.kept + 1) % SLOTS
         return self.kept if older in in_use and self.kept not in in_use else older
 
@@ -206,14 +209,14 @@ class RankSlots:
 
         Args:
             hold: keep it unchanged until ``release``.
-            pinned: called when all its memory is pinned, before the first copy.
-            queued: called when all copies from the device are queued. It must wait for them.
+            pinned: called when all its memory is pinned, before the first tensor is written.
+            queued: called when all transfers from the device are queued. It must wait for them.
         """
         with self._emptied(label.slot) as (connection, memory, taken):
             unchanged = self._unchanged
             after = self._last
             size = memory.size
-            # Until this write has succeeded.
+            # Forget the last snapshot, so that the next write reuses no blocks if this one fails.
             self._unchanged = {}
             self._last = None
             offsets = {index: unchanged[key] for index, key in snapshot.versions.items() if key in unchanged}
@@ -274,9 +277,11 @@ class RankSlots:
         arguments: dict[str, Any] = {"replica": place.replica, "rank": self.rank, "label": place.label}
         with contextlib.ExitStack() as on_error:
             connection = self._request(place.store, "read", timeout, **arguments, describe=describe)
-            opened = on_error.enter_context(connection), connection.receive()["blocks"], connection.receive_signed()
+            on_error.enter_context(connection)
+            blocks = connection.receive()["blocks"]
+            structure = connection.receive_signed()
             on_error.pop_all()
-        return opened
+        return connection, blocks, structure
 
     @contextlib.contextmanager
     def _reading(

@@ -27,14 +27,17 @@ def is_plain(value: object) -> bool:
 
 
 def identity(tensor: torch.Tensor) -> Hashable:
-    """Return a key that is equal for all views of the same elements. Any other than a plain tensor must stay alive."""
+    """Return a key that is equal for all views of the same elements.
+
+    The key of a tensor that is not plain is its ``id``, so the caller must keep such a tensor alive.
+    """
     if not is_plain(tensor):
         return id(tensor)  # the data of a wrapper has the address 0
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor's elements as flat uint8, without a copy if it is contiguous."""
+    """Return a tensor's elements as flat uint8, without copying if it is contiguous."""
     return tensor.contiguous().view(-1).view(torch.uint8)
 
 

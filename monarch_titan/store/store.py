@@ -79,7 +79,7 @@ class _File:
 
 
 def steps(ranges: Sequence[Range]) -> Iterator[tuple[int, int]]:
-    """Yield the ranges in parts of at most ``IO_BYTES``."""
+    """Yield the ranges in chunks of at most ``IO_BYTES``."""
     for offset, size in ranges:
         for start in range(offset, offset + size, IO_BYTES):
             yield start, min(IO_BYTES, offset + size - start)

@@ -1,4 +1,4 @@
-"""Transfer of a snapshot's blocks from another host: their division into pieces, and the way over TCP."""
+"""Transfer of a snapshot's blocks from another host: their division into pieces, and the TCP transport."""
 
 from __future__ import annotations
 
@@ -49,9 +49,10 @@ def pieces(moves: Iterable[Move], piece_bytes: int) -> list[Piece]:
             if not room:
                 result.append([])
                 room = piece_bytes
-            result[-1].append(Move(source + done, target + done, part := min(size - done, room)))
-            done = done + part
-            room = room - part
+            chunk_size = min(size - done, room)
+            result[-1].append(Move(source + done, target + done, chunk_size))
+            done = done + chunk_size
+            room = room - chunk_size
     return result
 
 

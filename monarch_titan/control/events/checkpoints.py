@@ -10,7 +10,7 @@ from monarch_titan.control.events.base import Event, event_kind
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CheckpointSaved(Event):
-    """All ranks of a replica have written its part of a checkpoint."""
+    """All ranks of one replica have written that replica's checkpoint of ``step``."""
 
     replica: int
     step: int
@@ -20,7 +20,7 @@ class CheckpointSaved(Event):
     seconds: float
     """Time from the start of the save until its last file was on disk."""
     paused_seconds: float
-    """The part of ``seconds`` for which rank 0 did not train."""
+    """Time within ``seconds`` during which rank 0 did not train."""
     bytes: int
     """Bytes that the replica has written. Files that it shares with its peers count only for their writer."""
 
@@ -49,7 +49,7 @@ class DownloadStarted(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class DownloadFailed(Event):
-    """The first failure of a download, which is repeated."""
+    """A download from the bucket has failed and is retried. Only its first failure is logged."""
 
     url: str
     error: str
@@ -84,13 +84,13 @@ class CheckpointUploaded(Event):
     """The step's folder."""
     bytes: int
     seconds: float
-    """Time since the last ``UploadStarted``, which also has the ``bytes``."""
+    """Time since the last ``UploadStarted``. That event has the same ``bytes``."""
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class UploadFailed(Event):
-    """The first failure of a series of uploads. They are repeated, and training continues."""
+    """An upload has failed and is retried while training continues. Only the first failure in a row is logged."""
 
     url: str
     error: str
@@ -116,7 +116,7 @@ class UploadAwaited(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class BucketNotFreed(Event):
-    """``checkpoint.keep_latest_k`` frees no space in the bucket. A start reports this once."""
+    """``checkpoint.keep_latest_k`` frees no space in the bucket. Reported once per start of the run."""
 
     url: str
     reason: str
@@ -125,7 +125,10 @@ class BucketNotFreed(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ExportRefused(Event):
-    """The final model is saved in PyTorch's format, because ``transformers`` would run another model."""
+    """The final model is saved in PyTorch's format, and is not exported for ``transformers``.
+
+    The model that ``transformers`` would run from such an export differs from the trained one.
+    """
 
     replica: int
     step: int

@@ -45,9 +45,10 @@ class HostsChanged(Event):
     """The replica or spare that they are lent to, such as ``replica3``."""
     reason: str = ""
     failures: int = 0
-    """Failures of each of them in this start."""
+    """Number of failures of each of these hosts in this start of the run."""
     paid: int = 1
-    """How many of the run's hosts each name stands for: 0 if the scheduler has it back, more if agents share it."""
+    """Number of allocated hosts that each name in ``hosts`` counts as. It is 0 if the scheduler has taken the host
+    back, and above 1 if several agents share the name."""
 
 
 @event_kind
@@ -93,7 +94,10 @@ class JobNotCancelled(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ControllerCutOff(Event):
-    """The controller hears fewer than half of its hosts. Replicas keep training, and their events arrive later."""
+    """The controller is in contact with fewer than half of its hosts.
+
+    Replicas keep training, and their events arrive later.
+    """
 
     silent: int
     hosts: int
@@ -104,7 +108,7 @@ class ControllerCutOff(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ControllerReconnected(Event):
-    """The controller hears at least half of its hosts again, after a cut of ``seconds``."""
+    """The controller is in contact with at least half of its hosts again, after being cut off for ``seconds``."""
 
     seconds: float
 
@@ -121,7 +125,7 @@ class HostsLeftOut(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RdmaUnusable(Event):
-    """These hosts have RDMA cards that NCCL or RCCL cannot use. They train all the same."""
+    """These hosts have RDMA cards that NCCL or RCCL cannot use. The hosts are still used for training."""
 
     hosts: list[str]
     reason: str

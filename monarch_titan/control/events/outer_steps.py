@@ -10,7 +10,7 @@ WRONG_SUM = "the sum does not match what the members have sent"
 """The beginning of ``OuterStep.error`` if the check of the sum has failed."""
 
 HAS_OUTLIER = "a member is an outlier"
-"""The error of an ``OuterStep`` that is repeated without that member's update."""
+"""``OuterStep.error`` if a replica is an outlier. The outer step is repeated without that replica's update."""
 
 
 @event_kind
@@ -53,74 +53,80 @@ class OuterStep(Event):
     training_seconds: float = 0.0
     """Training time of rank 0 since the previous outer step, excluding waits for peers."""
     seen_batches: list[int] = field(default_factory=list)
-    """Shard -> batches of rank 0's part of it that the global parameters have seen now. With more than 32
-    ``participants``, the file has an empty list where a line would repeat the last list of the same outer step."""
+    """For each data shard, the number of batches from rank 0's slice that the global parameters have seen so far. With
+    more than 32 ``participants``, ``events.jsonl`` has an empty list wherever a line would repeat the previous list of
+    the same outer step."""
     shard: int | None = None
     """The shard read in this window: the replica's own, or that of an absent peer."""
     weight: float = 1.0
     """Share of its window's steps that the replica has trained. Masked labels lower its weight in the average further.
     Always 1 in older files."""
     steps_cut: int = 0
-    """Steps that it left out at the end of the window because it is slow."""
+    """Steps that the replica left out at the end of the window because it is slow."""
     waiting_seconds: float = 0.0
     """Time for which rank 0 has waited for its peers to join the quorum, before ``seconds``; 0 if it has healed."""
     update_norm: float | None = None
     """Norm of the difference between the replica's parameters and the global ones, over all ranks and the outer step's
-    fragment. None if it has not committed or contributed, and where gradients are averaged."""
+    fragment. None if the outer step has not committed, if the replica has not contributed, or if the run averages
+    gradients."""
     skipped_batches: int = 0
-    """Those of all ``seen_batches`` that were skipped instead of trained."""
+    """Number of the batches in ``seen_batches``, over all shards, that were skipped instead of trained."""
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class OutlierFound(Event):
-    """A replica's window has figures above their limits (``monarch.recovery.outliers``)."""
+    """Statistics of a replica's window are above their limits (``monarch.recovery.outliers``)."""
 
     replica: int
     step: int
     """The last step of the window."""
     shard: int
     values: dict[str, float]
-    """Those of ``loss``, ``gradient_norm``, ``optimizer_norm``, ``largest_update`` and ``largest_weight``. With the
-    action ``differs``, it is ``median_gradient_norm``, which may also be below its limit."""
+    """Name -> value of each statistic above its limit: ``loss``, ``gradient_norm``, ``optimizer_norm``,
+    ``largest_update`` or ``largest_weight``. With the action ``differs``, the statistic is ``median_gradient_norm``,
+    which may also be below its limit."""
     limits: dict[str, float]
     in_all: bool
-    """Whether every replica that has trained this window sends this event: a spike."""
+    """Whether this is a spike: every replica that has trained this window sends this event."""
     action: str
     """``left out``; ``trained``; ``window undone``, to train its batches again; ``window dropped``, with its batches;
     ``restored`` from the global parameters, after the last outer step; ``differs``, for a lasting difference from its
     peers; or ``none`` if the run only reports."""
     checkpoint: int | None = None
-    """If the window is trained: the last checkpoint before the rise, which is kept until the loss has returned."""
+    """If the window is trained: the step of the last checkpoint before the statistics rose. That checkpoint is kept
+    until the loss is back to normal."""
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class BatchesCleared(Event):
-    """A replica has trained an outlier's batches without becoming one."""
+    """A replica has trained the batches on which an outlier was found, and was not an outlier on them."""
 
     replica: int
     shard: int
     cause: str = "hosts"
-    """``data`` if its figures were close to the outlier's. Else ``hosts``, which is a strike against the outlier's
-    hosts, or ``unknown`` if an ordinary spike could explain the outlier."""
+    """The probable cause of the earlier outlier. ``data`` if this replica's statistics were close to the outlier's.
+    Otherwise ``hosts``, which counts as a strike against the outlier's hosts, or ``unknown`` if an ordinary spike could
+    explain the outlier."""
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class BatchesSkipped(Event):
-    """Batches of a shard count as read, although they are not in the weights."""
+    """Batches of a data shard were skipped: they count as read, but have no effect on the model's weights."""
 
     replica: int
     shard: int
     first_batch: int
-    """Batches of the shard before them; 0 without fault tolerance, where they are not counted."""
+    """Number of the shard's batches before the skipped ones; 0 without fault tolerance, where batches are not
+    counted."""
     batches: int
-    """Their number for each rank."""
+    """Number of skipped batches per rank."""
     reason: str
     """``outlier`` if the shard has made an outlier twice in a row, ``spike``, or ``monarch.skip_data``."""
     places: list[str]
-    """For each source of ``local_text``, the files and positions between which rank 0 has read them."""
+    """For each source of ``local_text``, the files and positions between which rank 0 has read the skipped batches."""
 
 
 @event_kind

@@ -49,13 +49,13 @@ class ReplicaRejoined(Event):
     source: int | None
     """The peer that it healed from; None if it restored its own copy from host memory."""
     transport: str = ""
-    """The way of rank 0's state: ``memory`` on the same host, ``tcp`` or ``rdma``. Empty in files of 0.1.0."""
+    """How rank 0's state was transferred: ``memory`` on the same host, ``tcp`` or ``rdma``. Empty in files of 0.1.0."""
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class SourceUsed(Event):
-    """A restarted or added replica has a state, from the first of its sources that could give one."""
+    """A restarted or added replica has loaded its training state, from the first of its sources that was usable."""
 
     replica: int
     source: str
@@ -64,7 +64,7 @@ class SourceUsed(Event):
     step: int
     """Inner step of that state."""
     peer: int | None = None
-    """The replica behind ``peer's copy`` or ``peer``."""
+    """The replica that provided the state, if ``source`` is ``peer's copy`` or ``peer``."""
     transport: str = ""
     """As in ``replica_rejoined``; empty for ``checkpoint`` and ``initial state``."""
     passed_over: dict[str, str] = field(default_factory=dict)
@@ -78,7 +78,7 @@ class TransportLimited(Event):
 
     replica: int
     reason: str
-    """A whole sentence without its full stop: the cause, and the way that snapshots take instead."""
+    """A whole sentence without its full stop: the cause, and the transport that snapshots use instead."""
 
 
 @event_kind
@@ -109,9 +109,10 @@ class ReplicaSlow(Event):
     replica: int
     outer_step: int
     seconds: float
-    """The replica's time for ``cause`` before this outer step. Training is scaled to the whole window."""
+    """Time that the replica has spent on ``cause`` before this outer step. Training time is extrapolated to the whole
+    window."""
     others: float
-    """The usual time of its peers for the same."""
+    """Time that its peers usually spend on ``cause``."""
     cause: str = "training"
     """``training``, ``user code`` (callbacks, loggers and validation) or ``saving``."""
 
@@ -119,11 +120,11 @@ class ReplicaSlow(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ReplicaReplaced(Event):
-    """A replica that stays slow gives way to a spare."""
+    """A replica that stays slow is replaced by a spare."""
 
     replica: int
     speed: float
-    """Its speed in the last window, as a share of that of its peers."""
+    """The replica's speed in the last window, as a fraction of its peers' speed."""
     windows: int
     """Windows in a row in which it was slow."""
 

@@ -37,7 +37,7 @@ class RunStarted(Event):
     exportable: bool = True
     """Whether ``monarch-titan export`` can write the model for ``transformers``; true in older files."""
     run_id: str = ""
-    """The same in all starts that continue each other's checkpoints; empty in older files."""
+    """The id of the run, which stays the same when the run resumes from its checkpoints; empty in older files."""
     start_id: str = ""
     """The id of this start, as in its checkpoints' manifests; empty in older files."""
 
@@ -65,15 +65,15 @@ class LighthouseFailed(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Resumed(Event):
-    """A stopped run continues from a checkpoint, or found no intact one (``step`` is 0).
+    """A stopped run resumes from a checkpoint, or found no intact one (``step`` is 0).
 
-    Another one follows if the ranks find that checkpoint damaged, and the run takes the one before.
+    If the ranks find that checkpoint damaged, the run falls back to the previous one and logs ``Resumed`` again.
     """
 
     step: int
     outer_step: int
     replicas: list[int]
-    """Replicas that have a part in the checkpoint. The others heal from them."""
+    """Replicas that have a checkpoint of this step. The others heal from them."""
     ignored: list[str]
     """Newer checkpoints that were skipped, with the reason, one line each."""
     notes: list[str] = field(default_factory=list)
@@ -83,7 +83,7 @@ class Resumed(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Restarted(Event):
-    """No replica had a state any more, so the run continues from the newest saved one."""
+    """All replicas have lost their training state, so the run resumes from the newest saved state."""
 
     source: str
     """``copies`` in host memory, or a ``checkpoint``, whose ``step`` is 0 if none had been written yet."""
@@ -118,13 +118,13 @@ class FaultInjected(Event):
     step: int
     pid: int
     signal: str
-    """Its name, or ``weight damage`` with ``demo --damage``."""
+    """The signal's name, or ``weight damage`` with ``demo --damage``."""
 
 
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class CodeWarning(Event):
-    """A user's code may train otherwise than under torchrun. Reported once per start."""
+    """A user's code may train differently here than under torchrun. Reported once per start."""
 
     reason: str
 

@@ -23,10 +23,12 @@ class Step(Event):
     memory: float = 0.0
     """Peak memory of the first rank in that time, in GiB: GPU memory, or process memory when training on a CPU."""
     float8: dict[str, dict[str, float]] = field(default_factory=dict)
-    """Path of ``[float8_comm]`` inside the replica -> ``bytes`` that the first rank sent in FP8 since the previous
-    ``step`` event, their size ``plain_bytes`` in the original dtype, and the ``seconds`` it took."""
+    """The first rank's FP8 traffic since the previous ``step`` event, for each path of ``[float8_comm]`` inside the
+    replica. Each entry has the ``bytes`` sent in FP8, their size ``plain_bytes`` in the original dtype, and the
+    ``seconds`` that sending took."""
     loss_tokens: int = 0
-    """Tokens in ``loss``, which are its weight in the run's loss; 0 if the trainer does not tell them."""
+    """Number of tokens that count in ``loss``, which is this replica's weight in the run's mean loss. 0 if the trainer
+    does not report the number."""
     grad_norm: float | None = None
     """Norm of the replica's gradients before clipping; ``null`` in the file when it is not finite."""
     lr: float | None = None
@@ -45,7 +47,8 @@ class Validation(Event):
     loss: float
     """Mean over the tokens that were validated; ``null`` in the file when it is not finite."""
     loss_tokens: int = 0
-    """Their number with ``monarch.shard_validation``, which is the weight of ``loss`` in the run's; otherwise 0."""
+    """With ``monarch.shard_validation``, the number of validated tokens, which is this replica's weight in the run's
+    validation loss. Otherwise 0."""
 
 
 @event_kind
@@ -62,7 +65,7 @@ class ValidationSkipped(Event):
 
     @property
     def leaves_gap(self) -> bool:
-        """Whether the mean of the other replicas would lack a part of the data."""
+        """Whether the mean loss of the other replicas would miss some of the validation data."""
         return self.is_share and bool(self.error)
 
 
@@ -93,7 +96,10 @@ class RowsLeftOut(Event):
 @event_kind
 @dataclass(frozen=True, kw_only=True, slots=True)
 class DataWarning(Event):
-    """Rows are trained, but perhaps not as they are meant: a key is not used, for example. Reported once per start."""
+    """Rows of the data are trained, but perhaps not as the user intends. Reported once per start.
+
+    For example, the rows have a key that is not used.
+    """
 
     reason: str
     where: str

@@ -1,4 +1,4 @@
-"""The small files of the tokenizer and of the published model, which each step has.
+"""The small files of the tokenizer and of the published model, which every checkpoint includes.
 
 A start copies them to the run's folder, where its trainers read them. Each step gets them from memory::
 
@@ -27,10 +27,10 @@ def saved_assets(part: Path | None, kind: str) -> Path | None:
 
 
 def copy_assets(files: Mapping[Path, Path | bytes], folder: Path) -> None:
-    """Replace the run's copy. Raises OSError.
+    """Replace the assets in the run's folder. Raises OSError.
 
     Args:
-        files: path in the copy -> its content or its source, which may be in the old copy.
+        files: path within ``folder`` -> its content or its source file, which may be one of the old assets.
     """
     partial = folder.with_name(f".{folder.name}.partial")
     shutil.rmtree(partial, ignore_errors=True)
@@ -48,5 +48,5 @@ def copy_assets(files: Mapping[Path, Path | bytes], folder: Path) -> None:
 
 
 def asset_files(folder: Path) -> dict[str, Path]:
-    """Return the files of the run's copy by their names in a step."""
+    """Return the assets in the run's folder, by their names in a checkpoint."""
     return {str(ASSETS / path.relative_to(folder)): path for path in sorted(folder.rglob("*")) if path.is_file()}

@@ -1,6 +1,6 @@
 """The files of a checkpoint: their names, their manifests and their verification.
 
-Each replica has its own folder, with one subfolder per step. Each rank writes a manifest (a *seal*) there once its
+Each replica has its own folder, with one subfolder per step. Each rank writes a manifest there once its
 files are on disk::
 
     replica_1/checkpoint/step-40/.metadata  __0_0.distcp  __1_0.distcp     torch's format: each rank's own state
@@ -17,7 +17,7 @@ files are on disk::
 
 A step that lacks a rank's manifest was being written when the run was killed, and is never loaded. A manifest holds the
 size and SHA-256 of each file, and a hash of the global parameters. That hash is equal for the same rank of all
-replicas, so it distinguishes parts written by different runs.
+replicas, so it distinguishes checkpoints written by different runs.
 """
 
 from __future__ import annotations
@@ -37,13 +37,17 @@ from typing import Any, TypeAlias
 from monarch_titan.runtime.files import write_atomically
 
 MODELS = "model"
-"""A replica's folder for weights-only checkpoints, from which training cannot continue."""
+"""A replica's folder for weights-only checkpoints, from which training cannot resume."""
 
 PARTIAL = "partial"
 """Subfolder of ``MODELS`` that holds a model while it is being written."""
 
-CONFIG, FIRST_MODEL, DATA_FILES = "config.toml", "first_model.json", "data_manifest.json"
-"""The configuration of the last start, the identity of ``torchtitan.model``, and a step's data manifest."""
+CONFIG = "config.toml"
+"""The configuration of the last start."""
+FIRST_MODEL = "first_model.json"
+"""The identity of ``torchtitan.model``."""
+DATA_FILES = "data_manifest.json"
+"""A step's data manifest."""
 
 OPTIONS = "options.json"
 
@@ -51,7 +55,7 @@ DATA_MANIFESTS = "data_manifests"
 """The folder of all data manifests, in the folder of the run."""
 
 SKIP_DATA = "monarch.skip_data"
-"""Among a checkpoint's options if it was written with that option."""
+"""A key that a checkpoint's options have only if the checkpoint was written with this option set."""
 
 DATA_LAYOUT = "data_layout"
 """The key in a step's options that counts how often the run has resharded its data."""
@@ -86,7 +90,7 @@ def damaged_file(error: BaseException | None) -> str:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RankManifest:
-    """Describes one rank's part of a checkpoint."""
+    """Describes one rank's files in a checkpoint."""
 
     rank: int
     ranks: int
@@ -101,11 +105,11 @@ class RankManifest:
     files: dict[str, tuple[int, str]] = dataclasses.field(default_factory=dict)
     """Name -> size in bytes and SHA-256."""
     members: int = 0
-    """Number of replicas expected to save a part; 0 if unknown."""
+    """Number of replicas expected to save this step; 0 if unknown."""
     within_window: bool = False
     """Whether training ended before the outer step, so that the parameters are this replica's own."""
     replica: int | None = None
-    """The replica that wrote it. None, before format 3, stands for the one in whose folder it is."""
+    """The replica that wrote the checkpoint. None, before format 3, means the replica whose folder holds it."""
     start: str = ""
     """The id of the start that wrote it; empty before format 4."""
 
@@ -172,9 +176,9 @@ def step_folder(folder: Path, step: int) -> Path:
     return folder / f"step-{step}"
 
 
-def step_of(part: Path) -> int:
+def step_of(step_dir: Path) -> int:
     """Return the step of a folder that ``step_folder`` has named."""
-    return int(part.name.removeprefix("step-"))
+    return int(step_dir.name.removeprefix("step-"))
 
 
 def read_manifest(folder: Path, rank: int) -> RankManifest:
@@ -242,7 +246,8 @@ def verify(folder: Path, manifest: RankManifest, name: str, *, read: bool = True
         status = path.stat()
         hashes = {} if hashes is None else hashes
         key = status.st_dev, status.st_ino, sha256
-        if (same := status.st_size == size) and read and (status.st_nlink == 1 or key not in hashes):
+        same = status.st_size == size
+        if same and read and (status.st_nlink == 1 or key not in hashes):
             hashes[key] = _sha256(path)
         same = same and (not read or hashes[key] == sha256)
     except OSError as error:

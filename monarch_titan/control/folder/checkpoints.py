@@ -1,4 +1,4 @@
-"""Selects the checkpoint that a run continues from: the newest step of which any replica has an intact part."""
+"""Selects the checkpoint that a run resumes from: the newest step that is intact in any replica's folder."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ ASIDE = re.compile(r"_aside_\d+$")
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ResumePoint:
-    """The checkpoint that a start continues from."""
+    """The checkpoint that a start of the run resumes from."""
 
     step: int = 0
     """Step of the checkpoint; 0 if there is none and training starts from scratch."""
     outer_step: int = 0
     replicas: list[int] = field(default_factory=list)
-    """Replicas whose part is intact. The others heal from them."""
+    """Replicas whose checkpoint is intact. The others heal from them."""
     parts: dict[int, Path] = field(default_factory=dict, compare=False)
-    """Replica -> its folder of the step, for all intact parts."""
+    """Replica -> its folder of the step, for each replica whose checkpoint is intact."""
     start: str = ""
     """The id of the start that saved it; empty before format 4."""
     options: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
@@ -70,7 +70,7 @@ class ResumePoint:
 
     @property
     def part(self) -> Path | None:
-        """One of the ``parts``, for the files that all have; None for a new run."""
+        """Any one folder of ``parts``, for reading the files that all replicas have; None for a new run."""
         return next(iter(self.parts.values()), None)
 
     def config_text(self) -> str:
@@ -85,7 +85,7 @@ class ResumePoint:
 
 
 NEW_RUN = ResumePoint()
-"""The answer for a start that continues nothing."""
+"""The resume point of a run that starts from scratch."""
 
 
 def read_config(path: Path) -> dict[str, Any]:
@@ -100,7 +100,9 @@ def newest(
     step: int | None = None,
     manifests_of: Callable[[Path], list[RankManifest]] | None = None,
 ) -> ResumePoint:
-    """Return the newest step of which any part is intact, or step 0. Each part has the whole state of the run.
+    """Return the newest step of which any replica has an intact checkpoint, or step 0.
+
+    One replica's checkpoint is enough, because each holds the whole state of the run.
 
     Args:
         folders: checkpoint folders of all replicas, in order; they need not exist.
@@ -113,20 +115,20 @@ def newest(
         steps = [saved for saved in steps if saved == step]
     ignored: list[str] = []
     manifests_of = manifests_of or functools.partial(verified, read=False)
-    points = (_intact_parts(folders, candidate, ignored, manifests_of) for candidate in steps)
+    points = (_intact_checkpoint(folders, candidate, ignored, manifests_of) for candidate in steps)
     if (point := next(filter(None, points), None)) is None:
         return ResumePoint(ignored=ignored)
     # A replica that has saved alone may have trained past the step at which its peers ended the window and committed.
     if point.within_window:
         later = (each for each in steps if each < point.step and _outer_step(folders, each) > point.outer_step)
         reason = f"step-{point.step}: saved without an outer step that other replicas have committed"
-        points = (_intact_parts(folders, candidate, [*ignored, reason], manifests_of) for candidate in later)
+        points = (_intact_checkpoint(folders, candidate, [*ignored, reason], manifests_of) for candidate in later)
         return next(filter(None, points), point)
     return point
 
 
 def _outer_step(folders: Sequence[Path], step: int) -> int:
-    """Return the highest outer step that any part of a step claims to have."""
+    """Return the highest outer step that any replica's checkpoint of a step claims to have."""
     highest = 0
     for folder in folders:
         with contextlib.suppress(CheckpointCorrupt):
@@ -142,45 +144,45 @@ def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path 
     """
     corrupt: dict[Path, CheckpointCorrupt] = {}
 
-    def manifests_of(part: Path) -> list[RankManifest]:
-        if part in corrupt:
-            raise corrupt[part]
-        manifests = verified(part, read=False)
+    def manifests_of(step_dir: Path) -> list[RankManifest]:
+        if step_dir in corrupt:
+            raise corrupt[step_dir]
+        manifests = verified(step_dir, read=False)
         if manifests[0].within_window:
             raise CheckpointCorrupt("it was saved within a window; resume the run to average the replicas")
         return manifests
 
     while (point := newest(folders, step, manifests_of=manifests_of)).step:
-        part = step_folder(folders[point.replicas[0]], point.step)
+        step_dir = step_folder(folders[point.replicas[0]], point.step)
         try:
-            verified(part)
+            verified(step_dir)
         except CheckpointCorrupt as error:
-            corrupt[part] = error
+            corrupt[step_dir] = error
         else:
-            return part, point.ignored
+            return step_dir, point.ignored
     return None, point.ignored
 
 
-def _intact_parts(
+def _intact_checkpoint(
     folders: Sequence[Path], step: int, ignored: list[str], manifests_of: Callable[[Path], list[RankManifest]]
 ) -> ResumePoint | None:
-    """Return the intact parts of one step. Appends a line to ``ignored`` for each unusable part."""
+    """Return the replicas' intact checkpoints of one step. Appends a line to ``ignored`` for each unusable one."""
     groups: dict[tuple[tuple[int, str], ...], dict[int, RankManifest]] = {}
     for replica, folder in enumerate(folders):
-        part = step_folder(folder, step)
-        if not part.is_dir():
+        step_dir = step_folder(folder, step)
+        if not step_dir.is_dir():
             continue
         try:
-            manifests = manifests_of(part)
+            manifests = manifests_of(step_dir)
         except CheckpointCorrupt as error:
-            ignored.append(f"{folder.parent.name}/{folder.name}/{part.name}: {error}")
+            ignored.append(f"{folder.parent.name}/{folder.name}/{step_dir.name}: {error}")
             continue
         groups.setdefault(tuple((manifest.outer_step, manifest.state) for manifest in manifests), {})[replica] = (
             manifests[0]
         )
     if not groups:
         return None
-    # Parts from the same run are equal, unless a replica has saved without the outer step that its peers committed.
+    # Checkpoints of one run are equal, unless a replica has saved without the outer step that its peers committed.
     state = max(groups, key=lambda state: (state[0][0], len(groups[state])))
     for replica, other in sorted((replica, each) for each in groups.keys() - {state} for replica in groups[each]):
         reason = "a different run" if other[0][0] == state[0][0] else "an earlier outer step"
@@ -211,11 +213,13 @@ def newest_worth_keeping(folders: Sequence[Path]) -> Path | None:
     Full checkpoints that were once complete and weights-only checkpoints count. Half-written ones do not.
     """
     steps = [(step, step_folder(folder, step)) for folder in folders for step in _steps(folder)]
-    return next((part for _, part in sorted(steps, reverse=True) if _is_sealed(part) or is_model(part)), None)
+    return next(
+        (step_dir for _, step_dir in sorted(steps, reverse=True) if _has_manifest(step_dir) or is_model(step_dir)), None
+    )
 
 
 def set_aside(folders: Sequence[Path], step: int) -> list[str]:
-    """Move the steps after ``step`` aside before a run continues from it. Returns one message per folder.
+    """Move the steps after ``step`` aside before a run resumes from it. Returns one message per folder.
 
     They belong to a history that the run leaves. In place, they would be overwritten, or loaded by a later start.
     Half-written steps stay, because they can never be loaded.
@@ -223,8 +227,8 @@ def set_aside(folders: Sequence[Path], step: int) -> list[str]:
     messages = []
     for folder in folders:
         newer = [step_folder(folder, saved) for saved in sorted(_steps(folder)) if saved > step]
-        if newer := [part for part in newer if not is_half_written(part)]:
-            steps = ", ".join(part.name for part in newer)
+        if newer := [step_dir for step_dir in newer if not is_half_written(step_dir)]:
+            steps = ", ".join(step_dir.name for step_dir in newer)
             aside = move_aside(newer)
             messages.append(f"{folder.parent.name}/{folder.name}: {steps}, newer than step {step}, now in {aside.name}")
     return messages
@@ -236,14 +240,17 @@ def move_aside(parts: Sequence[Path]) -> Path:
     names = (folder.with_name(f"{folder.name}_aside_{number}") for number in itertools.count(1))
     aside = next(path for path in names if not path.exists())
     aside.mkdir()
-    for part in parts:
-        part.rename(aside / part.name)
+    for step_dir in parts:
+        step_dir.rename(aside / step_dir.name)
     sync_paths(folder)
     return aside
 
 
 def parts_to_load(folders: Sequence[Path], point: ResumePoint, replicas: Collection[int]) -> list[int]:
-    """Return the parts of a checkpoint that ``replicas`` load: those that they wrote, or else any one."""
+    """Return the ids of the replicas whose checkpoints ``replicas`` load.
+
+    These are the members of ``replicas`` that wrote their own checkpoint, or else any one replica that has the step.
+    """
     holders = [replica for replica in point.replicas if replica in replicas]
     writers = [replica for replica in holders if writer(folders, replica, point.step) == replica]
     return writers or (holders or point.replicas)[:1]
@@ -252,7 +259,7 @@ def parts_to_load(folders: Sequence[Path], point: ResumePoint, replicas: Collect
 def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collection[int]) -> ResumePoint:
     """Return a checkpoint with only those of ``replicas`` that load it. Raises OSError.
 
-    If none of them has a part in its folder, the first gets links to the files of another's.
+    If none of ``replicas`` has the step in its folder, the first of them gets links to another replica's files.
     """
     if not (point.step and replicas):
         return point
@@ -270,20 +277,20 @@ def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collecti
 
 
 def writer(folders: Sequence[Path], replica: int, step: int) -> int:
-    """Return the replica that wrote the part in a replica's folder. Raises CheckpointCorrupt."""
+    """Return the replica that wrote the checkpoint in a replica's folder. Raises CheckpointCorrupt."""
     named = read_manifest(step_folder(folders[replica], step), 0).replica
     return replica if named is None else named
 
 
-def _name_writer(part: Path, replica: int) -> None:
+def _name_writer(step_dir: Path, replica: int) -> None:
     """Add the replica's number to a manifest from before format 3."""
-    if (manifest := read_manifest(part, 0)).replica is None:
-        dataclasses.replace(manifest, replica=replica).write(part)
+    if (manifest := read_manifest(step_dir, 0)).replica is None:
+        dataclasses.replace(manifest, replica=replica).write(step_dir)
 
 
 def checkpoint_steps(folders: Iterable[Path]) -> list[int]:
     """Return all steps for which any replica has saved a full checkpoint, without verifying them."""
-    return sorted({step for folder in folders for step in _steps(folder) if _is_sealed(step_folder(folder, step))})
+    return sorted({step for folder in folders for step in _steps(folder) if _has_manifest(step_folder(folder, step))})
 
 
 def ledger(folders: Sequence[Path], point: ResumePoint) -> DataLedger:
@@ -299,18 +306,19 @@ def ledger(folders: Sequence[Path], point: ResumePoint) -> DataLedger:
 def _positions(folder: Path, point: ResumePoint) -> dict[int, dict[int, dict[int, Any]]]:
     """Return rank -> shard -> batches drawn -> state from the newest usable step up to a checkpoint; empty if none."""
     for saved in sorted((saved for saved in _steps(folder) if saved <= point.step), reverse=True):
-        part = step_folder(folder, saved)
+        step_dir = step_folder(folder, saved)
         positions = {}
         try:
-            first = read_manifest(part, 0)
-            layout = first.replicas, first.ranks, read_options(part).get(DATA_LAYOUT, 0)
+            first = read_manifest(step_dir, 0)
+            layout = first.replicas, first.ranks, read_options(step_dir).get(DATA_LAYOUT, 0)
             if layout != (point.saved_replicas, point.saved_ranks, point.data_layout):
                 break
-            if first.start != point.start:  # this start may have restarted the data; if not, its steps have these too
+            # The start that saved ``point`` may have restarted the data. If not, its steps have these positions too.
+            if first.start != point.start:
                 break
             for rank in range(first.ranks):
-                verify(part, read_manifest(part, rank), positions_path(part, rank).name)
-                positions[rank] = read_positions(part, rank)
+                verify(step_dir, read_manifest(step_dir, rank), positions_path(step_dir, rank).name)
+                positions[rank] = read_positions(step_dir, rank)
         except CheckpointCorrupt:
             continue
         return positions
@@ -323,5 +331,5 @@ def _steps(folder: Path) -> set[int]:
     return {int(match[1]) for entry in folder.iterdir() if (match := STEP.fullmatch(entry.name))}
 
 
-def _is_sealed(part: Path) -> bool:
-    return manifest_path(part, 0).exists()
+def _has_manifest(step_dir: Path) -> bool:
+    return manifest_path(step_dir, 0).exists()

@@ -15,7 +15,7 @@ from monarch_titan.control.folder.event_log import ends_within_a_line
 from monarch_titan.control.folder.run_folder import RunFolder
 
 SEEN_BATCHES = re.compile(rb'"seen_batches": \[[^]]*]')
-"""The part of a line that may differ between a rank's file and ``events.jsonl``."""
+"""The field of a line that may differ between a rank's file and ``events.jsonl``."""
 
 
 class EventBacklog:

@@ -16,7 +16,7 @@ KEEPS_UP_SECONDS = 5.0
 """Maximum wait for an observer to catch up at the end of a run."""
 
 MAX_REPEATS = 32
-"""Participants of an outer step up to which each of their lines has ``seen_batches``."""
+"""If an outer step has more participants than this, its lines omit repeated ``seen_batches``."""
 
 
 def ends_within_a_line(path: Path) -> bool:
@@ -67,7 +67,7 @@ class EventLog:
 
     An observer added with ``react`` is called synchronously on the controller's thread. It may log further events, and
     must not raise or block. An observer added with ``watch`` has its own thread. If it raises or falls behind, it is
-    detached and named in an event; training is unaffected.
+    detached and ``ObserverFailed`` is logged; training is unaffected.
 
     While the disk is full, events are buffered in memory, and each new event retries the write. Step events, which are
     the majority, are dropped once the buffer holds ``KEPT`` bytes.

@@ -1,7 +1,8 @@
 """The history of a run: the list of its starts, which is also its identity.
 
-A step belongs to the last start that continued from an earlier step. So one more start abandons all later steps at
-once. The folder and the bucket each have the list, which shows whether they hold the same run, and which is ahead.
+A step belongs to the last start that resumed from an earlier step. So recording a start that resumes from step N
+abandons all steps saved after N at once. The folder and the bucket each have the list. Comparing the two lists shows
+whether they hold the same run, and which is ahead.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Start:
 
     id: str
     step: int
-    """The step that it continued from."""
+    """The step that it resumed from."""
     keep: int
     """Its ``keep_latest_k``."""
     torchtitan: int
@@ -94,7 +95,8 @@ class History:
     def is_ours(self, start: Start) -> bool:
         """Return whether the last start may delete or replace the steps of an earlier one.
 
-        That takes the same path, and no start since then that may have been an experiment on another machine.
+        Both starts must have the same ``dump_folder``. Also, no start after ``start`` may have begun in a folder
+        without steps and with changed options, because that may have been an experiment on another machine.
         """
         later = self.starts[self.starts.index(start) + 1 :]
         return start.folder == self.starts[-1].folder and not any(each.changed and each.new_folder for each in later)

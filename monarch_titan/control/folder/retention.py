@@ -15,13 +15,13 @@ from monarch_titan.control.folder.checkpoint_files import (
 )
 
 KEEP = "KEEP"
-"""A file that exempts its step's folder."""
+"""A file that exempts its step's folder from deletion."""
 
 BEFORE_SPIKE = "KEEP.spike"
 """Acts as ``KEEP`` for the last step before a spike. The run removes it when the loss has returned."""
 
 KEPT_IN_BUCKET = "KEEP.uploaded"
-"""Shows that ``KEEP`` was copied to the bucket. It exempts the step until that copy is removed too."""
+"""Shows that ``KEEP`` was uploaded to the bucket. It exempts the step until the bucket's ``KEEP`` is removed too."""
 
 DELETED = ".deleted"
 """Ending of a folder that is being deleted, so that an interrupted deletion leaves no damaged checkpoint."""
@@ -39,10 +39,10 @@ def _is_complete(path: Path) -> bool:
     return False
 
 
-def marked_steps(folders: Iterable[Path], mark: str) -> dict[int, list[Path]]:
-    """Return step -> its folders that have the file ``mark``."""
+def marked_steps(folders: Iterable[Path], marker: str) -> dict[int, list[Path]]:
+    """Return step -> its folders that have the file ``marker``."""
     steps: dict[int, list[Path]] = {}
-    for path in (path for folder in folders for path in folder.glob(f"step-*/{mark}")):
+    for path in (path for folder in folders for path in folder.glob(f"step-*/{marker}")):
         if match := STEP.fullmatch(path.parent.name):
             steps.setdefault(int(match[1]), []).append(path.parent)
     return steps
@@ -63,7 +63,7 @@ def newest_until(folder: Path, last: int) -> int | None:
 
 
 def keep_before_spikes(folder: Path, healthy_steps: Iterable[int]) -> None:
-    """Exempt the newest checkpoint up to each of these steps, and end that for all others."""
+    """Exempt the newest checkpoint up to each of these steps, and remove ``BEFORE_SPIKE`` from all others."""
     wanted = {newest_until(folder, step) for step in healthy_steps}
     marked = marked_steps([folder], BEFORE_SPIKE)
     for step, path in _own_steps(folder).items():

@@ -42,13 +42,13 @@ class RunFolder:
 
     @classmethod
     def of_replica(cls, folder: str | Path) -> Self:
-        """Return the run's folder around that of a replica or a spare."""
+        """Return the run's folder that contains a replica's or a spare's folder."""
         return cls(Path(folder).parent)
 
     @classmethod
-    def of_part(cls, part: Path) -> Self | None:
-        """Return the run's folder around that of a step, if there is one."""
-        replicas = (each for each in part.absolute().parents if REPLICA.fullmatch(each.name))
+    def of_part(cls, step_dir: Path) -> Self | None:
+        """Return the run's folder that contains a step's folder, if there is one."""
+        replicas = (each for each in step_dir.absolute().parents if REPLICA.fullmatch(each.name))
         return next(map(cls.of_replica, replicas), None)
 
     # Files of the whole run ------------------------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """Finds the replicas that keep their peers waiting, names the cause, and limits those whose training is slow.
 
-Each rank reports the seconds of its window by account. A replica's *training time* is that of its fastest rank, because
-a rank that waits for another's user code or save counts that as training. Its other times are those of its slowest
-rank. The *usual times* of a window are those within which half of the replicas have trained all of it.
+Each rank reports the seconds of its window by time category. A replica's *training time* is that of its fastest rank,
+because a rank that waits for another's user code or save counts that as training. Its other times are those of its
+slowest rank. The *usual times* of a window are those within which half of the replicas have trained all of it.
 
 A replica that is not ready ``grace`` seconds after half of them may train for the usual time plus the grace, and then
 ends its window early. If its whole window would have taken longer than that, the window was *slow*. After two slow
@@ -122,8 +122,8 @@ class Stragglers:
         """Log a cause once, when it has been ``slow`` in ``after`` windows in a row."""
         count = self._in_a_row[times.replica, cause] = self._in_a_row[times.replica, cause] + 1 if slow else 0
         if count == after:
-            figures = {"seconds": round(seconds, 4), "others": round(others, 4)}
-            self._log(ReplicaSlow(replica=times.replica, outer_step=times.outer_step + 1, cause=cause, **figures))
+            durations = {"seconds": round(seconds, 4), "others": round(others, 4)}
+            self._log(ReplicaSlow(replica=times.replica, outer_step=times.outer_step + 1, cause=cause, **durations))
 
     def _limit_late(self, window: _Window, usual: WindowTimed) -> None:
         limit = WindowLimit(usual.outer_step, usual.training_seconds + self._grace(usual.training_seconds))
@@ -146,7 +146,7 @@ class Stragglers:
 
 
 def _longest(reports: list[WindowTimed]) -> WindowTimed:
-    """Return the first report with the longest time of each account."""
+    """Return the first report, with each time category set to its maximum over all reports."""
     return replace(
         reports[0],
         training_seconds=max(each.training_seconds for each in reports),
