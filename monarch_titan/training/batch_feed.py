@@ -37,8 +37,8 @@ class BatchFeed:
 
     Args:
         generate: the trainer's own ``batch_generator``.
-        open_iterator: creates a dataloader's iterator with the function that it gets.
-        around_draw: makes each draw of the trainer with the function that it gets.
+        open_iterator: wraps the creation of a dataloader's iterator. Its argument is the function that creates it.
+        around_draw: wraps each of the trainer's requests for a batch. Its argument is the function that draws it.
     """
 
     def __init__(
@@ -87,7 +87,10 @@ class BatchFeed:
         return self._reader(loader)[1]
 
     def open(self) -> None:
-        """Call the trainer's ``batch_generator`` now, if it has asked for that. Its dataloader is in position."""
+        """Make the deferred call of the trainer's ``batch_generator``, if the trainer has asked for an iterator.
+
+        Call this once the trainer's dataloader is at the right position.
+        """
         if self._source is None:
             self._open_own()
 

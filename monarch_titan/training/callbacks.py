@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 CALLBACKS = "callbacks"
-"""The name of their part of the state."""
+"""The name of the callbacks' part of the state."""
 
 
 class Callback:
@@ -98,7 +98,10 @@ class Callback:
 
 
 def _rank(trainer: Any) -> Any:
-    """Return the trainer's ``Rank``, whose names no subclass hides. A user's test may have a stand-in for both."""
+    """Return the trainer's ``Rank``, whose attributes a user's subclass of the trainer cannot shadow.
+
+    A user's test may pass one fake object as both trainer and rank. That object is returned as it is.
+    """
     return vars(trainer).get(ADAPTER, trainer)
 
 
@@ -108,7 +111,12 @@ Entry: TypeAlias = "str | type[Callback] | Callback"
 
 def load_callback(path: Entry) -> type[Callback]:
     """Return the class of a callback. Raises any error of its import, or TypeError if it is not a ``Callback``."""
-    callback = imported(path) if isinstance(path, str) else type(path) if isinstance(path, Callback) else path
+    if isinstance(path, str):
+        callback = imported(path)
+    elif isinstance(path, Callback):
+        callback = type(path)
+    else:
+        callback = path
     if not (isinstance(callback, type) and issubclass(callback, Callback)):
         raise TypeError("it is not derived from monarch_titan.Callback")
     return callback
@@ -189,7 +197,7 @@ class Callbacks:
         return self._clock.lr_factor
 
     def _save(self) -> dict[str, Any]:
-        """A learning-rate factor persists, even if the run is continued without callbacks."""
+        """A learning-rate factor persists, even if the run is resumed without callbacks."""
         return self.state_dict() if self._callbacks or self.lr_factor != 1.0 else {}
 
     def _template(self, keys: Collection[str]) -> dict[str, Any]:

@@ -44,7 +44,10 @@ class Clock:
         self.committed = False
         """Whether an outer step has committed since the current step began."""
         self.went_back = False
-        """Whether it has returned to the start of its window since then. That step has had its callbacks."""
+        """Whether the clock has returned to the start of its window since the current step began.
+
+        The callbacks have already run for the step that it has returned to.
+        """
         self.save_step: int | None = None
         """The last step at which a checkpoint was requested."""
         self.lr_factor = 1.0

@@ -23,7 +23,7 @@ from monarch_titan.training.context import ReplicaContext
 logger = logging.getLogger(__name__)
 
 SAMPLED_ELEMENTS = 4096
-"""Of each tensor of a batch, for its fingerprint."""
+"""Approximate number of elements that a batch's fingerprint samples from each large tensor."""
 
 SYNCHRONOUS = 'with fault_tolerance.semi_sync_method = "none"'
 
@@ -128,5 +128,5 @@ def _contents(value: Any, depth: int = 6) -> list[bytes]:
 
 
 def _stride(size: int) -> int:
-    """An even one could sample only the first token of each sequence."""
+    """Return an odd sampling stride. An even stride could sample only the first token of each sequence."""
     return size // SAMPLED_ELEMENTS | 1

@@ -125,7 +125,8 @@ class ReplicaContext:
         a much longer wait it abandons them, and saves alone.
         """
         self.end_requested = self.save_now = True
-        self.orphaned_at, beat = self.orphaned_at or time.monotonic(), self.progress.heartbeat()
+        self.orphaned_at = self.orphaned_at or time.monotonic()
+        beat = self.progress.heartbeat()
         if not self.has_work:
             return False
         if beat.phase is not Phase.PEERS:
@@ -136,7 +137,10 @@ class ReplicaContext:
         return True
 
     def note_save_agreed(self) -> None:
-        """Note that a checkpoint follows. An order to end that has come since still needs its own."""
+        """Clear ``save_now``, because a checkpoint follows.
+
+        The flag stays set if an order to end has arrived meanwhile, because that order needs its own checkpoint.
+        """
         self.save_now = self.save_now and self.end_requested
 
     @property

@@ -26,14 +26,16 @@ from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.titan.reader_keys import readers_in, require_readers
 from monarch_titan.training.sync.global_request import GlobalRequest
 
-AWAY_STEPS, AWAY_OUTER_STEPS = 50, 3
-"""Inner and outer steps that a replica must miss before another takes over its shard. A shorter absence is not worth
+AWAY_STEPS = 50
+"""Inner steps that a replica must miss before another takes over its shard. A shorter absence is not worth
 building a dataloader."""
+AWAY_OUTER_STEPS = 3
+"""Outer steps that the replica must also have missed."""
 
 # A float32 holds integers up to 2 ** 24 exactly; two of them hold a count.
 BASE = 1 << 20
 
-# Row i holds the high and low part of shard i's count, then replica i's request, which also marks it as present.
+# Row i holds the high and low half of shard i's count, then replica i's request, which also marks it as present.
 COLUMNS = 4
 
 # Positions to keep: those of the last two outer steps, and the one at which this attempt of the replica started.
@@ -114,7 +116,7 @@ class CommittedBatches:
         self.counts = [0] * replicas
         """Shard -> committed batches."""
         self.skipped = 0
-        """Those of all ``counts`` that were skipped instead of trained."""
+        """Number of committed batches, over all shards, that were skipped instead of trained."""
         self.skip_until = [0] * replicas
         """Shard -> the count up to which its reader skips batches, for ``monarch.skip_data``."""
         self.lineage = ""
@@ -122,7 +124,8 @@ class CommittedBatches:
         self.owners = ShardOwners.initial(replicas)
         self.replica = replica
         self._patience = patience
-        self.size = (COLUMNS + finite) * replicas
+        columns = COLUMNS + 1 if finite else COLUMNS
+        self.size = columns * replicas
         """Number of float32 elements in the all-reduce buffer."""
 
     def reads(self, shard: int) -> bool:
@@ -233,7 +236,10 @@ class Batches:
         return batch
 
     def _state(self) -> Any:
-        """A user's dataloader may go on changing the objects that it has returned or loaded."""
+        """Return a deep copy of the dataloader's state.
+
+        A user's dataloader may go on changing the objects that it has returned or loaded.
+        """
         return copy.deepcopy(self._dataloader.state_dict())
 
     def position(self) -> Position:
@@ -265,7 +271,9 @@ class Batches:
             del self._loader_states[oldest]
 
     def seek(self, count: int, known: Callable[[], Mapping[int, Any]] = dict) -> None:
-        """Continue after the first ``count`` batches of the shard. Raises RuntimeError without a mark to start at.
+        """Continue after the first ``count`` batches of the shard.
+
+        Raises RuntimeError if no dataloader state is known at or before that batch.
 
         Args:
             known: returns positions that arrive during a long replay, as from a controller that was away.
@@ -317,7 +325,7 @@ class Shards:
         self._needs_seek: set[int] = set()
         """Shards whose dataloader must seek before it is read."""
         self._ahead: dict[int, int] = {}
-        """Shard -> ``trained`` of a loaded state, until the shard's dataloader is there."""
+        """Shard -> ``trained`` of a loaded state, until the shard's dataloader has moved to that position."""
 
     def __iter__(self) -> Shards:
         return self
@@ -358,8 +366,9 @@ class Shards:
         self._needs_seek = {*self._others, *(() if self._consumed.reads(own) else (own,))}
 
     def drop_after(self, position: Position) -> None:
-        """Return to a position in the present shard, and to the committed one in the others. The weights have lost the
-        batches after these, which a sync delay leaves uncommitted.
+        """Return to ``position`` in the present shard, and to the committed position in the other shards.
+
+        The weights no longer include the batches after these positions, which a sync delay leaves uncommitted.
         """
         self.present.learn({position.drawn: position.state})
         self.present.seek(position.drawn)

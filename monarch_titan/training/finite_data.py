@@ -102,12 +102,12 @@ class FiniteData(SharedData):
 
     def _empty_step(self, train_step: TrainStep) -> None:
         if self._averages_gradients:  # that takes a whole step of TorchTitan's, so any batch is trained with weight 0
-            train_step(self._copies_of(self._filler))
+            train_step(self._duplicates_of(self._filler))
         else:
             self._context.progress.ignore_step()
             self._clock.pass_step()
 
-    def _copies_of(self, batch: Any) -> Iterator[Any]:
+    def _duplicates_of(self, batch: Any) -> Iterator[Any]:
         while True:
             self._loading_times.append(0.0)  # TorchTitan divides by their number when it logs
             yield copy.deepcopy(batch)

@@ -38,7 +38,7 @@ def wandb_names(context: ReplicaContext, environment: Mapping[str, str]) -> dict
 
 
 def significant(value: SupportsFloat | None) -> float | None:
-    """Round a figure for an event to 6 significant digits."""
+    """Round a number for an event to 6 significant digits."""
     return None if value is None else float(f"{float(value):.6g}")
 
 
@@ -48,7 +48,7 @@ class StepReporter:
     Args:
         window: returns the tokens and the seconds that a step's metrics cover.
         loss_tokens: returns the number of tokens in the loss of the step in progress, or None if it is not known.
-        validated: counts those of a validation, if they differ between replicas.
+        validated: counts the tokens in a validation's loss, if their number differs between replicas.
     """
 
     def __init__(

@@ -43,9 +43,9 @@ class Part:
     """Takes such a value. Its tensors are valid only during the call."""
     _: KW_ONLY
     heal: Callable[[Any], None] | None = None
-    """Takes a peer's value, if that differs from ``load``."""
+    """Loads a value that comes from a peer. If None, ``load`` is used for peers too."""
     template: Callable[[Collection[str]], Any] | None = None
-    """Returns the value to read a checkpoint into, if ``save`` does not. It gets the keys that are stored."""
+    """Returns the value to read a checkpoint into, given the stored keys. If None, ``save`` provides that value."""
     needs_all_ranks: Callable[[], bool] = lambda: False
     """Returns whether ``save`` may have collectives. Otherwise a single rank calls it to serve a peer."""
     is_data_position: bool = False

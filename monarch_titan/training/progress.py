@@ -1,4 +1,4 @@
-"""A rank's time: its phase and limits for hang detection, and the accounts that show why it keeps peers waiting.
+"""A rank's time: its phase and limits for hang detection, and the time categories that show why it keeps peers waiting.
 
 The replica actor imports this module when it unpickles a heartbeat. Loading torch there would block it for seconds.
 """
@@ -103,7 +103,7 @@ class Progress:
         self._seconds = dict.fromkeys(TimeCategory, 0.0)
 
     def seconds_by_category(self) -> dict[TimeCategory, float]:
-        """Return the total seconds of each account up to now."""
+        """Return the total seconds of each time category up to now."""
         since, category = self._category
         return self._seconds | {category: self._seconds[category] + time.monotonic() - since}
 
@@ -114,7 +114,7 @@ class Progress:
 
     @contextlib.contextmanager
     def spending(self, category: TimeCategory) -> Generator[None]:
-        """Book the time of a block to an account, except that of the blocks within it."""
+        """Book the time of a block to a time category. Nested blocks book their own time."""
         before = self._switch(category)
         try:
             yield

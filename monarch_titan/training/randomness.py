@@ -20,7 +20,8 @@ class Randomness:
     """Makes a recovered rank draw the numbers that it would have drawn without the failure.
 
     Args:
-        seed_per_replica: whether a replica without a saved state leaves the seed that gave all the same weights.
+        seed_per_replica: whether a replica without a saved random state gets its own seed for training. Until then,
+            all replicas use one seed, so that their initial weights are equal.
     """
 
     def __init__(self, *, seed_per_replica: bool) -> None:

@@ -1,6 +1,6 @@
 """The recovery of a replica: it tries the controller's list of sources until one of them has its state.
 
-All ranks of the replica try each source together, and load nothing until every rank has received its part.
+All ranks of the replica try each source together, and load nothing until every rank has received its own state.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class Recovery:
         places = self._on_all_hosts(context.replica, source.location)
         if not places:
             raise Unusable("missing on some ranks")
-        self._slots.protect(_newest(places).slot)  # whatever is loaded must not replace it
+        self._slots.protect(_newest(places).slot)  # a state that is received must not overwrite the newest copy
         if not (labels := [label for label in places if label.step >= source.min_step]):
             raise Unusable("older than the checkpoint")
         if heals and not (labels := _with_state_of(self._rejoin().settled_peer(), labels)):
@@ -161,7 +161,7 @@ class Recovery:
         self._report_used(source, label.step, transport=received.transport)
         if context.rank == 0:
             context.report(CopyRestored(replica=context.replica, step=label.step, outer_step=label.outer_step))
-        self._continue(None, received.transport)
+        self._report_and_catch_up(None, received.transport)
 
     def _peer_copy(self, source: PeerCopy) -> None:
         peers = self._rejoin(heals=True).peers()
@@ -225,7 +225,7 @@ class Recovery:
         return {peer: status for peer, status in peers.items() if not obstacles[peer]}
 
     def _on_all_hosts(self, replica: int, location: CopyLocation) -> dict[Label, Place]:
-        """Return this rank's places of a replica's copies, for the copies of which all ranks find theirs."""
+        """Return label -> place of this rank's snapshot, for each copy of ``replica`` that all ranks can find."""
         with self._context.progress.waiting():
             holders = location.holders(self._context.rank // self._monarch.procs_per_host)
             found = self._slots.find(replica, location.writer, holders)
@@ -272,9 +272,9 @@ class Recovery:
             with self._context.progress.waiting():
                 rejoin.load(received.parts)
         self._report_used(source, self._clock.step, peer=peer, transport=received.transport)
-        self._continue(peer, received.transport)
+        self._report_and_catch_up(peer, received.transport)
 
-    def _continue(self, peer: int | None, transport: str) -> None:
+    def _report_and_catch_up(self, peer: int | None, transport: str) -> None:
         """Tell the controller of the state that was loaded, and catch up with running peers."""
         context = self._context
         outer_step = self._sync.outer_step

@@ -142,7 +142,7 @@ class SharedData(ReplicaData):
             self._trained = self.committed_batches
 
     def resume(self, checkpoint: Path, outer_step: int) -> None:
-        # A replica that fails before its next outer step continues from here.
+        # A replica that fails before its next outer step resumes from here.
         self.report_position(outer_step, self.batches.own.position())
         loader_states = read_positions(checkpoint, dist.get_rank())
         known = self._context.positions

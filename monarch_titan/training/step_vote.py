@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch.distributed as dist
 
 KEPT_VOTES = 100
-"""Votes that stay in the store. Their collectives keep the ranks far fewer steps apart."""
+"""Number of recent votes that stay in the store. The collectives of training keep the ranks far fewer steps apart."""
 
 
 class StepVote:

@@ -1,4 +1,4 @@
-"""Operations on sharded tensors: local shards, CPU copies and hashes."""
+"""Operations on sharded tensors: local shards, transfers to the CPU and hashes."""
 
 from __future__ import annotations
 
@@ -101,7 +101,8 @@ def on_side_stream(call: Callable[[], T], purpose: str = SUMS) -> Callable[[], T
 
     def run() -> T:
         torch.accelerator.set_stream(stream)
-        stream.wait_event(ready)  # any sooner, it would also hold up the calls before this one
+        # If this wait were queued when the call is wrapped, it would also hold up earlier calls on the stream.
+        stream.wait_event(ready)
         result = call()
         stream.synchronize()
         return result
@@ -155,7 +156,7 @@ def quick_checksums(*groups: Iterable[torch.Tensor]) -> list[int]:
 
 
 def signature(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
-    """Return the wrapping sum of each local shard's bits, and its extremes, as integers. It allocates no copy.
+    """Return the wrapping sum of each local shard's bits, and its extremes, as integers. No shard is copied.
 
     Any change of one element changes the sum. Flips of high bits can cancel in it, but not in the extremes. Unlike
     ``digest``, it misses elements that swap places within a tensor.
@@ -184,9 +185,9 @@ def checksums(tensor: torch.Tensor) -> torch.Tensor:
     bits = tensor.view(INTEGERS[tensor.element_size()])
     sums = torch.zeros(2, dtype=torch.int64, device=tensor.device)
     for start in range(0, bits.numel(), CHUNK):
-        part = bits[start : start + CHUNK].to(torch.int64)
-        weights = 2 * torch.arange(start, start + part.numel(), device=tensor.device) + 1
-        weighted = part * weights
+        chunk = bits[start : start + CHUNK].to(torch.int64)
+        weights = 2 * torch.arange(start, start + chunk.numel(), device=tensor.device) + 1
+        weighted = chunk * weights
         sums += torch.stack([weighted.sum(), (weighted * weights).sum()])
     return sums
 

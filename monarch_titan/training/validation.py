@@ -29,7 +29,7 @@ from monarch_titan.training.sync.quorum import ReplicaManager
 from monarch_titan.training.tensors import from_all_ranks, rank_count
 
 THROUGHPUT = ("ntokens_since_last_log", "time_last_log")
-"""Attributes of the metrics processor that a validation uses too, and that only a finished one sets right."""
+"""The metrics processor's throughput counters. A validation uses them too, and resets them only if it finishes."""
 
 logger = logging.getLogger(__name__)
 

@@ -132,7 +132,7 @@ class BackgroundSaves:
             raise failure
 
     def wait(self, seconds: float | None = None) -> None:
-        """Wait for the running save. That counts as a hang only while this rank's disk takes no bytes."""
+        """Wait for the running save. The wait counts as a hang only while this rank's disk writes make no progress."""
         if (running := self._running) is None:
             return
         self._paused_since = self._paused_since or time.monotonic()
@@ -188,7 +188,10 @@ class BackgroundSaves:
     def _prepare(
         self, step: int, folder: Path, staged: tuple[Snapshot, Future[Written]] | None, *, last: bool
     ) -> Callable[[], CheckpointException | None]:
-        """Capture the state, and return the function that writes it. That returns its failure, on all ranks."""
+        """Capture the state, and return the function that writes it.
+
+        If the write fails, that function returns the exception on all ranks instead of raising it.
+        """
         began = self._paused_since or 0.0
         activity = Activity()
         group = self._group
@@ -284,7 +287,7 @@ def _live(tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
 
 
 def _staged(snapshot: Snapshot, written: Future[Written], tensor: torch.Tensor) -> Callable[[], torch.Tensor]:
-    """Read a tensor from the snapshot. One that only checkpoints have is copied now."""
+    """Read a tensor from the snapshot. A tensor that the snapshot lacks (only checkpoints have it) is copied now."""
     if (index := snapshot.index(tensor)) is None:
         copy = tensor.detach().to("cpu", copy=True)
         return lambda: copy

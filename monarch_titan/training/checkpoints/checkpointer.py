@@ -1,4 +1,4 @@
-"""Checkpoints of a replica, from which a killed run continues bit for bit.
+"""Checkpoints of a replica, from which a killed run resumes bit for bit.
 
 They hold TorchTitan's state, and its checkpointer loads them. This module adds the parts with ``Use.CHECKPOINT``, such
 as the global parameters, the outer optimizer and the random number generators. It also decides when to save: at the
@@ -11,7 +11,7 @@ would save instead (``checkpoint.last_save_model_only``) goes to a separate fold
 A checkpoint that cannot be written, for example on a full disk, is reported and skipped so that training continues.
 Only the final checkpoint is retried, for up to an hour.
 
-``checkpoints.background`` writes them. ``saved.run`` decides which step the run continues from.
+``checkpoints.background`` writes them. ``saved.run`` decides which step the run resumes from.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ RETRY_SECONDS = 20.0
 class ReplicaCheckpoints(titan.Checkpointer):
     """A checkpointer that saves in step with the peers, writes manifests, and loads the step the controller chose.
 
-    A user's class may derive from it, and take any name. So its own members have two underscores.
+    A user's class may derive from it, and use any attribute name. So the private names here start with two underscores.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -94,7 +94,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     __is_attached = False
     __has_loaded_in_constructor = False
     __has_loaded_ahead = False
-    """Whether a call of ``load`` before the first step is already done."""
+    """Whether ``load_if_skipped`` has loaded, so that the loop's ``load`` before the first step has nothing to do."""
     __save_is_due = False
     """Whether a step has ended since the last call of ``save``."""
     __last_saved = 0
@@ -102,7 +102,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
     __started = 0
     """The step of the newest save in the background, which may not be complete."""
     __loads_positions = False
-    """Whether the data continues at the positions of a checkpoint."""
+    """Whether the data resumes at the positions of a checkpoint."""
 
     def attach_to_replica(
         self,
@@ -113,7 +113,10 @@ class ReplicaCheckpoints(titan.Checkpointer):
         *,
         reports: bool = True,
     ) -> None:
-        """Give it what it needs to load TorchTitan's state. TorchTitan builds it, and passes only its own arguments."""
+        """Give the checkpointer the objects that it needs to load TorchTitan's state.
+
+        They cannot be arguments of the constructor, because TorchTitan calls that with only its own arguments.
+        """
         self.__context = context
         self.__clock = clock
         self.__changed_options = changed_options
@@ -222,7 +225,8 @@ class ReplicaCheckpoints(titan.Checkpointer):
         folder = step_folder(Path(self.folder), chosen)
         verify_part(folder, self.__context.progress)
         self.__changed_options.stored = read_options(folder).get("optimizer", {})
-        if read_manifest(folder, 0).start == self.__context.start:  # the option is for the step that it began with
+        # exclude_from_loading applies to the checkpoint that this start resumed from, not to those that it wrote.
+        if read_manifest(folder, 0).start == self.__context.start:
             self.exclude_from_loading = []
         self.__loads_positions = self.loads_data_position and self.__has_same_layout(folder)
         if not self.__has_own_batches(folder):
@@ -306,7 +310,10 @@ class ReplicaCheckpoints(titan.Checkpointer):
         return self.__started if 0 < self.__started <= step else newest_until(Path(self.folder), step)
 
     def __retire(self, saved: int) -> None:
-        """Delete only our own checkpoints. TorchTitan also takes a user's copies, and counts damaged ones."""
+        """Delete old checkpoints, but only those that the run has written.
+
+        TorchTitan's purge would also delete a user's duplicates of checkpoints, and count damaged checkpoints as kept.
+        """
         if self.keep_latest_k > 0:
             keep_before_spikes(Path(self.folder), self.__sync.steps_before_spikes())
             for folder in retire(Path(self.folder), saved, self.keep_latest_k, self.keeps):
@@ -348,15 +355,18 @@ class ReplicaCheckpoints(titan.Checkpointer):
     def __write_model(self, step: int, folder: Path) -> None:
         if self.last_save_in_hf and self.__export(step, folder):
             return
-        states, self.folder, in_hf, self.last_save_in_hf = self.folder, str(folder.parent), self.last_save_in_hf, False
+        checkpoint_folder = self.folder
+        in_hf = self.last_save_in_hf
+        self.folder = str(folder.parent)
+        self.last_save_in_hf = False
         try:
             with self.__context.progress.waiting(Phase.PAUSE):
                 self.__write_last(step, functools.partial(save_model, self, step), folder)
                 if dist.get_rank() == 0:
-                    titan.record_routing(step_folder(Path(states), step), folder)
+                    titan.record_routing(step_folder(Path(checkpoint_folder), step), folder)
                     sync_paths(folder, *folder.parents[:2])  # torch has synchronised the files, and not their names
         finally:
-            self.folder = states
+            self.folder = checkpoint_folder
             self.last_save_in_hf = in_hf
 
     def __export(self, step: int, folder: Path) -> bool:

@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 WRITE_BYTES = 2**23
 SYNC_BYTES = 2**28
-"""Bytes after which a file is synchronised. At its end alone, that could take so long that it looks like a hang."""
+"""Bytes between two calls of fsync. A single fsync at the file's end could take so long that it looks like a hang."""
 FIRST_POLL_SECONDS = 0.02
 LONGEST_POLL_SECONDS = 1.0
 NOTE = ".note"
@@ -110,10 +110,11 @@ class _HashingFile:
         view = memoryview(data).cast("B")
         try:
             for start in range(0, len(view), WRITE_BYTES):
-                self._file.write(part := view[start : start + WRITE_BYTES])
-                self.sha256.update(part)
-                self.size += len(part)
-                self._activity.bytes += len(part)
+                chunk = view[start : start + WRITE_BYTES]
+                self._file.write(chunk)
+                self.sha256.update(chunk)
+                self.size += len(chunk)
+                self._activity.bytes += len(chunk)
                 if self.size >= self._synced + SYNC_BYTES:
                     self.sync()
         except OSError as error:
@@ -160,8 +161,9 @@ def divide(items: Sequence[Item], shares: int) -> list[list[Item]]:
     for size, name in sorted(
         ((sum(each.size for each in group), name) for name, group in groups.items()), reverse=True
     ):
-        result[index := sizes.index(min(sizes))] += groups[name]
-        sizes[index] += size
+        smallest = sizes.index(min(sizes))
+        result[smallest] += groups[name]
+        sizes[smallest] += size
     return result
 
 
@@ -175,10 +177,10 @@ class Shares:
     """The index of this replica among them."""
     rank: int
     occasion: str
-    """Is the same in all of them, and tells this save from an earlier one of the same step."""
+    """An id that is the same in all savers, and distinguishes this save from an earlier save of the same step."""
     activity: Activity
     longest_wait: float
-    """Seconds. It must be shorter than the time after which a save without progress counts as hung."""
+    """Longest wait for the peers' shares, in seconds. Keep it below the hang limit of a save without progress."""
 
     def remove_old(self) -> None:
         """Remove the files that an earlier save of this step has left of this rank."""
@@ -220,7 +222,7 @@ class Shares:
         return write_file(self._path(self.own, f"share{index}.distcp"), items, self.activity) if items else None
 
     def _write_own_share(self, items: Sequence[Item]) -> File | None:
-        """Write the share, and then a note. That of a share that has failed spares the peers their wait."""
+        """Write this replica's share, then its note. A failed write also leaves a note, so that peers stop waiting."""
         name = f"share{self.own}"
         try:
             file = self._write_share(self.own, items)
@@ -258,7 +260,7 @@ class Shares:
                 write_atomically(self._path(self.own, name + NOTE), json.dumps({"occasion": self.occasion, **values}))
 
     def _note(self, saver: int, name: str) -> dict[str, Any] | None:
-        """Return a peer's note of this save. Opening its folder makes NFS forget that it has not found the file."""
+        """Return a peer's note of this save. Opening its folder clears NFS's cached "file not found"."""
         path = self._path(saver, name + NOTE)
         try:
             os.close(os.open(path.parent, os.O_RDONLY))

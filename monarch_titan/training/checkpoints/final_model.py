@@ -1,7 +1,7 @@
 """The model of the last step. All replicas have the same one, so the first writes it and the others link to it.
 
 A replica claims the work by creating a hidden folder, and puts its name there. If it fails or takes longer than
-``FINAL_SAVE_SECONDS``, a peer creates the next.
+``FINAL_SAVE_SECONDS``, a peer takes over by creating the next such folder.
 """
 
 from __future__ import annotations

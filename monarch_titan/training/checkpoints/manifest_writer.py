@@ -1,4 +1,4 @@
-"""The files that make a step's folder enough to continue from, and the manifest that completes it."""
+"""The files that make a step's folder enough to resume from, and the manifest that completes it."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class ManifestWriter:
         if manifest.rank == 0:
             names += [".metadata", write_options(folder, self._options), *self._write_run_files(folder)]
             sync_paths(*(each for each in folder.parents if each.is_relative_to(self._run)))  # some may be new
-        sync_paths(folder)  # no manifest may outlive a file
+        sync_paths(folder)  # after a crash, a manifest must not exist without its files
         manifest.with_files(folder, names, {file.name: (file.size, file.sha256) for file in files}).write(folder)
 
     def _all_shards(self, capture: Capture, offered: Sequence[bytes]) -> LoaderStates:
@@ -87,7 +87,10 @@ class ManifestWriter:
         return loader_states
 
     def _write_run_files(self, folder: Path) -> list[str]:
-        """Give the step files of its own. With links, one damaged byte would rule out all steps."""
+        """Write the run's files, such as its configuration, into a step's folder, and return their names.
+
+        Each step gets its own duplicates. With hard links, one damaged byte would make all steps unusable.
+        """
         shutil.rmtree(folder / ASSETS, ignore_errors=True)  # of a save that was killed
         for name, content in self._run_files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -103,6 +106,6 @@ def _read_run_files(run: RunFolder, options: dict[str, Any]) -> dict[str, bytes]
         paths[DATA_FILES] = run.data_manifests / options[MANIFEST]
     contents = {}
     for name, path in paths.items():
-        with contextlib.suppress(FileNotFoundError):  # its loss is no reason to lose the training as well
+        with contextlib.suppress(FileNotFoundError):  # a missing file must not prevent checkpoints
             contents[name] = path.read_bytes()
     return contents

@@ -84,7 +84,10 @@ def index_in_state(index: MetadataIndex) -> MetadataIndex:
 
 
 class RankValues(dcp.DefaultLoadPlanner):
-    """Loads a rank's own values if the layout is the saved one. In another, data positions follow their reader."""
+    """Loads each rank's own values, if the layout of the ranks is the saved one.
+
+    In another layout with the same data-parallel degree, a rank loads the data position of its data-parallel rank.
+    """
 
     def __init__(self, rank: int, layout: RankLayout, saved: RankLayout | None) -> None:
         super().__init__()

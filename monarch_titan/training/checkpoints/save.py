@@ -48,7 +48,7 @@ class Sharing(Enum):
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Tensors:
-    """The way to the tensors of a state."""
+    """Tells a save how to read the tensors of a state, and which of them are shared or equal."""
 
     sharing: Callable[[tuple[Any, ...], torch.Tensor], Sharing]
     """Classifies a local shard, given its path in the nested state."""
@@ -71,7 +71,7 @@ class CapturedState(dcp.DefaultSavePlanner):
     ) -> None:
         super().__init__()
         self._reports = reports
-        plain = {name: part.state_dict() if isinstance(part, Stateful) else part for name, part in state.items()}
+        plain = {name: each.state_dict() if isinstance(each, Stateful) else each for name, each in state.items()}
         super().set_up_planner(plain, is_coordinator=dist.get_rank() == 0)
         plan = super().create_local_plan()
         others = self._left_to_other_ranks()
@@ -116,7 +116,7 @@ class CapturedState(dcp.DefaultSavePlanner):
         return {name for index, (name, ranks) in enumerate(holders) if ranks[index % len(ranks)] != dist.get_rank()}
 
     def set_up_planner(self, state_dict: Any, storage_meta: Any = None, is_coordinator: bool = False) -> None:
-        """Do nothing: that is done."""
+        """Do nothing: the constructor has set up the planner."""
 
     def create_local_plan(self) -> SavePlan:
         hashes = {index.fqn: hash_of(self.items[index][0].value()) for index in self._compared}
@@ -152,9 +152,9 @@ class _Writer(dcp.FileSystemWriter):
         common = [item for item, sharing in items.values() if sharing is not Sharing.OWN]
         places: dict[int, tuple[str, int, int]] = {}
         with self._shares.activity.on_disk():
-            for file, part in self._shares.write(own, common):
+            for file, file_items in self._shares.write(own, common):
                 self.files.append(file)
-                places.update({id(item): (file.name, *span) for item, span in zip(part, file.spans, strict=True)})
+                places.update({id(item): (file.name, *span) for item, span in zip(file_items, file.spans, strict=True)})
         results = torch.futures.Future[list[WriteResult]]()
         found = ((index, places[id(item)]) for index, (item, _) in planned.items())
         results.set_result([WriteResult(index, place[2], upstream.stored_at(*place)) for index, place in found])

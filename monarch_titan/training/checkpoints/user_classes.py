@@ -15,10 +15,10 @@ WRITERS = ("dcp_save", "_purge_stale_checkpoints")
 """The methods of TorchTitan's way to save, which a replica calls at most for the final model."""
 
 PLACES = ("_find_load_step", "_create_checkpoint_id")
-"""The controller chooses a replica's checkpoint, and must find it."""
+"""The methods that choose and name checkpoints. Overrides are ignored: the controller chooses, and must find them."""
 
 READERS = ("dcp_load", "_load_checkpoint")
-"""Beside a user's ``dcp_save``, these would expect its format."""
+"""The methods that load. Overrides are ignored if the user overrides ``dcp_save``, whose format they would expect."""
 
 
 def for_replica(config: Any) -> Any:

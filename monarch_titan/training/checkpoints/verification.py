@@ -1,4 +1,4 @@
-"""The ranks of a replica compare its part of a checkpoint with the checksums, before any of them loads it."""
+"""The ranks of a replica compare the replica's checkpoint with the checksums, before any of them loads it."""
 
 from __future__ import annotations
 
@@ -18,40 +18,42 @@ from monarch_titan.control.folder.checkpoint_files import (
 from monarch_titan.training.progress import Phase, Progress
 
 THREADS = 4
-"""Of each rank. Hashing releases the GIL."""
+"""Threads with which each rank verifies files. Hashing releases the GIL."""
 
 
-def verify_part(part: Path, progress: Progress) -> None:
+def verify_part(folder: Path, progress: Progress) -> None:
     """Verify all files of a step's folder, with all ranks. Raises FileDamaged on all."""
     faults: list[FileDamaged | None] = [None] * dist.get_world_size()
     with progress.waiting(Phase.PAUSE):
-        own = _first_fault(part, progress)
+        own = _first_fault(folder, progress)
     with progress.waiting():  # a rank whose disk hangs is found by its own heartbeats
         dist.all_gather_object(faults, own)
     if fault := next(filter(None, faults), None):
         raise fault
 
 
-def files_of_rank(part: Path, rank: int, ranks: int) -> list[tuple[RankManifest, str]]:
-    """Return a rank's share of the files. With as many ranks as before, it is about to load them from its cache.
+def files_of_rank(folder: Path, rank: int, ranks: int) -> list[tuple[RankManifest, str]]:
+    """Return a rank's share of the files.
+
+    If the number of ranks is unchanged, these are the files that the rank loads next, from the page cache.
 
     Raises CheckpointCorrupt.
     """
-    writers = read_manifest(part, 0).ranks
-    manifests = [read_manifest(part, writer) for writer in range(rank % writers, writers, ranks)]
+    writers = read_manifest(folder, 0).ranks
+    manifests = [read_manifest(folder, writer) for writer in range(rank % writers, writers, ranks)]
     files = [(manifest, name) for manifest in manifests for name in manifest.files]
     sharers = range(rank % writers, ranks, writers)  # more ranks than before divide the files of one writer
     return files[sharers.index(rank) :: len(sharers)]
 
 
-def _first_fault(part: Path, progress: Progress) -> FileDamaged | None:
+def _first_fault(folder: Path, progress: Progress) -> FileDamaged | None:
     try:
-        files = files_of_rank(part, dist.get_rank(), dist.get_world_size())
+        files = files_of_rank(folder, dist.get_rank(), dist.get_world_size())
     except CheckpointCorrupt as error:
-        return FileDamaged(manifest_path(part, 0).name, f"or another manifest is not usable: {error}")
+        return FileDamaged(manifest_path(folder, 0).name, f"or another manifest is not usable: {error}")
     pool = ThreadPoolExecutor(THREADS)
     try:
-        for checked in as_completed([pool.submit(verify, part, *file) for file in files]):
+        for checked in as_completed([pool.submit(verify, folder, *file) for file in files]):
             with progress.waiting(Phase.PAUSE):  # each file gets the whole time limit
                 checked.result()
     except FileDamaged as fault:

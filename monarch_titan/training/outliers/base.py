@@ -23,7 +23,7 @@ class Guard:
     skips_data = False
     """Whether the batches of a dropped window count as read. Otherwise they are trained again."""
     largest_update = math.inf
-    """The figure of that name in our last row, if it is known."""
+    """``WindowStats.largest_update`` in the row that this replica wrote last, or infinity if it is not known."""
     drops_window = False
     """Whether the last attempt's sum must not be applied, although it commits."""
 
@@ -37,10 +37,10 @@ class Guard:
     def note_step(self, loss: StepLoss) -> None:
         """Note a step whose gradients are complete and not yet clipped."""
 
-    # Before a save, where the past is the only reference --------------------------------------------------------------
+    # Before a save, where the baseline is the only reference ----------------------------------------------------------
 
     def objection(self, drift: Drift | None, shard: int) -> str:
-        """Return the figures that keep the state from being saved, as text. It is empty for a healthy state."""
+        """Return the statistics that keep the state from being saved, as text. It is empty for a healthy state."""
         return ""
 
     def drop_if_wrong(self, drift: Drift, shard: int) -> bool:
@@ -53,14 +53,16 @@ class Guard:
 
     # An attempt at an outer step, in the order of the calls ----------------------------------------------------------
 
-    def write(self, part: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
-        """Write our row into ``part``: float32 zeros of shape (size,)."""
+    def write(self, section: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
+        """Write our row into ``section``: float32 zeros of shape (size,)."""
 
-    def check(self, part: torch.Tensor) -> None:
-        """Judge the summed ``part``, and keep the attempt from committing if a member has to be left out."""
+    def check(self, section: torch.Tensor) -> None:
+        """Judge the summed ``section``, and keep the attempt from committing if a member has to be left out."""
 
     def after_failure(self) -> None:
-        """After an attempt that did not commit, give up this replica's state if it is wrong, or may be a copy of one.
+        """After an attempt that did not commit, give up this replica's state if it is wrong, or may be wrong.
+
+        A replica that has not trained may have healed from an outlier.
 
         Raises StateIsWrong if healing has not helped.
         """

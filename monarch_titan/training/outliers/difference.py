@@ -23,7 +23,7 @@ class LastingDifference:
         self._usual = 0.0
 
     def note(self, trained: Mapping[int, Window]) -> Excess:
-        """Note the windows of an outer step. Returns the figure and its limit once for each lasting difference."""
+        """Note the windows of an outer step. Returns the statistic and its limit once for each lasting difference."""
         norms = {replica: norm for replica, each in trained.items() if (norm := each.stats.median_gradient_norm)}
         if not norms:
             return {}

@@ -1,7 +1,7 @@
 """Keeps wrong but finite numbers out of the global parameters.
 
-Each member writes its figures into its own row of the summed buffer, so all reach the same verdict (``rule``) and the
-same ``response`` before they vote, without a further message between replicas.
+Each member writes its statistics into its own row of the summed buffer, so all reach the same verdict (``rule``) and
+the same ``response`` before they vote, without a further message between replicas.
 
 - If members are left out, the sum is thrown away. They heal in the next quorum, which follows at once, and the members
   sum again with the weight 0 for them.
@@ -56,7 +56,7 @@ class OutlierGuard(Guard):
     """Judges one rank's exchanges.
 
     Args:
-        setting: describes the data and the optimizer. The past of a checkpoint with another one is dropped.
+        setting: describes the data and the optimizer. A baseline that was saved with another setting is dropped.
         report_skipped: reports this replica's batches up to a position as skipped, with a reason.
         checkpoint_until: returns the last saved step up to a step, if there is one.
     """
@@ -148,7 +148,7 @@ class OutlierGuard(Guard):
 
     # An attempt at an outer step -------------------------------------------------------------------------------------
 
-    def write(self, part: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
+    def write(self, section: torch.Tensor, drift: Drift | None, position: Position, *, contributes: bool) -> None:
         consumed = self._consumed
         stats = self._meter.stats(drift)
         batches = position.drawn - consumed.counts[position.shard] if consumed.reads(position.shard) else 0
@@ -159,10 +159,10 @@ class OutlierGuard(Guard):
             row = replace(earlier, window=Window(earlier.window.shard, stats))
         self._sent_steps = self._meter.steps
         self.largest_update = stats.largest_update if stats.largest_update < OVERFLOW else math.inf
-        part.view(-1, COLUMNS)[consumed.replica] = torch.tensor(row.encode(), dtype=part.dtype)
+        section.view(-1, COLUMNS)[consumed.replica] = torch.tensor(row.encode(), dtype=section.dtype)
 
-    def check(self, part: torch.Tensor) -> None:
-        rows = part.view(-1, COLUMNS).tolist() if self._manager.exchanged() else []
+    def check(self, section: torch.Tensor) -> None:
+        rows = section.view(-1, COLUMNS).tolist() if self._manager.exchanged() else []
         self._rows = {replica: Row.decode(row) for replica, row in enumerate(rows) if row[0]}
         others = {replica: row.window for replica, row in self._rows.items() if row.role is not Role.TRAINED}
         self._verdict = judge(self._trained, others, self._baseline, has_user_code=self._has_user_code)
@@ -237,7 +237,7 @@ class OutlierGuard(Guard):
             self._meter.reset_optimizers(wholly="optimizer_norm" in self._own_excess)
 
     def _remember(self) -> None:
-        """Add the trained windows to the past, so that a lasting rise gives one alarm."""
+        """Add the trained windows to the baseline, so that a lasting rise gives one alarm."""
         trained = self._trained
         config = self._config
         began_after = self._clock.step - config.interval - config.fragment_sync_delay
@@ -285,7 +285,7 @@ class OutlierGuard(Guard):
             return agreed
         shards = sorted(shard for shard, streak in streaks.items() if streak == windows)
         self._report(SpikePersisted(replica=self._consumed.replica, steps=windows * interval, shards=shards))
-        streaks.clear()  # a continued run skips as many again
+        streaks.clear()  # a resumed run skips as many again
         return replace(agreed, ends=True, interrupts=True)
 
     def _damage_of(self, replica: int) -> Excess:

@@ -1,6 +1,6 @@
-"""Measures the figures of a replica's window.
+"""Measures the statistics of a replica's window.
 
-An inner step reads its gradients once more, and leaves a few numbers on the device. ``Meter.figures`` reads the weights
+An inner step reads its gradients once more, and leaves a few numbers on the device. ``Meter.stats`` reads the weights
 and the inner optimizer once, sums one small table over the replica's ranks, and waits for the device.
 """
 
@@ -20,11 +20,13 @@ from monarch_titan.store.snapshot import is_plain
 from monarch_titan.training.outliers.rule import WindowStats
 from monarch_titan.training.tensors import copies_of, largest_distance, largest_magnitude, local, rank_count
 
-MOMENTA, SECOND_MOMENTS = ("exp_avg", "momentum_buffer"), ("exp_avg_sq",)
-"""Keys in the state of Adam, Muon and SGD."""
+MOMENTA = ("exp_avg", "momentum_buffer")
+"""Keys of the momentum in the state of Adam, Muon and SGD."""
+SECOND_MOMENTS = ("exp_avg_sq",)
+"""Keys of the second moment in Adam's state."""
 
 HUGE = 1e38
-"""Stands in for a figure that has overflowed."""
+"""Stands in for a statistic that has overflowed."""
 
 MAX_STEP_FACTOR = 10.0
 
@@ -33,9 +35,9 @@ class StepLoss(NamedTuple):
     """The loss of an inner step, as far as the trainer tells it."""
 
     share: torch.Tensor | None = None
-    """This rank's part. The parts of all ranks add up to the replica's mean."""
+    """This rank's share of the loss. The shares of all ranks add up to the replica's mean."""
     tokens: torch.Tensor | float | None = None
-    """The replica's tokens in it."""
+    """The replica's tokens in the loss."""
 
 
 class Drift(NamedTuple):
@@ -60,10 +62,10 @@ class Meter:
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], device: torch.device, sync_steps: int) -> None:
         self._optimizers = optimizers
         self._device = device
-        self._copies = min(map(copies_of, self._parameters()), default=1)
+        self._ranks_per_shard = min(map(copies_of, self._parameters()), default=1)
         self._steps: list[tuple[StepLoss, torch.Tensor]] = []
         """The loss of each step, and the norm of this rank's gradients."""
-        self._reaches: deque[torch.Tensor] = deque(maxlen=sync_steps)
+        self._update_bounds: deque[torch.Tensor] = deque(maxlen=sync_steps)
 
     @property
     def steps(self) -> int:
@@ -73,18 +75,18 @@ class Meter:
     def note_step(self, loss: StepLoss) -> None:
         """Note a step whose gradients are complete and not yet clipped."""
         self._steps.append((loss, _norm(each.grad for each in self._parameters() if each.grad is not None)))
-        self._reaches.append(self._step_update_bound())
+        self._update_bounds.append(self._step_update_bound())
 
     def forget(self, steps: int | None = None) -> None:
         """Drop the oldest steps, by default all."""
         del self._steps[:steps]
 
     def stats(self, drift: Drift | None) -> WindowStats:
-        """Return the figures of the replica, which are the same on all its ranks."""
+        """Return the statistics of the replica, which are the same on all its ranks."""
         state = [
             largest_distance(drift.pairs) if drift else None,
             None if drift else largest_magnitude(self._parameters()),
-            torch.stack([*self._reaches, self._step_update_bound()]).max() * (drift.steps if drift else 1),
+            torch.stack([*self._update_bounds, self._step_update_bound()]).max() * (drift.steps if drift else 1),
             _norm(self._state(MOMENTA)),
             _norm(self._state(SECOND_MOMENTS), 1.0),
         ]
@@ -93,15 +95,21 @@ class Meter:
         shares, tokens, norms = (table[:, len(state) + column :: 3] for column in range(3))
         losses = shares.sum(0).tolist()
         loss, loss_tokens = _highest_quarter(losses, tokens.amax(0).tolist())
-        gradient_norms = (norms.square().sum(0) / self._copies).sqrt().tolist() or [0.0]
+        gradient_norms = (norms.square().sum(0) / self._ranks_per_shard).sqrt().tolist() or [0.0]
+        if drift is None:
+            whole_steps = 1
+        elif drift.has_gaps:
+            whole_steps = 0
+        else:
+            whole_steps = drift.steps
         stats = WindowStats(
             loss=max(loss, 0.0),
             gradient_norm=max(gradient_norms),
-            optimizer_norm=math.sqrt(float((momentum.square() + second_moments).sum()) / self._copies),
+            optimizer_norm=math.sqrt(float((momentum.square() + second_moments).sum()) / self._ranks_per_shard),
             largest_update=float(update.max()),
             largest_weight=float(weight.max()),
             tokens=loss_tokens,
-            whole_steps=1 if drift is None else drift.steps * (not drift.has_gaps),
+            whole_steps=whole_steps,
             update_bound=float(update_bound.max()),
             first_loss=max([0.0, *losses[:1]]),
             median_gradient_norm=statistics.median(gradient_norms),
@@ -115,7 +123,7 @@ class Meter:
         for cell, value in zip(row, values, strict=True):
             if isinstance(value, torch.Tensor) and not value.is_cpu:
                 cell.copy_(value.reshape(()))
-            elif value is not None:  # a copy from the host would wait for the device
+            elif value is not None:  # a transfer from the host would wait for the device
                 cell.fill_(float(value))
         if len(table) > 1:
             dist.all_reduce(table)
@@ -139,12 +147,15 @@ class Meter:
 
     def _step_update_bound(self) -> torch.Tensor:
         """Return the furthest that the next step can move a weight. With CUDA graphs, the rates are on the device."""
-        reaches = (torch.as_tensor(group.get("lr", 0.0) * _step_factor(group)) for group in self._groups())
-        return functools.reduce(torch.maximum, reaches, torch.tensor(0.0))
+        bounds = (torch.as_tensor(group.get("lr", 0.0) * _step_factor(group)) for group in self._groups())
+        return functools.reduce(torch.maximum, bounds, torch.tensor(0.0))
 
 
 def _step_factor(group: dict[str, Any]) -> float:
-    """Return the longest step in learning rates: for Adam by the Cauchy-Schwarz inequality, and 1 if it is unknown."""
+    """Return the furthest that one optimizer step can move a weight, as a multiple of the learning rate.
+
+    Adam's bound follows from the Cauchy-Schwarz inequality. An unknown optimizer gets 1.
+    """
     if "dampening" in group:  # SGD, whose gradients are clipped at 1
         return 1 / max(1 - group.get("momentum", 0.0), 1 / MAX_STEP_FACTOR)
     first, second, *_ = (float(each or 0) for each in (*(group.get("betas") or ()), 0, 0))

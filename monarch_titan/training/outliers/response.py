@@ -10,14 +10,14 @@ from monarch_titan.training.outliers.rule import OVERFLOW, USER_CHANGE, Excess, 
 from monarch_titan.training.outliers.suspects import Suspects
 
 SHARED_STATS = {"largest_weight", "optimizer_norm"}
-"""They are equal in all healthy replicas that average their gradients."""
+"""The statistics that are equal in all healthy replicas, if these average their gradients."""
 
 TRIES = 3
-"""If the same batches give "damage" this often in a row, it is how the user's optimizer responds to them."""
+"""Tries after which "damage" from the same batches, each time in a row, counts as normal for the user's optimizer."""
 
 
 class Response(NamedTuple):
-    """Outliers that it does not name are trained."""
+    """The action on a verdict. An outlier's update is applied unless it is left out or the window is dropped."""
 
     left_out: Collection[int] = ()
     """The members that heal, after which the sum is repeated."""
@@ -32,10 +32,12 @@ def skip_data(verdict: Verdict) -> Response:
 def keep_data(
     verdict: Verdict, rows: Mapping[int, Row], damage: Mapping[int, Excess], suspects: Suspects, *, shares_state: bool
 ) -> Response:
-    """Return the response of ``"leave_out"``, which trains what all members see or what a peer has repeated.
+    """Return the response of ``"leave_out"``.
+
+    It accepts a spike that all members see, or that a peer has reproduced on the same batches.
 
     Args:
-        damage: outlier -> those of its figures that training cannot produce.
+        damage: outlier -> those of its statistics that training cannot produce.
         shares_state: whether the members' weights and optimizers must stay equal.
     """
     trained = {replica for replica, row in rows.items() if row.role is Role.TRAINED}
@@ -57,10 +59,10 @@ def keep_data(
     wrong = set(filter(is_wrong, outliers))
     if wrong and wrong == trained:
         return Response(drops_window=True)
-    # A member that has just healed shows the figures of its source.
+    # A member that has just healed shows the statistics of its source.
     accepted = {name for replica in outliers - wrong for name in verdict.outliers[replica]}
-    copies = {replica for replica in damage.keys() - trained if damage[replica].keys() - accepted}
-    return Response(left_out=wrong | copies)
+    healed_from_outlier = {replica for replica in damage.keys() - trained if damage[replica].keys() - accepted}
+    return Response(left_out=wrong | healed_from_outlier)
 
 
 def _ruins_training(damage: Excess) -> bool:

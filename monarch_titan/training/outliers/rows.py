@@ -11,7 +11,7 @@ COLUMNS = 5 + len(LIMITS) + len(WindowStats())
 
 
 class Role(IntEnum):
-    """A member's part in an attempt. An absent replica's row has 0."""
+    """A member's role in an attempt. An absent replica's row has 0."""
 
     TRAINED = 1
     IDLE = 2
@@ -29,9 +29,9 @@ class Row:
     is_last: bool = False
     """Whether the run has no later window, in which a peer could train these batches."""
     was_damaged: bool = False
-    """For LEFT_OUT: whether it had figures that training cannot produce."""
+    """For LEFT_OUT: whether it had statistics that training cannot produce."""
     exceeded: tuple[tuple[str, float], ...] = ()
-    """For LEFT_OUT: the name and the value of each figure that was above its limit."""
+    """For LEFT_OUT: the name and the value of each statistic that was above its limit."""
 
     def encode(self) -> list[float]:
         head = self.role, self.batches, self.window.shard, self.is_last, self.was_damaged

@@ -1,6 +1,6 @@
 """The rule that tells an outlier from a healthy window. It is plain arithmetic, so all members get the same verdict.
 
-Each figure has the limit ``factor * reference + margin``. The reference is the highest value of the run's recent past,
+Each statistic has the limit ``factor * reference + margin``. The reference is the baseline (its highest recent value),
 or the lowest of the peers in this window if that is higher. The margins are what healthy training can add at any time,
 whatever came before. A limit in standard deviations, as in EDiT (https://arxiv.org/abs/2412.07210), would flag a fixed
 share of healthy windows, and those must stay untouched.
@@ -17,20 +17,20 @@ LIMITS = {
     "loss": (1.0, 2.0),  # room for a change from code to prose; at least half of the reference, for other scales
     "gradient_norm": (10.0, 100.0),
     "optimizer_norm": (4.0, 1.5),  # gradients that are clipped at 1 cannot take it above 1.42
-    "largest_update": (1.5, 0.0),  # its margin is the window's reach
+    "largest_update": (1.5, 0.0),  # its margin is the window's update bound
     "largest_weight": (1.25, 1.0),
 }
-"""Figure -> factor and margin."""
+"""Statistic -> factor and margin."""
 
 WEIGHT_STATS = ("largest_update", "largest_weight")
 
 LOSS_NOISE = 16.0
-"""Divided by the root of the tokens in a loss, this is added to its margin."""
+"""The margin of the loss grows by ``LOSS_NOISE / sqrt(tokens in the loss)``."""
 
 USER_CHANGE = 10.0
 """The change of a weight that a user's code may make on purpose, as in pruning.
 
-Only a peer that has run the same steps can show that a smaller change was no such thing."""
+Only a peer that has run the same steps can show that a smaller change was not made on purpose."""
 
 IMPOSSIBLE_CHANGE = 1e4
 """The change of a weight that even a user's code does not make, when it loads a model or computes an outer step."""
@@ -39,10 +39,13 @@ OVERFLOW = 1e18
 """The square of a larger norm is at the end of the range of float32."""
 
 LONGEST_PERIOD = 1000
-"""Steps of one of the two periods of the past. In a young run, whose figures fall fast, it is a quarter of the run."""
+"""The cap on the steps of each of the baseline's two periods.
+
+Early in a run, when the statistics fall fast, a period is a quarter of the steps so far.
+"""
 
 Excess: TypeAlias = dict[str, tuple[float, float]]
-"""Figure -> its value, and the limit that this exceeds."""
+"""Statistic -> its value, and the limit that this exceeds."""
 
 
 class WindowStats(NamedTuple):
@@ -57,7 +60,7 @@ class WindowStats(NamedTuple):
     largest_update: float = 0.0
     """Largest distance of a weight from its global value."""
     largest_weight: float = 0.0
-    """Stands in for it where gradients are averaged, and no global values exist."""
+    """Largest magnitude of a weight. Replaces ``largest_update`` if gradients are averaged: no global values exist."""
     tokens: float = 0.0
     """Tokens in ``loss``."""
     whole_steps: float = 0.0
@@ -77,7 +80,7 @@ class Window(NamedTuple):
 
 @dataclass(slots=True)
 class Baseline:
-    """The highest figures of the committed windows in the current period and in the one before."""
+    """The highest statistics of the committed windows in the current period and in the one before."""
 
     periods: list[WindowStats] = field(default_factory=list)
     losses: dict[int, float] = field(default_factory=dict)
@@ -85,7 +88,10 @@ class Baseline:
     steps: int = 0
     period_ends: int = 0
     unapplied_gradient_norm: float = 0.0
-    """Where gradients are averaged: the highest of the last step, which the optimizer took after it was measured."""
+    """The highest gradient norm of the last step, if gradients are averaged.
+
+    The optimizer applied those gradients after its state was measured, so they show in the next ``optimizer_norm``.
+    """
 
     def add(self, windows: Iterable[Window], steps: int, shortest_period: int) -> None:
         """Remember the windows of an outer step, which has ``steps`` inner steps."""
@@ -100,7 +106,7 @@ class Baseline:
             self.periods[-1] = WindowStats(**highest | {"update_bound": update_bound})
 
     def highest(self, name: str) -> float:
-        """Return the highest value of a figure, or 0 without a past."""
+        """Return the highest value of a statistic, or 0 if the baseline is empty."""
         return max((getattr(period, name) for period in self.periods), default=0.0)
 
     def note_losses(self, windows: Iterable[Window]) -> None:
@@ -114,7 +120,7 @@ class Verdict:
 
     outliers: dict[int, Excess]
     is_spike: bool = False
-    """Whether that is every member that has trained, so that none has a state to heal from."""
+    """Whether every member that has trained is an outlier, so that there is no healthy state to heal from."""
 
 
 def judge(
@@ -128,7 +134,7 @@ def judge(
     """
     if not trained:
         return Verdict({})
-    # Only the lowest two of each figure can be a reference. Without this, the work would grow with members squared.
+    # Only the lowest two of each statistic can be a reference. Without this, the work would grow with members squared.
     lowest = {replica for name in LIMITS for replica in _lowest_two(trained, name)}
     alone = {}
     beside_peers = {}
@@ -153,13 +159,13 @@ def _lowest_two(windows: Mapping[int, Window], name: str) -> list[int]:
 
 
 def excess(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> Excess:
-    """Return the figures of a window that exceed their limits."""
+    """Return the statistics of a window that exceed their limits."""
     found = limits(window, baseline, peers, has_user_code=has_user_code).items()
     return {name: (value, limit) for name, limit in found if (value := getattr(window.stats, name)) > limit}
 
 
 def damage(found: Excess, own: WindowStats, baseline: Baseline) -> Excess:
-    """Return those of a window's excessive figures that training cannot produce, whatever its data is.
+    """Return those of a window's excessive statistics that training cannot produce, whatever its data is.
 
     Any loss and any gradient can be real. The optimizer's state then follows from the gradients, which may
     not be clipped, and the weights from the learning rate.
@@ -178,7 +184,7 @@ def damage(found: Excess, own: WindowStats, baseline: Baseline) -> Excess:
 
 
 def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> dict[str, float]:
-    """Return the limit of each figure that has a reference. The update has a loose one without."""
+    """Return the limit of each statistic that has a reference. Without one, ``largest_update`` gets a loose limit."""
     shard, own = window
     found = {}
     for name, rule in LIMITS.items():
@@ -202,7 +208,10 @@ def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_
 
 
 def _comparable(other: WindowStats, own: WindowStats, name: str) -> float:
-    """Return a figure of another window. An update counts as larger if it had fewer steps or lower learning rates."""
+    """Return a statistic of the ``other`` window, for comparison with ``own``.
+
+    Its ``largest_update`` is scaled up if that window had fewer steps or lower learning rates.
+    """
     if name != "largest_update":
         return getattr(other, name)
     return other.largest_update * max(1.0, own.update_bound / other.update_bound) if other.update_bound else 0.0

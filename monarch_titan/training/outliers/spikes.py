@@ -11,18 +11,20 @@ from monarch_titan.training.outliers.rule import Baseline, Window
 
 @dataclass(slots=True)
 class Spikes:
-    """A loss shows an update one step late, and may rise for a while below the limit. So a spike's cause may lie before
-    the window with the alarm. Weights count as healthy if the next loss was no higher than those of the past.
+    """The last step with healthy weights, now and before each spike whose loss has not returned.
+
+    A loss shows an update one step late, and may rise for a while below the limit. So a spike's cause may lie before
+    the window with the alarm. Weights count as healthy if the next loss was no higher than the baseline.
     """
 
     healthy_step: int = 0
     healthy_loss: float = 0.0
-    """The highest loss of the past at that step."""
+    """The highest loss of the baseline at that step."""
     open: dict[int, float] = field(default_factory=dict)
-    """These two values for each spike whose loss has not returned."""
+    """``healthy_step`` -> ``healthy_loss`` for each spike whose loss has not returned."""
 
     def note_windows(self, windows: Collection[Window], baseline: Baseline, began_after: int) -> None:
-        """Note the trained windows of an outer step, before they enter the past."""
+        """Note the trained windows of an outer step, before they enter the baseline."""
         if not windows:
             return
         loss = max(stats.loss for _, stats in windows)

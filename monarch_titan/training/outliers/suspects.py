@@ -1,8 +1,8 @@
 """Hardware or data? A peer trains an outlier's batches again, while the outlier reads that peer's shard.
 
-If the peer's figures are far below the outlier's, the batches were not the cause. ``control.suspect_hosts`` counts that
-against the outlier's hosts, unless an ordinary spike can explain it. Like the owners of the shards, this state follows
-from the committed outer steps alone, so all replicas agree on it.
+If the peer's statistics are far below the outlier's, the batches were not the cause. ``control.suspect_hosts`` counts
+that against the outlier's hosts, unless an ordinary spike can explain it. Like the owners of the shards, this state
+follows from the committed outer steps alone, so all replicas agree on it.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ class Suspect:
     end: int
     """The shard's batch count at its end."""
     exceeded: tuple[tuple[str, float], ...] = ()
-    """The figures that were above their limits, without those that the next reader has come close to."""
+    """The statistics that were above their limits, without those that the next reader has come close to."""
     was_damaged: bool = False
     """Whether training cannot produce one of them."""
     tries: int = 1
     """Times that these batches were left out, each time with another reader than before."""
 
     def beside(self, peer: Window) -> Suspect:
-        """Keep the figures that also exceed their limits if the only reference is a peer on the same batches."""
+        """Keep the statistics that also exceed their limits if the only reference is a peer on the same batches."""
         allowed = limits(peer, Baseline(losses={peer.shard: 0.0}), [peer.stats], has_user_code=False)
         ratios = {name: value / allowed.get(name, math.inf) for name, value in self.exceeded}
         return replace(
@@ -60,7 +60,7 @@ class Suspects:
     """The shards whose next batches are in doubt."""
 
     readers: dict[int, Suspect] = field(default_factory=dict)
-    """By shard."""
+    """Shard -> its window that was left out."""
     streaks: dict[int, int] = field(default_factory=dict)
     """Shard -> its windows that were skipped in a row."""
     undone: int = 0
@@ -68,7 +68,8 @@ class Suspects:
 
     def note_left_out(self, shard: int, suspect: Suspect) -> None:
         if (earlier := self.readers.get(shard)) is not None:
-            suspect = replace(suspect, tries=earlier.tries + (earlier.reader != suspect.reader))
+            tries = earlier.tries if earlier.reader == suspect.reader else earlier.tries + 1
+            suspect = replace(suspect, tries=tries)
         self.readers[shard] = suspect
 
     def note_skipped(self, shard: int) -> None:

@@ -158,7 +158,9 @@ class Board:
         with self._lock:
             if (order := self._in_quorums.get(quorum)) is None or order.started:
                 order = self._in_quorums[quorum] = Order(quorum)
-            order.started, order.users, order.healers = True, order.users + 1, healers
+            order.started = True
+            order.users += 1
+            order.healers = healers
             self._past.append(quorum)
         try:
             yield order

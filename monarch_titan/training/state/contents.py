@@ -1,4 +1,4 @@
-"""The contents of a copy: the parts of the state from which the replica itself can continue."""
+"""The contents of a copy: the parts of the state from which the replica itself can resume."""
 
 from __future__ import annotations
 

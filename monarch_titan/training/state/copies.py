@@ -1,4 +1,4 @@
-"""Copies: the snapshots that all ranks of a replica take at the same steps, to continue from after a failure.
+"""Copies: the snapshots that all ranks of a replica take at the same steps, to resume from after a failure.
 
 No rank overwrites one slot before all ranks have completed the other, so the ranks always have one step in common.
 """
@@ -48,7 +48,7 @@ TRIES = 3
 class Copies:
     """Decides when one rank writes a copy. All ranks of the replica call each method together.
 
-    None is taken during a delayed exchange, from which no replica could continue.
+    No copy is taken during a delayed exchange, from which no replica could resume.
 
     Args:
         has_user_code: whether a user's code may change the state between two steps.
@@ -83,9 +83,9 @@ class Copies:
         self._written: Future[Written] | None = None
         """The copy that was started last, until the ranks have agreed on its outcome."""
         self._sends: list[Future[None]] = []
-        """Its transfers to other hosts."""
+        """The transfers of the last copy to other hosts."""
         self._complete_slot = 0
-        """The slot that was complete before it."""
+        """The slot that was complete before the last copy began."""
         self._failures = 0
         self._steps = 0
         self._automatic = 1
@@ -186,7 +186,8 @@ class Copies:
             self._note_failure(error)
         elif work:
             self._failures = 0
-            self._estimates.extend([int(estimate)] if estimate else [])
+            if estimate:
+                self._estimates.append(int(estimate))
         self._automatic = statistics.median_low(self._estimates) if len(self._estimates) == SAMPLES else 1
         if any_wrong or all(read) or not self._slots.keeps_copies:
             return None
@@ -197,7 +198,7 @@ class Copies:
         written = self._written
         if written is None or not written.done() or written.exception() or written.result().grew:
             return 0
-        if written.result().label.step == self._clock.step:  # that of a checkpoint: no step has been timed
+        if written.result().label.step == self._clock.step:  # a checkpoint's copy of this step: no step has been timed
             return 0
         self._cost += self._writer.take_delay()
         cost = self._cost

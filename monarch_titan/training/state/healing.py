@@ -91,8 +91,8 @@ def frozen_parameters(model_parts: Modules, optimizers: Any) -> list[torch.Tenso
 
 
 def _named_parameters(model_parts: Modules) -> list[tuple[str, torch.Tensor]]:
-    parts = enumerate(map(sharded, model_parts))
-    return [(f"{part}.{name}", tensor) for part, model in parts for name, tensor in model.named_parameters()]
+    models = enumerate(map(sharded, model_parts))
+    return [(f"{index}.{name}", tensor) for index, model in models for name, tensor in model.named_parameters()]
 
 
 def _model_parameters(model_parts: Modules, wanted: Callable[[str], bool]) -> State:
@@ -100,16 +100,16 @@ def _model_parameters(model_parts: Modules, wanted: Callable[[str], bool]) -> St
 
 
 def _buffers(model_parts: Modules, wanted: Callable[[str], bool]) -> State:
-    parts = enumerate(model_parts)
-    named = ((f"{part}.{name}", buffer) for part, model in parts for name, buffer in model.named_buffers())
+    models = enumerate(model_parts)
+    named = ((f"{index}.{name}", buffer) for index, model in models for name, buffer in model.named_buffers())
     return {name: local(buffer) for name, buffer in named if wanted(name)}
 
 
 def _transient_buffers(model_parts: Modules) -> set[str]:
     names = set()
-    for part, model in enumerate(model_parts):
+    for index, model in enumerate(model_parts):
         persistent = {id(tensor) for tensor in model.state_dict(keep_vars=True).values()}
-        names |= {f"{part}.{name}" for name, buffer in model.named_buffers() if id(buffer) not in persistent}
+        names |= {f"{index}.{name}" for name, buffer in model.named_buffers() if id(buffer) not in persistent}
     return names
 
 

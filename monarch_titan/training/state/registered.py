@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 
 class Registered:
-    """The entries of ``states`` that no other part has, whose names are ``known``.
+    """The entries of ``states`` that no other part saves. ``known`` names the entries that other parts do save.
 
     An object that appears only after a recovery, as in ``on_begin``, gets its saved value at the next ``adopt``.
     """
@@ -33,7 +33,7 @@ class Registered:
         self._known = known
         self._adopted = set(self.names())
         self._waiting: dict[str, Any] = {}
-        """Copies of the saved values whose objects are not registered yet."""
+        """Clones of the saved values whose objects are not registered yet."""
 
     def names(self) -> list[str]:
         return [name for name in self._states if name not in self._known]
@@ -79,7 +79,7 @@ def _state_of(holder: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Shard:
-    """This rank's part of a tensor, and what it takes to build that tensor anew, as for an optimizer without state."""
+    """This rank's shard of a tensor, and what it takes to build that tensor anew, as for an optimizer without state."""
 
     values: torch.Tensor
     device: str

@@ -1,8 +1,8 @@
 """A rank's server for its peers: it tells its status, takes snapshots on request, and offers them over RDMA.
 
-It is also TorchFT's transport for healing in a quorum. That of TorchFT 0.2 advertises the host's local name, sends
-requests through the user's proxy, blocks the training thread while a peer reads, never frees its copy, has no checksums
-and unpickles whatever it is sent.
+It is also TorchFT's transport for healing in a quorum. TorchFT 0.2's own transport advertises the host's local name,
+sends requests through the user's proxy, blocks the training thread while a peer reads, never frees its snapshot, has no
+checksums and unpickles whatever it is sent.
 """
 
 from __future__ import annotations
@@ -143,7 +143,10 @@ class StateServer(CheckpointTransport[Any]):
 
     @contextlib.contextmanager
     def order(self, address: str, verb: str, number: int, wait_seconds: float) -> Generator[Received]:
-        """Yield a peer's snapshot before the inner ``step`` or in the ``quorum`` with a number. Raises OSError."""
+        """Order a snapshot from the peer at ``address``, and yield it. Raises OSError.
+
+        With the verb "step", the peer takes it before inner step ``number``; with "quorum", in the quorum with that id.
+        """
         connection, reply = self._request(address, verb, wait_seconds, number=number)
         place = Place(store=StoreAddress(*reply["store"]), replica=reply["replica"], label=Label(*reply["label"]))
         with connection, self.read(place, lambda _: True, address) as received:

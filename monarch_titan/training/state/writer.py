@@ -80,7 +80,7 @@ class SnapshotWriter:
         """Start to write a snapshot, and return when its memory is pinned. Call it between steps or in a quorum.
 
         Args:
-            label: that of a copy. Without one, the snapshot goes to the spare slot, and is held.
+            label: the label, if this is a copy. Without one, the snapshot goes to the spare slot, and is held.
             hold: keep it unchanged until ``slots.release``.
         """
         before = self._idle

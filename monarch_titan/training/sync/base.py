@@ -188,7 +188,7 @@ class Sync:
     # For copies, checkpoints and comparisons --------------------------------------------------------------------------
 
     def is_healthy(self) -> bool:
-        """Return whether this rank's state may be saved: it is no outlier's, and nothing has changed by itself."""
+        """Return whether this rank's state may be saved: it is no outlier's, and no silent data corruption shows."""
         return True
 
     def before_last_save(self) -> None:
@@ -215,7 +215,7 @@ class Sync:
         return {}
 
     def copy_growth(self, *, at_outer_steps: bool) -> int:
-        """Return the bytes by which two copies will differ from twice a copy of the present state."""
+        """Return the bytes to add to twice the present state's size, to fit two later copies. It may be negative."""
         return 0
 
     def digest(self) -> str:
@@ -286,7 +286,8 @@ class PeerSync(Sync):
             else:
                 self._batches.rejoin()
             self._after_healing()
-        self._in_quorum, self._waited = True, 0.0 if self._manager.healed else time.monotonic() - began
+        self._in_quorum = True
+        self._waited = 0.0 if self._manager.healed else time.monotonic() - began
 
     def _after_healing(self) -> None:
         """Complete a state that the quorum has brought from the peers."""
@@ -348,7 +349,7 @@ class PeerSync(Sync):
         return replace(result, steps_behind=0, steps_to_repeat=window_steps) if repeats else result
 
     def _memory_fault(self) -> str:
-        """Return what has changed on this rank although nothing should change it, or an empty string."""
+        """Describe any silent data corruption in this rank's state, or return an empty string."""
         return "" if self._frozen.are_intact(user_may_change=True) else HAVE_CHANGED
 
     def _fault(self) -> str:

@@ -53,7 +53,8 @@ class Bucket:
 def divide(model_parts: Sequence[torch.nn.Module], parameters: Sequence[torch.Tensor]) -> list[Bucket]:
     """Return the buckets of these of the model's parameters, from its last layer to its first.
 
-    The last bucket has what is too small to be sent ahead, or nothing. So the embedding travels during the checks.
+    The last bucket holds only a remainder that is too small to be sent ahead, and may be empty. So the embedding is
+    sent ahead too, and its sum overlaps with the checks after the backward pass.
     """
     buckets: list[list[int]] = [[]]
     numel = 0

@@ -28,7 +28,7 @@ MEMBERS = "members"
 
 
 class SumBuffer:
-    """One rank's part in one sum over the quorum. Its methods are in the order of their calls.
+    """One rank's buffer in one sum over the quorum. Its methods are in the order of their calls.
 
     Errors and a wrong sum go to the manager, which then votes against the commit.
     """
@@ -77,13 +77,13 @@ class SumBuffer:
         described = [sum_check.size(each) for each in (numel, *term_sizes, *map(len, self.buckets))]
         sizes = [numel, sum(term_sizes), 2 * sum(row_sizes), sum(described)]
         self._flat = torch.empty(sum(sizes), dtype=torch.float32, device=self._device)
-        self.values, all_terms, both_copies, descriptions = self._flat.split(sizes)
+        self.values, all_terms, rows_twice, descriptions = self._flat.split(sizes)
         self._terms = dict(zip(terms, all_terms.split(term_sizes), strict=True))
         for name, term in terms.items():
             self._terms[name].copy_(term)
-        both_copies.copy_(torch.cat([*rows.values(), *rows.values()]), non_blocking=True)
-        self._copies_of_rows = both_copies.view(2, -1)
-        self._rows = dict(zip(rows, self._copies_of_rows[0].split(row_sizes), strict=True))
+        rows_twice.copy_(torch.cat([*rows.values(), *rows.values()]), non_blocking=True)
+        self._rows_twice = rows_twice.view(2, -1)
+        self._rows = dict(zip(rows, self._rows_twice[0].split(row_sizes), strict=True))
         self._descriptions = descriptions.split(described)
 
     def sum(self, residual: torch.Tensor | None = None, limit: float = math.inf) -> None:
@@ -116,7 +116,7 @@ class SumBuffer:
         checks = [sum_check.matches(measured, self._descriptions)]
         if self._pending.total is not None:  # until the commit, the values are the next residual
             checks.append(sum_check.is_bounded(self.values, self._descriptions[0]))
-        checks.append((self._copies_of_rows[0] == self._copies_of_rows[1]).all())
+        checks.append((self._rows_twice[0] == self._rows_twice[1]).all())
         checks.append(self[MEMBERS][0] == self._members)
         return torch.stack(checks).all()
 

@@ -136,7 +136,10 @@ class Communicator:
             self._group = None  # it holds the buffers of unfinished collectives
 
     def _interrupt_call(self) -> None:
-        """End a call that waits for a peer to connect. An abort would too, but free what the call is polling."""
+        """End another thread's call that waits for a peer to connect, by revoking the communicator.
+
+        An abort would end the call too, but would free the communicator while the call still polls it.
+        """
         deadline = time.monotonic() + NCCL_REVOKE_SECONDS
         revoked = self._handle.revoke()
         if self._call_ends(self._call_seconds) and revoked:

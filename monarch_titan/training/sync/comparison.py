@@ -22,7 +22,7 @@ BASE = 2**24
 """A float32 holds smaller integers exactly."""
 
 COLUMNS = 8
-"""The attempt plus 1, which marks a member; the step and the checksum in two parts each; lineage, settings, flags."""
+"""Columns of a row: attempt + 1 (0 if absent), two each for step and checksum, then lineage, settings and flags."""
 
 
 HAS_CHANGED = "the global parameters or the outer optimizer have changed in memory"
@@ -33,7 +33,7 @@ class StateDamaged(RuntimeError):
 
 
 class SharedState(NamedTuple):
-    """What a way to synchronise puts into a ``Fingerprint``."""
+    """The values that a synchronisation method puts into a ``Fingerprint``."""
 
     step: int
     checksum: int
@@ -55,8 +55,8 @@ class Comparison:
         self.size = COLUMNS * len(consumed.counts)
         """Number of float32 elements in the all-reduce buffer."""
 
-    def write(self, part: torch.Tensor, state: SharedState) -> None:
-        """Write our fingerprint into ``part``: float32 zeros of shape (size,)."""
+    def write(self, section: torch.Tensor, state: SharedState) -> None:
+        """Write our fingerprint into ``section``: float32 zeros of shape (size,)."""
         row = [
             self._manager.attempt + 1,
             *divmod(state.step, BASE),
@@ -65,16 +65,16 @@ class Comparison:
             _hash(state.settings),
             state.changed + 2 * self._manager.healed,
         ]
-        part.view(-1, COLUMNS)[self._consumed.replica] = torch.tensor(row, dtype=torch.float32)
+        section.view(-1, COLUMNS)[self._consumed.replica] = torch.tensor(row, dtype=torch.float32)
 
-    def check(self, part: torch.Tensor) -> None:
-        """Keep the attempt from committing if the fingerprints in the summed ``part`` differ.
+    def check(self, section: torch.Tensor) -> None:
+        """Keep the attempt from committing if the fingerprints in the summed ``section`` differ.
 
         Raises StateDamaged if no member has kept its state since the last outer step.
         """
         if not self._manager.exchanged():
             return
-        rows = part.view(-1, COLUMNS).long().tolist()
+        rows = section.view(-1, COLUMNS).long().tolist()
         members = {replica: _read(row) for replica, row in enumerate(rows) if row[0]}
         if all(member.changed for member in members.values()):
             raise StateDamaged(HAS_CHANGED)

@@ -91,7 +91,7 @@ class OuterSync(PeerSync):
 
     Args:
         model_parts: the modules whose parameters are synchronised. Tied parameters count once.
-        frozen: their parameters that are not, unless ``sync_frozen_parameters`` is set.
+        frozen: the frozen parameters. They are not synchronised, unless ``sync_frozen_parameters`` is set.
         saves_residuals: whether checkpoints have FP8's residuals. Without them, these start at zero as after healing.
     """
 
@@ -127,8 +127,8 @@ class OuterSync(PeerSync):
         outer = outer_optimizer(config)
         left_out = set(map(id, frozen))
         self.fragments = [
-            Fragment([each for each in part if id(each[1]) not in left_out], outer, self._device)
-            for part in split(parameters, config.num_fragments)
+            Fragment([each for each in group if id(each[1]) not in left_out], outer, self._device)
+            for group in split(parameters, config.num_fragments)
         ]
         for fragment in self.fragments:
             fragment.residual = self._exchange.new_residual(fragment.numel, self._device)
@@ -164,7 +164,8 @@ class OuterSync(PeerSync):
         if (steps := step - self._clock.step) > 0:
             self.count_steps(steps, trained=False)
             self._clock.skip(steps)
-            self._manager.publish_step(step)  # or a returning peer would take our wait for a quorum for a cut window
+            # With the old step, a returning peer that sees us wait for a quorum would think the window ended early.
+            self._manager.publish_step(step)
 
     def skip_to_quorum(self) -> int:
         before = self._clock.step
@@ -221,7 +222,10 @@ class OuterSync(PeerSync):
     # The outer step --------------------------------------------------------------------------------------------------
 
     def _after_healing(self) -> None:
-        """Bring all ranks to one step. Each may have healed from another peer, and a stop cuts their windows apart."""
+        """Bring all ranks to the same step.
+
+        Each rank may have healed from a different peer, and a stop ends the window at a different step in each peer.
+        """
         self.skip_to(max(from_all_ranks(self._clock.step)))
 
     def outer_steps(self, request: Request) -> Iterator[SyncResult]:
@@ -296,7 +300,11 @@ class OuterSync(PeerSync):
         return last, ramped_momentum(self._config, last, self._clock.schedule_steps)
 
     def _shared_state(self, fragment: Fragment) -> SharedState:
-        """Cover all fragments: before its turn, a wrong one could reach a checkpoint or a healing peer."""
+        """Return the state that the members compare in the outer step of ``fragment``.
+
+        The checksum covers all fragments. Otherwise a corrupted fragment could reach a checkpoint or a healing peer
+        before its own outer step.
+        """
         step, momentum = self._planned_end()
         checksums = [each.checksum() for each in self.fragments]
         settings = momentum, self._alpha, fragment.settings(without=() if momentum is None else ("momentum",))
@@ -338,7 +346,7 @@ class OuterSync(PeerSync):
         self._synced_fragments += 1
 
     def _drop_window(self) -> None:
-        """Return to the global state in all fragments, because the window has reached each of them."""
+        """Return to the global state in all fragments, because the dropped steps have changed each of them."""
         for fragment in self.fragments:
             fragment.restore()
         self._synced_fragments = len(self.fragments)
@@ -349,7 +357,7 @@ class OuterSync(PeerSync):
             self._steps = self._clock.step % self.interval
 
     def end_without_commit(self) -> None:
-        """End within the window, at the step of the furthest member. A continued run takes the outer step."""
+        """End within the window, at the step of the furthest member. A resumed run takes the outer step."""
         self._drop_if_wrong()
         if self._manager.alone:
             return
@@ -378,7 +386,7 @@ class OuterSync(PeerSync):
         for fragment in self.fragments:
             if not fragment.check_memory():
                 return HAS_CHANGED
-        # After the last outer step, a user's code may merge adapters into them.
+        # After the last outer step, a user's code may merge adapters into the frozen parameters.
         return "" if self._frozen.are_intact(user_may_change=self._clock.at_end) else FROZEN_CHANGED
 
     # The state -------------------------------------------------------------------------------------------------------
@@ -428,7 +436,7 @@ class OuterSync(PeerSync):
         return self._whole_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a checkpoint. Its tensors have already been loaded in place."""
+        """Resume from a checkpoint. Its tensors have already been loaded in place."""
         self._steps = state.get("steps", 0)
         count = len(self.fragments)
         contributes = state.get("contributes", [True])

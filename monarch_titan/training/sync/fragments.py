@@ -33,8 +33,10 @@ RESIDUAL = "residual"
 """The keys of FP8's error feedback in a checkpoint's outer state start with this."""
 
 MIN_WEIGHT_WITH_FEEDBACK = 0.25
-"""Smallest divisor of a sum that includes residuals, in whole windows. They are not weighted, so a smaller one would
-amplify them."""
+"""Smallest divisor of a sum that includes residuals, in whole windows.
+
+The residuals are not weighted, so a smaller divisor would amplify them.
+"""
 
 
 class Fragment:
@@ -161,7 +163,7 @@ class Fragment:
         self.committed_checksum, self._residual_checksum = self._checksums()
 
     def check_memory(self) -> bool:
-        """Repair the residual, and return whether the rest of that state is unchanged."""
+        """Repair the residual, and return whether the global parameters and ``moments`` still match their checksum."""
         checksum, residual_checksum = self._checksums()
         if residual_checksum != self._residual_checksum:
             self.repair_residual()
@@ -175,7 +177,7 @@ class Fragment:
         return checksum, residual_checksum
 
     def repair_residual(self) -> None:
-        """Clear the residual if it has changed by itself. That loses one rounding error, as healing does."""
+        """Clear the residual after silent data corruption. That loses one rounding error, as healing does."""
         if self.residual is not None and self._residual_checksum not in (None, quick_checksum([self.residual])):
             logger.warning("FP8's error feedback has changed in memory, and starts again at zero.")
             self.residual.zero_()
@@ -304,7 +306,7 @@ class Fragment:
         return [value for value in values if isinstance(value, torch.Tensor)]
 
     def moments(self) -> list[torch.Tensor]:
-        """Return those of them that are no single numbers, such as step counts."""
+        """Return the outer optimizer's state tensors, without scalars such as step counts."""
         return [tensor for tensor in self.optimizer_tensors() if tensor.dim()]
 
     def momentum(self) -> list[torch.Tensor | None]:
@@ -312,8 +314,8 @@ class Fragment:
         return [state.get(MOMENTUM) for state in self._optimizer_states()]
 
     def _views(self, buffer: torch.Tensor) -> list[torch.Tensor]:
-        parts = buffer.split([tensor.numel() for tensor in self.globals])
-        return [part.view(tensor.shape) for part, tensor in zip(parts, self.globals, strict=True)]
+        chunks = buffer.split([tensor.numel() for tensor in self.globals])
+        return [chunk.view(tensor.shape) for chunk, tensor in zip(chunks, self.globals, strict=True)]
 
 
 def _key_prefix(kind: str) -> str:
@@ -368,16 +370,16 @@ class FloatBuffers:
         """Number of float32 elements in the all-reduce buffer."""
         self._synced = [host_copy(buffer) for buffer in self._buffers]
 
-    def write(self, part: torch.Tensor) -> None:
-        """Copy the buffers into ``part``, float32 (size,)."""
-        for view, buffer in self._views(part):
+    def write(self, section: torch.Tensor) -> None:
+        """Copy the buffers into ``section``, float32 (size,)."""
+        for view, buffer in self._views(section):
             view.copy_(buffer)
 
-    def read(self, part: torch.Tensor, weight: torch.Tensor) -> None:
-        """Set the buffers to the mean, given the summed ``part``. Replicas that did not contribute added zeros."""
+    def read(self, section: torch.Tensor, weight: torch.Tensor) -> None:
+        """Set the buffers to the mean, given the summed ``section``. Replicas that did not contribute added zeros."""
         if not self._buffers or weight.item() == 0:
             return
-        for (view, buffer), before, is_frozen in zip(self._views(part), self._synced, self._is_frozen, strict=True):
+        for (view, buffer), before, is_frozen in zip(self._views(section), self._synced, self._is_frozen, strict=True):
             buffer.copy_(view / weight)
             if is_frozen and torch.allclose(host_copy(buffer), before, rtol=MEAN_ROUNDING, atol=0):
                 buffer.copy_(before)
@@ -400,7 +402,7 @@ class FloatBuffers:
         """Load a peer's values after the last outer step. The live buffers arrive with its model."""
         self._synced = [tensor.clone() for tensor in synced]
 
-    def _views(self, part: torch.Tensor) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-        parts = part.split([buffer.numel() for buffer in self._buffers])
-        for view, buffer in zip(parts, self._buffers, strict=True):
+    def _views(self, section: torch.Tensor) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
+        chunks = section.split([buffer.numel() for buffer in self._buffers])
+        for view, buffer in zip(chunks, self._buffers, strict=True):
             yield view.view(buffer.shape), buffer

@@ -22,7 +22,8 @@ class _Summary(NamedTuple):
 class Frozen:
     """Compares one rank's frozen parameters with those of the first step.
 
-    Copies and peers pass that summary on with the parameters, so damage cannot come back from them unnoticed.
+    Copies and peers pass the summary of the first step (checksum and largest value) on with the parameters. So
+    corrupted parameters are still noticed after a recovery.
 
     Args:
         has_user_code: whether a change may be intended.

@@ -1,4 +1,4 @@
-"""Keeps the overlap of the sum from filling a GPU that has room for a step without it."""
+"""Turns off the overlap of the gradient sum with the backward pass, if a GPU has no memory for its buckets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ USABLE_SHARE = 0.9
 
 
 class Headroom:
-    """Decides once, from a process's first step, which never overlaps. All ranks call each method together."""
+    """Decides once whether the buckets fit, from the memory use of the process's first step, which never overlaps.
+
+    All ranks call each method together.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device

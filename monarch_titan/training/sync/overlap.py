@@ -4,8 +4,8 @@ A bucket counts as complete when its gradients were accumulated as often as in t
 micro-batches, pipelines and a user's own passes alike. The guess decides only when a bucket is sent: if a gradient or
 the replica's weight changes afterwards, ``is_outdated`` finds that, and all members sum again.
 
-A bucket is a copy, so the gradients remain for another attempt. It is allocated when it is sent, by which time the
-activations of its layer are free.
+A bucket duplicates its gradients, so they remain for another attempt. It is allocated when it is sent, by which time
+the activations of its layer are free.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Overlap:
         self._weight: Callable[[], torch.Tensor] | None = None
         """Set during the passes."""
         self._streams: list[torch.Stream] = []
-        """That of the forward pass, then the others on which gradients were completed."""
+        """The stream of the forward pass, then the other streams on which gradients were completed."""
         self._buffer: SumBuffer | None = None
         self._sent: list[torch.Tensor] = []
         """The ``_checksums`` of each bucket that was sent during the backward pass."""
@@ -93,7 +93,7 @@ class Overlap:
 
     @torch.compiler.disable
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        """FSDP calls this after its own reduction, on the stream of that."""
+        """Count a gradient, and send the complete buckets. FSDP calls this after its reduction, on the same stream."""
         if self._weight is None:
             return
         if not self._is_divided:
@@ -147,7 +147,10 @@ class Overlap:
         return buffer
 
     def is_outdated(self, weight: torch.Tensor) -> bool:
-        """Return whether that sum lacks a gradient, or has one that has changed since. Call it once for each sum."""
+        """Return whether the sum of ``send_rest`` lacks a gradient, or has one that has changed since it was sent.
+
+        Call it once for each sum.
+        """
         sent = self._sent
         self._sent = []
         now = [_checksums(bucket, weight) for bucket in self.buckets[: len(sent)]]

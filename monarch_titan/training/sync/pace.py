@@ -54,7 +54,8 @@ class Pace:
 
     def after_step(self) -> None:
         """Count a step, and skip the rest of the window if the training of one more would exceed the limit."""
-        self._trained += not self._context.idle
+        if not self._context.idle:
+            self._trained += 1
         if self._vote is None or self._sync.exchanging or self._sync.window_is_over:
             return
         order = self._context.window_limit

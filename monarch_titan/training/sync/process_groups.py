@@ -102,8 +102,8 @@ class AbortableGloo(ProcessGroup):
 
         def start(groups: list[Any]) -> list[Any]:
             divided = tensor.nbytes >= SPLIT_BYTES and tensor.is_contiguous()
-            parts = tensor.view(-1).chunk(len(groups)) if divided else [tensor]
-            return [group.allreduce([part], opts) for group, part in zip(groups, parts, strict=False)]
+            chunks = tensor.view(-1).chunk(len(groups)) if divided else [tensor]
+            return [group.allreduce([chunk], opts) for group, chunk in zip(groups, chunks, strict=False)]
 
         return self._watched(start)
 
@@ -152,16 +152,16 @@ class AbortableGloo(ProcessGroup):
 
 
 class _Collective(dist.Work):
-    """A collective that ends when all its parts are done or its quorum has lost a member, whichever is first."""
+    """A collective that ends when all its work handles are done or its quorum has lost a member, whichever is first."""
 
-    def __init__(self, parts: list[Any], members: QuorumPeers) -> None:
+    def __init__(self, works: list[Any], members: QuorumPeers) -> None:
         super().__init__()
-        self._parts = parts
+        self._parts = works
         self._members = members
         self.settled = threading.Event()
-        self._running = set(range(len(parts)))
-        for index, part in enumerate(parts):
-            part.get_future().add_done_callback(lambda _, index=index: self._end(index))
+        self._running = set(range(len(works)))
+        for index, work in enumerate(works):
+            work.get_future().add_done_callback(lambda _, index=index: self._end(index))
 
     def _end(self, index: int) -> None:
         self._running.discard(index)
@@ -169,16 +169,16 @@ class _Collective(dist.Work):
             self.settled.set()
 
     def over(self) -> bool:
-        return all(part.is_completed() for part in self._parts)
+        return all(work.is_completed() for work in self._parts)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         self.settled.wait()
         if self._members.lost and not self.over():
             raise MemberLost
-        return all(part.wait() for part in self._parts)
+        return all(work.wait() for work in self._parts)
 
     def get_future(self) -> Any:
-        futures = [part.get_future() for part in self._parts]
+        futures = [work.get_future() for work in self._parts]
         return futures[0] if len(futures) == 1 else torch.futures.collect_all(futures)
 
 
@@ -237,7 +237,8 @@ class AbortableNCCL(ProcessGroup):
     ) -> None:
         """Connect to the members of the current quorum. Raises MemberLost if one fails meanwhile."""
         self.abort()
-        self._communicator, timeout = None, self._timeout
+        self._communicator = None
+        timeout = self._timeout
 
         def connect() -> Communicator:
             store = create_store_client(store_addr, timeout)
@@ -377,7 +378,8 @@ class QuorumPeers:
     def abandon(self) -> None:
         """Give up all peers for good, because no controller is left to report their failures."""
         with self._lock:
-            self.abandoned, watchers = True, list(self._watchers)
+            self.abandoned = True
+            watchers = list(self._watchers)
         for watcher in watchers:
             watcher()
 

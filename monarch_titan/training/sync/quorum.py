@@ -64,7 +64,7 @@ class TooManyFailedCommits(RuntimeError):
 
 
 class StateIsWrong(RuntimeError):
-    """This replica is an outlier, and cannot get a sound state without a restart."""
+    """This replica is an outlier, and cannot get a healthy state without a restart."""
 
 
 @upstream.traces_are_optional
@@ -212,7 +212,8 @@ class ReplicaManager(torchft.Manager):
 
     def _on_formed(self, members: list[str]) -> None:
         self.context.members.enter(members)
-        self._member_names, self._formed_at = members, time.monotonic()
+        self._member_names = members
+        self._formed_at = time.monotonic()
         self.members = [member_numbers(member)[0] for member in members]
         self.server.note_formed(self.client.group_id)
 
@@ -247,7 +248,7 @@ class ReplicaManager(torchft.Manager):
             if self.healed or not (self.must_heal or self.client.heal):
                 break
             if not self.client.heal:
-                self._require_state()  # the controller counts on it, so waiting would never end
+                self._require_state()  # the controller counts on this replica's state, so waiting would never end
             if time.monotonic() > deadline:
                 raise TimeoutError(
                     f"no peer was available to heal from within monarch.max_quorum_wait_seconds "
@@ -375,7 +376,9 @@ class ReplicaManager(torchft.Manager):
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Hold the commit vote of this replica's ranks. Raises TooManyFailedCommits, with the cause, at the limit."""
-        self._cause, refused, self._has_outliers = self.errored(), self._has_outliers, False
+        self._cause = self.errored()
+        refused = self._has_outliers
+        self._has_outliers = False
         if self._cause is not None and not refused:
             # Ranks of the peers may be in a collective that we never began or have left.
             self._group.abort()
