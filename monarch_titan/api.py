@@ -35,7 +35,7 @@ def train(
         config: the result of ``load()`` or of a configuration function, the path of a TOML file, or a recipe's name.
             It may be the ``Config`` of TorchTitan's trainer or of a subclass. It stays unchanged.
         observers: called with every event, in order, each on its own thread. An observer that raises or falls behind is
-            dropped and named in an event, and training continues.
+            dropped with a warning, and training continues.
         quiet: show nothing, even without observers.
 
     Raises:

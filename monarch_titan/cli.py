@@ -84,16 +84,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options.overrides += rest
     if hasattr(options, "command_parser"):
         expand_model_options(options.command_parser, options)
-    loads = getattr(options, "config", None) or getattr(options, "model", None)
-    if loads and (untried := versions.untried()):
+    names_a_run = bool(getattr(options, "config", None) or getattr(options, "model", None))
+    if names_a_run and (untried := versions.untried()):
         print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)
     set_gpu_environment()
     sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
     # Keep library logs off the terminal until the run has opened its log files.
     logging.getLogger().addHandler(logging.NullHandler())
-    logging.getLogger("torch.utils._pytree").setLevel(
-        logging.ERROR
-    )  # torchao on torch 2.13 triggers a warning at import
+    # On torch 2.13, importing torchao triggers a warning of this logger.
+    logging.getLogger("torch.utils._pytree").setLevel(logging.ERROR)
     return guarded(options.command, options)
 
 
@@ -179,7 +178,8 @@ def plan(options: argparse.Namespace) -> int:
     if options.disk is not None:
         rates = dataclasses.replace(rates, disk=options.disk * 1e9, measured=rates.measured - {"disk"})
     with _loaded_config(options, hardware=f"monarch.target_gpu={options.gpu}" if options.gpu else "") as config:
-        from monarch_titan.config.resolve import resolving  # loads torch, which a typo need not
+        # These imports load torch. They come after the configuration, so that a typo in it is reported at once.
+        from monarch_titan.config.resolve import resolving
         from monarch_titan.estimate.plan import Assumptions, alternatives, plan
         from monarch_titan.estimate.plan_view import render
 
@@ -267,7 +267,7 @@ def chaos(options: argparse.Namespace) -> int:
 
     soak = Soak()
     over = threading.Event()
-    judged = True
+    verdict_is_incomplete = False
 
     def end() -> None:
         over.set()
@@ -276,10 +276,12 @@ def chaos(options: argparse.Namespace) -> int:
     timer = threading.Timer(60 * options.minutes, end)
 
     def watch(event: Event) -> None:
-        nonlocal judged
-        judged = False  # stays false if the next line raises
-        soak(event)
-        judged = True
+        nonlocal verdict_is_incomplete
+        try:
+            soak(event)
+        except BaseException:
+            verdict_is_incomplete = True  # the run drops an observer that raises
+            raise
         if isinstance(event, Step) and timer.ident is None:
             timer.start()
 
@@ -288,9 +290,11 @@ def chaos(options: argparse.Namespace) -> int:
         with previous_of(config) as previous:
             if previous.step:
                 option = installed.option_name("checkpoint.folder") if titan_options.bucket else "dump_folder"
-                value = f"{titan_options.bucket or config.dump_folder!r} with one of step {previous.step}"
-                raise ConfigError.must(option, "have no checkpoints, from which chaos would resume", value)
-        record_all_set(config)  # or the options below would turn fault tolerance on
+                rule = "have no checkpoints, from which chaos would resume"
+                location = titan_options.bucket or config.dump_folder
+                raise ConfigError.must(option, rule, f"{location!r} with one of step {previous.step}")
+        # Freeze the defaults. Otherwise, setting options of [monarch] below would also turn fault tolerance on.
+        record_all_set(config)
         if not config.monarch.faults.seed:
             config.monarch.faults.seed = random.randrange(1, 10**6)
             print(
@@ -307,7 +311,7 @@ def chaos(options: argparse.Namespace) -> int:
                 raise
         finally:
             timer.cancel()
-    return 0 if judged and soak.verdict().healthy else 1
+    return 1 if verdict_is_incomplete or not soak.verdict().healthy else 0
 
 
 def completion(options: argparse.Namespace) -> int:
@@ -362,17 +366,19 @@ def _loaded_config(
         for row in loaded.rows:
             if row.status == "not applied" and row.reason != NO_EFFECT:
                 print(f"{PROGRAM}: {row.where}: {row.old} is not applied: {row.reason}", file=sys.stderr)
-        for row in loaded.settings if os.environ.get("RANK", "0") == "0" else ():
-            print(f"{PROGRAM}: chose {setting_line(row)}", file=sys.stderr)
-        for note in loaded.notes if notes else ():
-            print(f"{PROGRAM}: {note}", file=sys.stderr)
+        if os.environ.get("RANK", "0") == "0":
+            for row in loaded.settings:
+                print(f"{PROGRAM}: chose {setting_line(row)}", file=sys.stderr)
+        if notes:
+            for note in loaded.notes:
+                print(f"{PROGRAM}: {note}", file=sys.stderr)
         with located(loaded.rows, given.source):
             yield loaded.config
 
 
 @contextlib.contextmanager
 def _loading_line() -> Generator[None]:
-    """On a terminal, say during the block that the libraries load, which takes seconds."""
+    """Show a status line on the terminal while the libraries load, which takes seconds."""
     if not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield
         return
@@ -423,7 +429,8 @@ def _parser() -> argparse.ArgumentParser:
         overrides(command, OVERRIDES)
         if function is train:
             command.add_argument("--dry-run", action="store_true", help="print the jobs without submitting them")
-            command.add_argument("--d", dest="dry_run", action="store_true", help=argparse.SUPPRESS)  # not --data
+            # Before --data existed, argparse accepted --d as short for --dry-run.
+            command.add_argument("--d", dest="dry_run", action="store_true", help=argparse.SUPPRESS)
         if function is validate:
             command.add_argument("--all", action="store_true", help="also list the keys that are applied as they are")
         if function is manifests:

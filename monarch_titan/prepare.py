@@ -65,9 +65,9 @@ class RunPlan:
     """The decisions of one start of a run. It is valid while ``prepare`` holds the folder's lock."""
 
     config: MonarchTrainer.Config
-    """A resolved copy of the caller's, checked and adapted to this host."""
+    """A copy of the caller's configuration, with its defaults resolved, checked, and adapted to this host."""
     saved: SavedRun
-    """The owner of the run's folder, which has this start's ``config.toml``, and of its bucket."""
+    """The run's folder and its bucket. This start's ``config.toml`` is already written."""
     checkpoint: ResumePoint
     """The checkpoint to resume from; its step is 0 for a new run."""
     first_events: tuple[Event, ...]
@@ -117,14 +117,15 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             changed = changed_options(checkpoint, text)
             require_no_experiment(saved, changed)
             require_continuable(config, saved, checkpoint)
-            completed = resolved.notes + use_trained_tokenizer(config, checkpoint)
+            start_notes = resolved.notes + use_trained_tokenizer(config, checkpoint)
             data = _check_and_download(config, checkpoint)
-            exportable = is_exportable(config, obstacles := [], checkpoint)
-            kept = resolved.kept + keep_shards(config, checkpoint)
+            exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
+            resume_notes = resolved.kept + keep_shards(config, checkpoint)
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
             require_same_code(checkpoint, text)
             use_copy(config, folder)
-            require_same_vocabulary(config, checkpoint)  # of the copy: a download may have taken hours
+            # Check the files that were just copied. The user's may have changed during a long download.
+            require_same_vocabulary(config, checkpoint)
             data.store(folder.path, checkpoint.readers)
         configured = build_observers(config, folder.path)
 
@@ -133,18 +134,22 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         checkpoint = saved.begin(
             checkpoint, range(monarch.num_replicas), options.checkpoints_kept, changed=bool(changed)
         )
-        kept += keep_checkpoints(config, folder, checkpoint)
-        checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *kept])
+        resume_notes += keep_checkpoints(config, folder, checkpoint)
+        checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
         _write_config(text, folder.config)
         if options.bucket:  # trainers know only the run's folder
             options.checkpoint_location = options.checkpoint_folder
-        started = _run_started(config, saved, [*data.lines, *completed, *obstacles], exportable=exportable)
+        started = _run_started(config, saved, [*data.lines, *start_notes], exportable=exportable)
+        # The run uses a copy of the user's recovery policy. At the end, the original gets that copy's attributes.
         stack.callback(return_own_state, monarch.recovery, original.monarch.recovery)
+        first_events: list[Event] = [started]
+        if checkpoint.step or checkpoint.ignored:
+            first_events.append(resumed_event(checkpoint))
         yield RunPlan(
             config=config,
             saved=saved,
             checkpoint=checkpoint,
-            first_events=(started, resumed_event(checkpoint)) if checkpoint.step or checkpoint.ignored else (started,),
+            first_events=tuple(first_events),
             observers=(*configured, *observers),
             host_requirements=host_requirements(config, data, checkpoint),
             environment={} if monarch.scheduler == "local" else monarch_timeouts(monarch.controller_timeout_seconds),
@@ -176,7 +181,10 @@ def _check_and_download(config: MonarchTrainer.Config, checkpoint: ResumePoint) 
 def _adapt_to_checkpoint(
     config: MonarchTrainer.Config, saved: SavedRun, checkpoint: ResumePoint, data: RunData
 ) -> tuple[ResumePoint, RunData]:
-    """Return the result of ``adapt`` with its data. Resharding a step of format 3 reads a file that may be damaged."""
+    """Adapt the configuration to the checkpoint, and return the checkpoint and the data to resume with.
+
+    This may find a damaged file in a checkpoint of format 3. The next intact checkpoint is then tried.
+    """
     while True:
         try:
             return adapt(config, saved, checkpoint), data
@@ -188,7 +196,7 @@ def _adapt_to_checkpoint(
 
 @contextlib.contextmanager
 def _lock_folder(config: MonarchTrainer.Config, folder: RunFolder) -> Generator[None]:
-    """Lock the folder against other runs. The lock also shows commands that this run is alive.
+    """Lock the folder against other runs. Commands such as ``stop`` also use the lock to find a live run.
 
     A Kubernetes pod waits for the lock: it starts while its predecessor still saves, or just after its node has died.
     """
@@ -263,9 +271,11 @@ def _run_started(config: MonarchTrainer.Config, saved: SavedRun, lines: list[str
 def host_requirements(config: MonarchTrainer.Config, data: RunData, previous: ResumePoint = NEW_RUN) -> dict[str, Any]:
     """Return the files, package versions and kernels that remote hosts need."""
     options = installed.titan_options(config)
-    other = options.data.path if options.data.name != "local_text" and os.path.exists(options.data.path or "") else None
+    dataset_path = None
+    if options.data.name != "local_text" and os.path.exists(options.data.path or ""):
+        dataset_path = options.data.path  # one of TorchTitan's datasets, read from disk
     tokenizer = None if is_stock(config) else options.tokenizer_folder  # else hosts read the copy in dump_folder
-    paths = [*data.first_files, other, tokenizer, titan.first_weights(config, previous)]
+    paths = [*data.first_files, dataset_path, tokenizer, titan.first_weights(config, previous)]
     return {
         "files": [str(Path(path).absolute()) for path in paths if path],
         "versions": _versions(*(["torchao"] if options.quantized else [])),

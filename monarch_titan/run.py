@@ -145,12 +145,15 @@ async def _run_controller(
         ]
         training = controller.run() if transfers is None else alongside(controller.run(), saved.download(transfers))
         run = asyncio.create_task(alongside(training, cluster.forward_reports(controller.receive)))
+
+        def save_and_stop(received: signal.Signals) -> bool:
+            """Request a final checkpoint after the first signal. Return False if there can be none."""
+            if not checkpoints:
+                return False
+            return controller.end(STOP_COMMAND if stop_command.is_set() else received.name)
+
         try:
-            # With checkpoints enabled, the first signal saves one before training ends.
-            await interruptible(
-                run,
-                lambda number: checkpoints and controller.end(STOP_COMMAND if stop_command.is_set() else number.name),
-            )
+            await interruptible(run, save_and_stop)
             if time_limit.done() and time_limit.result():
                 raise Interrupted(signal.SIGTERM, TIME_LIMIT)
         except Interrupted as interrupted:
@@ -175,8 +178,8 @@ def build_controller(
     monarch = config.monarch
     options = installed.titan_options(config)
     first = checkpoints.first
-    # Several replicas that save nothing would repeat the whole run without being asked to.
-    restarts = monarch.num_replicas == 1 or not options.load_only
+    # With load_only, nothing is saved, so a restart repeats the whole run. Only a single replica does that.
+    restarts = not options.load_only or monarch.num_replicas == 1
     return Controller(
         cluster,
         num_replicas=monarch.num_replicas,
@@ -200,15 +203,18 @@ def build_controller(
 
 async def _end_before_time_limit(plan: RunPlan, controller: Controller) -> bool:
     """End the run with a checkpoint before the controller's own job ends. Return whether the run is ending."""
-    return (
-        installed.titan_options(plan.config).checkpoints
-        and await time_to_save(plan.seconds_left, plan.config.monarch.recovery.stall_timeout_seconds)
-        and controller.end(TIME_LIMIT)
-    )
+    if not installed.titan_options(plan.config).checkpoints:
+        return False
+    if not await time_to_save(plan.seconds_left, plan.config.monarch.recovery.stall_timeout_seconds):
+        return False
+    return controller.end(TIME_LIMIT)
 
 
 async def _is_time_limit(plan: RunPlan, interrupted: Interrupted) -> bool:
-    """Return whether a run stops for the limit of the controller's job, also after sbatch's ``--signal``."""
+    """Return whether the run stops because the controller's job has reached its time limit.
+
+    A SIGTERM shortly before that limit counts too, because ``sbatch --signal`` sends one.
+    """
     if str(interrupted) == signal.SIGTERM.name:
         with contextlib.suppress(TimeoutError):
             left = await asyncio.wait_for(plan.seconds_left(), TELL_SECONDS)

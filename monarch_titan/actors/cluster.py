@@ -133,9 +133,10 @@ class MonarchCluster:
         return await self._start(hosts, launch, spare=None)
 
     async def launch_spare(self, number: int, hosts: Allocation) -> ReplicaProcesses:
-        if isinstance(started := await first_result(self._start(hosts, None, spare=number), hosts.lost()), str):
-            raise HostsLost(started)
-        return started
+        processes_or_cause = await first_result(self._start(hosts, None, spare=number), hosts.lost())
+        if isinstance(processes_or_cause, str):
+            raise HostsLost(processes_or_cause)
+        return processes_or_cause
 
     async def _start(self, allocation: Allocation, launch: Launch | None, spare: int | None) -> ReplicaProcesses:
         hosts = cast("MeshAllocation", allocation)  # it came from allocate()
@@ -171,7 +172,7 @@ class MonarchCluster:
         options = self._config.monarch
         start, variables = await self._local.start_command(
             single_rank=options.data_shards * options.ranks_per_replica + options.spares == 1,
-            # A server that was ready once can import its modules, so the next launch tries that again.
+            # Fall back to a server without preloaded modules only if preloading has never worked.
             fallback=options.fork_server is None and not self._local.fork_server.was_ready,
         )
         return bootstrap_command(start, variables | ({} if hosts is None else hosts.environment))

@@ -80,7 +80,9 @@ class ReplicaActor(Actor):
         self.reports: list[str] = []
         """Monarch's reports of dead processes."""
         self.memory_kills = MemoryKills()
-        self.lighthouse = Relay(dials=None if setup.lighthouse else run_tls(server=False))
+        client_tls = None if setup.lighthouse else run_tls(server=False)
+        self.lighthouse = Relay(dials=client_tls)
+        """On a cluster, forwards the trainers' connections to the current lighthouse."""
         self.lighthouse_attempt = 0
         self.trained = asyncio.Event()
 
@@ -106,8 +108,9 @@ class ReplicaActor(Actor):
             port = await self.lighthouse.listen(upstream.LOOPBACK)
             self.setup = dataclasses.replace(self.setup, lighthouse=f"http://{upstream.LOOPBACK}:{port}")
             if os.environ[ADDRESS] != upstream.LOOPBACK:
+                # TorchFT's manager listens on loopback. Peers reach it through a TLS relay with the same port number.
                 port, self.reserved = reserved_port()
-                self.manager, _ = await guard(port, at=port)
+                self.manager_relay, _ = await guard(port, at=port)
                 self.setup = dataclasses.replace(self.setup, manager_port=port)
         await set_up_rendezvous(self.mesh)
         ranks = self.mesh.flatten("gpus")
@@ -115,7 +118,8 @@ class ReplicaActor(Actor):
         processes = {point.rank: process for point, process in (await self.trainers.process.call()).items()}
         pids = {rank: pid for rank, (_, pid) in processes.items()}
         self.pids = pids
-        self.hosts = [processes[rank][0].partition(" ")[0] for rank in sorted(processes)]
+        namespaces = [namespace for _, (namespace, _) in sorted(processes.items())]
+        self.hosts = [each.partition(" ")[0] for each in namespaces]  # a namespace begins with the host's name
         self._report_started()
         with contextlib.ExitStack() as watches:
             self.local_ranks = [rank for rank, (namespace, _) in processes.items() if namespace == pid_namespace()]
@@ -199,13 +203,16 @@ class ReplicaActor(Actor):
         if error is not None and not await self._process_dies(CAUSE_SECONDS):
             # A rank that timed out may have waited for a frozen rank of the same replica.
             silent = await silent_ranks(self.trainers, ranks, CAUSE_SECONDS) if error.timed_out or has_remote else []
-            if not (silent and has_remote and await self._process_dies(REMOTE_CAUSE_SECONDS)):
+            # A silent rank on another host may be dead, which takes longer to find out.
+            remote_rank_died = bool(silent) and has_remote and await self._process_dies(REMOTE_CAUSE_SECONDS)
+            if not remote_rank_died:
                 if silent and error.timed_out:
                     return await self._kill_hung(silent[0], NO_ANSWER)
                 root = self._root_cause(rank, error.text)
                 return dataclasses.replace(root, state_fault=error.state_fault, damaged_file=error.damaged_file)
         reports = [upstream.read_process_report(report) for report in self.reports]
-        dead = next(iter([*self.dead_ranks, *(rank for rank, _ in reports if rank is not None)]), None)
+        dead_ranks = self.dead_ranks + [reported for reported, _ in reports if reported is not None]
+        dead = dead_ranks[0] if dead_ranks else None
         code = next((code for _, code in reports if code is not None), None)
         if dead is None and code is None and not has_remote:
             # All processes are alive, so Monarch has reported one that does not answer.
@@ -299,13 +306,10 @@ class ReplicaActor(Actor):
     async def _send_positions(self, positions: Positions) -> None:
         """Send each rank only its own data positions."""
         ranks = sorted({rank for by_rank in positions.values() for rank in by_rank})
-        parts = (
-            {shard: {rank: by_rank[rank]} for shard, by_rank in positions.items() if rank in by_rank} for rank in ranks
-        )
-        calls = (
-            self.trainers.slice(gpus=rank).tell.call_one(DataPositions(part))
-            for rank, part in zip(ranks, parts, strict=True)
-        )
+        calls = []
+        for rank in ranks:
+            own = {shard: {rank: by_rank[rank]} for shard, by_rank in positions.items() if rank in by_rank}
+            calls.append(self.trainers.slice(gpus=rank).tell.call_one(DataPositions(own)))
         await asyncio.gather(*map(awaited, calls))
 
 

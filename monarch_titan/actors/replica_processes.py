@@ -125,16 +125,18 @@ class ReplicaProcesses:
     async def _lost_as_spare(self) -> Failure:
         """Return when a spare loses a host. The controller itself watches the hosts of a replica."""
         cause = await self._hosts.lost()
-        return Failure(cause=cause) if self._is_spare else await asyncio.Future()
+        if self._is_spare:
+            return Failure(cause=cause)
+        return await asyncio.Future()  # waits forever
 
     async def _never_started(self) -> Failure:
-        """Return if a process dies or freezes before its id is known. Monarch notices that only when it polls."""
+        """Detect a process that dies or freezes before its id is known. Monarch notices that only when it polls."""
         with contextlib.suppress(Exception):  # _run() reports the failure
             try:
                 await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
             except TimeoutError:
                 return Failure(cause=f"it hung: its processes did not start within {START_SECONDS:.0f} s")
-        return await asyncio.Future()
+        return await asyncio.Future()  # waits forever
 
     async def assign(self, launch: Launch) -> None:
         if self._is_outdated():

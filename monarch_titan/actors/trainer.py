@@ -49,7 +49,7 @@ class Setup:
     """The startup settings of a trainer that do not depend on its replica."""
 
     config: bytes
-    """Packed MonarchTrainer.Config: unpacking imports TorchTitan, which must come after the CPU device."""
+    """The packed MonarchTrainer.Config. Unpacking imports TorchTitan, so the CPU device must be installed first."""
     lighthouse: str
     """URL of the lighthouse. On a cluster it is empty until the ReplicaActor fills in its relay."""
     controller_timeout_seconds: float
@@ -64,7 +64,7 @@ class Setup:
     probes: tuple[Probe | None, ...] = (None,)
     """The probe server of each host, or None if it has none."""
     manager_port: int = 0
-    """Port of TorchFT's manager in rank 0, which the ReplicaActor guards; 0 on loopback."""
+    """Port of TorchFT's manager in rank 0. Peers reach it through the ReplicaActor's TLS relay. 0 on a single host."""
 
     def folder(self, launch: Launch | None) -> Path:
         """Return the output folder of a replica, or of a spare that is not yet assigned."""
@@ -183,7 +183,8 @@ class TrainerActor(Actor):
 
     def _warn(self, reason: str) -> None:
         logging.getLogger(__name__).warning(reason)
-        if int(os.environ["LOCAL_RANK"]) < 2:  # the second rank is the first with values of its own
+        # Two ranks per host are enough. The second one reveals settings that depend on the rank.
+        if int(os.environ["LOCAL_RANK"]) < 2:
             self._report(CodeWarning(reason=reason))
 
     def _deliver_context(self) -> None:
@@ -215,7 +216,8 @@ class TrainerActor(Actor):
         folder.mkdir(parents=True, exist_ok=True)
         self.log = Log(log_path(folder, self.rank), self.setup.log_bytes)
         # A failed log write must not break the server that sends state to peers.
-        sys.stdout, sys.stderr = lossy(1), lossy(2)
+        sys.stdout = lossy(1)
+        sys.stderr = lossy(2)
 
     # While it trains -----------------------------------------------------------------------------------------------
 

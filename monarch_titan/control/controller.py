@@ -89,16 +89,16 @@ class Controller:
         max_replicas: upper limit for scaling; ``num_replicas`` by default.
         log: receives every event, in order.
         outer_steps: whether replicas take outer steps. If not, reaching a new inner step resets the failure count.
-        load_step: step of the checkpoint that the run continues from, if any.
+        load_step: step of the checkpoint that the run resumes from, if any.
         checkpoints: the checkpoints to restart from if no replica has a state; None if the run has none.
-        restarts: whether a failure may take the run back to one of them.
+        restarts: whether a failure may take the run back to a checkpoint. False if its replicas only load one.
         downloaded: set while the run's folder has the files of the checkpoint to load.
         start: the id of this start.
-        without_state: replicas that have no part in the checkpoint at ``load_step``.
+        without_state: replicas that have saved no checkpoint at ``load_step``.
         spares: number of hot spares.
         hosted_lighthouse: whether the lighthouse runs on the replicas' hosts, and so cannot start before them. Such a
             run has a scheduler, which it asks for other hosts if a replica stays slow.
-        ledger: data positions of the run being continued.
+        ledger: data positions of the resumed run.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class Controller:
             self._changes,
             log,
             ranks=ranks_per_replica,
-            is_excused=lambda kind: self._is_excused(kind, is_alone=True),
+            is_excused=lambda kind: self._is_excused(kind, fails_alone=True),
         )
         self._ledger = ledger or DataLedger()
         self._absent_shards = AbsentShards(self._records, self._ledger, self._changes)
@@ -190,7 +190,7 @@ class Controller:
         )
         self._batches = BatchChecks()
         self._warnings: set[str] = set()
-        self._saves = checkpoints is not None and restarts
+        self._writes_checkpoints = checkpoints is not None and restarts
         self._free_copies = cluster.free_copies
         self._last_failure = "", ""
         """The place and the cause of the last failure."""
@@ -285,16 +285,19 @@ class Controller:
         finally:
             record.note_stopped()
             if launched is not None and training is not None:
-                ended = (cancel(training), launched.replica.stop(), self._tell_peers(record, attempt))
-                await finish_uncancelled(asyncio.gather(*ended))
+                cleanups = (cancel(training), launched.replica.stop(), self._tell_peers(record, attempt))
+                await finish_uncancelled(asyncio.gather(*cleanups))
 
     async def _wait_for_end(
         self, record: ReplicaRecord, training: asyncio.Future[Failure | None], hosts: Allocation
     ) -> Failure | None:
         """Wait until a replica ends or must be stopped. Returns its failure, or None if it has not failed."""
         attempt = record.attempt
-        over = lambda: attempt.forced_failure is not None or attempt.dismissed or attempt.recalled  # noqa: E731
-        stopped = asyncio.create_task(self._changes.until(over))
+
+        def must_stop() -> bool:
+            return attempt.forced_failure is not None or attempt.dismissed or attempt.recalled
+
+        stopped = asyncio.create_task(self._changes.until(must_stop))
         lost = asyncio.create_task(hosts.lost())
         longest_save = self._policy.stall_timeout_seconds
         moves = asyncio.create_task(move_or_save(record, hosts, self._tell_all, longest_save))
@@ -314,12 +317,11 @@ class Controller:
         attempt = record.attempt.number
         fault = (record.attempt.forced_failure or failure).state_fault
         kind = Kind.MISTAKE if fault or failure.hopeless else self._kind_of(record, failure)
-        has_peers = any(each.has_state and each.failures == 0 for each in self._records if each is not record)
-        is_alone = has_peers and record.failures > 0 and self.patience.furthest > record.run_step_at_failure
-        excused = self._is_excused(kind, is_alone=is_alone)
+        fails_alone = self._fails_alone(record)
+        excused = self._is_excused(kind, fails_alone=fails_alone)
         if self._resumes and kind is Kind.NO_HOSTS and record.queued and not self.patience.lacks_hosts():
-            excused = True  # its peers have hosts, and may take long to their first outer step
-        is_outage = excused and kind is Kind.OUTAGE and not is_alone
+            excused = True  # its peers have hosts, but may need a long time for their first outer step
+        is_outage = excused and kind is Kind.OUTAGE and not fails_alone
         if record.hosts is not None and failure.rank is not None and not is_outage:
             record.hosts.note_failure(failure.rank, record.ranks, kind)
         record.fail(fault, kind, excused=excused, run_step=self.patience.furthest)
@@ -329,7 +331,8 @@ class Controller:
             action = Action.GIVE_UP  # a run that is to stop must not queue for hosts
         if action is Action.REALLOCATE and (is_outage or (kind is Kind.NO_HOSTS and record.hosts is not None)):
             action = Action.RESPAWN  # other hosts would not help
-        action = Action.REALLOCATE if action is Action.RESPAWN and record.bad_hosts else action
+        if action is Action.RESPAWN and record.bad_hosts:
+            action = Action.REALLOCATE  # hosts that are known to be bad are always replaced
         # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
         harmless = fault is StateFault.DIVERGED and self._restart.single
         host_lost = record.hosts is None
@@ -337,11 +340,12 @@ class Controller:
             record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=host_lost)
         if action is not Action.RESPAWN:
             record.copies.forget("its hosts were replaced")  # they may be faulty
-        retries = self._policy.respawns if self._may_be_host(kind) else 0
+        retries = self._policy.respawns if self._may_be_host_fault(kind) else 0
         self._restart.note_failure(
             fault, host_lost=host_lost, ending=self._barrier.early, excused=excused, retries=retries
         )
-        if stateless := self._restart.needed and (self._failing is not None or not self._restart.possible):
+        cannot_recover = self._restart.needed and (self._failing is not None or not self._restart.possible)
+        if cannot_recover:
             action = Action.GIVE_UP
         self._log(
             ReplicaFailed(
@@ -358,12 +362,12 @@ class Controller:
         where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
         self._last_failure = where, cause
         stops_all = sum(each.has_state for each in self._records) < self._replicas_needed(1)
-        if excused and stops_all and not (stateless or self.patience.lacks_hosts()):
+        if excused and stops_all and not (cannot_recover or self.patience.lacks_hosts()):
             self.patience.wait_out(cause, record.step, announce=kind is Kind.OUTAGE)
         if action is Action.GIVE_UP and record.wanted:
             record.give_up()
             self._log(ReplicaLost(replica=record.replica_id, failures=record.failures, cause=cause))
-        if stateless:
+        if cannot_recover:
             self._fail_without_state()
         else:
             self._require_replicas()
@@ -372,23 +376,29 @@ class Controller:
             return Action.START
         return action
 
+    def _fails_alone(self, record: ReplicaRecord) -> bool:
+        """Return whether a replica fails repeatedly while its peers make progress."""
+        has_healthy_peer = any(each.has_state and each.failures == 0 for each in self._records if each is not record)
+        run_has_advanced = self.patience.furthest > record.run_step_at_failure
+        return record.failures > 0 and has_healthy_peer and run_has_advanced
+
     def _kind_of(self, record: ReplicaRecord, failure: Failure) -> Kind:
         is_from_worker = "DataLoader worker" in failure.cause  # its error follows the first line
         text = " ".join([failure.cause, *failure.last_lines]) if is_from_worker else failure.cause
         lacks_hosts = record.hosts is None or (bool(record.attempt.asking) and self.patience.lacks_hosts())
         return kind_of(text, lacks_hosts=lacks_hosts, was_starting=not record.attempt.has_begun)
 
-    def _may_be_host(self, kind: Kind) -> bool:
-        """Return whether other hosts could end a failure."""
+    def _may_be_host_fault(self, kind: Kind) -> bool:
+        """Return whether a faulty host may have caused a failure, so that other hosts could help."""
         return self._hosted_lighthouse and self.patience.has_trained and kind is not Kind.MISTAKE
 
-    def _is_excused(self, kind: Kind, *, is_alone: bool) -> bool:
-        """Return whether only time limits such failures. ``is_alone``: the replica's peers make progress."""
+    def _is_excused(self, kind: Kind, *, fails_alone: bool) -> bool:
+        """Return whether a failure is excused: it does not count towards ``max_failures``."""
         if not self.patience.has_trained or self._barrier.early or any(record.held for record in self._records):
             return False
         if kind in (Kind.OUTAGE, Kind.NO_HOSTS):
             return True
-        return self._may_be_host(kind) and (is_alone or kind is Kind.GPU_FAULT)
+        return self._may_be_host_fault(kind) and (fails_alone or kind is Kind.GPU_FAULT)
 
     def _next_action(self, record: ReplicaRecord, failure: Failure) -> tuple[Action, str]:
         """Return the policy's action after a failure, and the cause to log."""
@@ -401,7 +411,10 @@ class Controller:
         except Exception as error:
             cause = f"{failure.cause} ({type(self._policy).__name__}.next raised {one_line(error)})"
             action = RecoveryPolicy.next(policy, record.failures)
-        if action is Action.GIVE_UP and record.failures - record.excused < policy.max_failures <= record.failures:
+        has_reached_limit = record.failures >= policy.max_failures
+        unexcused = record.failures - record.excused
+        if action is Action.GIVE_UP and has_reached_limit and unexcused < policy.max_failures:
+            # The policy has also counted the excused failures. Keep trying.
             action = Action.RESPAWN if record.failures % policy.respawns else Action.REALLOCATE
         return action, cause
 
@@ -509,8 +522,10 @@ class Controller:
             self._agreement.judge(report)
         if isinstance(report, ShardOpened):
             self._absent_shards.note(report)
-        if isinstance(report, TrainerFinished) and record.held and len(record.outer_steps) == 1:
-            self._log(ReplicaFinished(replica=report.replica, step=report.step, outer_step=report.outer_step))
+        if isinstance(report, TrainerFinished) and record.held:
+            ranks_agree = len(record.outer_steps) == 1
+            if ranks_agree:
+                self._log(ReplicaFinished(replica=report.replica, step=report.step, outer_step=report.outer_step))
 
     def scale(self, replicas: int, reason: str) -> str:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""
@@ -537,10 +552,11 @@ class Controller:
 
     def _save_and_fail(self, reason: str) -> None:
         """Fail the run after a final checkpoint of its healthy replicas, or at once if there can be none."""
+        is_first_reason = self._failing is None
         self._failing = self._failing or reason
-        if not (self._saves and self._barrier.request_early_end()):
+        if not (self._writes_checkpoints and self._barrier.request_early_end()):
             self._fail_with(self._failing)
-        elif self._failing is reason:
+        elif is_first_reason:
             self._log(RunEnding(reason=TOO_FEW_REPLICAS))
 
     async def _keep_state(self) -> None:
@@ -549,14 +565,21 @@ class Controller:
 
     async def _keep_spare(self, number: int) -> None:
         """Maintain a spare, starting once every replica that has hosts is launched."""
-        up = lambda: all(record.replica is not None or record.queued for record in self._records if record.wanted)  # noqa: E731
-        await self._changes.until(up)
+
+        def all_are_launched() -> bool:
+            return all(record.replica is not None or record.queued for record in self._records if record.wanted)
+
+        await self._changes.until(all_are_launched)
         await self._spares.keep(number)
 
     def _fail_without_state(self) -> None:
-        peers = "no other replica is" if sum(each.joined for each in self._records) > 1 else "there is no other replica"
         where, cause = self._last_failure
-        self._fail_with(self._failing or f"{where} failed and {peers} left to heal from: {cause}")
+        if self._failing is not None:
+            self._fail_with(self._failing)
+        elif sum(each.joined for each in self._records) > 1:
+            self._fail_with(f"{where} failed and no other replica is left to heal from: {cause}")
+        else:
+            self._fail_with(f"{where} failed and there is no other replica left to heal from: {cause}")
 
     # End of the run ------------------------------------------------------------------------------------------------
 
@@ -569,11 +592,12 @@ class Controller:
             raise RunFailed(f"{self._failing}; the others have saved step {ends[0].step}")
         if self._spike is not None and ends[0].interrupted:
             limit = f"monarch.recovery.max_spike_steps = {self._policy.max_spike_steps}"
-            saved = f"; step {ends[0].step} has the state before it. {GO_BACK}" if self._saves else ""
+            saved = f"; step {ends[0].step} has the state before it. {GO_BACK}" if self._writes_checkpoints else ""
             raise RunFailed(f"a spike has outlasted {self._spike.steps} steps of skipped data ({limit}){saved}")
         if any(end.interrupted for end in ends) and not self._barrier.early:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
-        self._released = self._launcher.over = True
+        self._released = True
+        self._launcher.over = True
         self._changes.notify()
         await self._barrier.release()
 
@@ -582,7 +606,7 @@ class Controller:
     def _quorum_size(self) -> int:
         """Return the smallest quorum: a majority, so that a minority that is cut off never trains a separate model.
 
-        An attempt that has ended cannot train one either: its processes are dead, or the lighthouse has shut them out.
+        An attempt that has ended is no such risk: its processes are dead, or the lighthouse has shut them out.
         So a quorum needs no more members than there are replicas with a state.
         """
         minimum = 1 if self._failing is not None else self._replicas_needed(1)

@@ -108,7 +108,7 @@ class ReplicaLauncher:
         return await self._cluster.launch(launch, hosts)
 
     async def _assign_spare(self, record: ReplicaRecord, action: Action) -> Launched | None:
-        """Assign a spare to this replica. It keeps its hosts, and the replica's old hosts go to the next spare."""
+        """Let a spare become this replica, on the spare's hosts. The replica's old hosts go to the next spare."""
         launch = await self._begin_launch(record, action)
 
         def settled() -> bool:
@@ -120,7 +120,8 @@ class ReplicaLauncher:
             record.cancel_launch()
             return None
         spare.hosts.hand_over(f"replica{record.replica_id}")
-        await self.release_hosts(record, replace=False)  # this does not wait, so the spare cannot be dropped
+        # This call never suspends the task, so no cancellation can come before the spare's hosts are recorded.
+        await self.release_hosts(record, replace=False)
         record.receive_hosts(spare.hosts)
         return spare
 
@@ -180,9 +181,12 @@ class ReplicaLauncher:
         origin = record.attempt.origin
         location = record.copies.location
         own = [] if location is None else [OwnCopy(location=location, min_step=origin.step if origin else 0)]
-        missing = {} if own or not record.attempt.number else {OwnCopy.name: record.copies.missing_reason}
+        is_restart = record.attempt.number > 0
+        missing = {OwnCopy.name: record.copies.missing_reason} if is_restart and not own else {}
+        if origin is not None and origin.from_copy:
+            return Sources(tuple(own), missing)
         if origin is not None:
-            return Sources((*own, *(() if origin.from_copy else (Saved(origin.step),))), missing)
+            return Sources((*own, Saved(origin.step)), missing)
         # The next replicas by number come first, so that simultaneous restarts use different peers.
         others = [*self._records[record.replica_id + 1 :], *self._records[: record.replica_id]]
         peers = sorted((peer for peer in others if peer.healthy), key=lambda peer: not peer.attempt.has_state)
@@ -211,7 +215,7 @@ class ReplicaLauncher:
 
 
 def _restart_step(peer: ReplicaRecord) -> int | None:
-    """Return the step of a peer's newest copy, if the whole run is about to continue from that copy."""
+    """Return the step of a peer's newest copy, if the whole run is about to restart from that copy."""
     restarts = peer.attempt.origin is not None and peer.attempt.origin.from_copy and not peer.attempt.addresses
     return peer.copies.step if restarts else None
 

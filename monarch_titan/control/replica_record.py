@@ -68,7 +68,7 @@ class Attempt:
     slow_windows: int = 0
     """Windows in a row in which it was slow, see ``control.slow.stragglers``."""
     speed: float = 1.0
-    """Its speed in the last of them, as a share of the usual one."""
+    """Its speed in the last slow window, as a fraction of the usual speed."""
     expiring: bool = False
     """Whether the time limit of its hosts is so near that a checkpoint is due."""
     asking: set[int] = field(default_factory=set)
@@ -121,9 +121,9 @@ class ReplicaRecord:
     failures: int = 0
     """Consecutive failures without progress, see ``_note_progress``."""
     excused: int = 0
-    """Those of them that do not count towards giving it up."""
+    """How many of these failures do not count towards ``max_failures``."""
     run_step_at_failure: int = 0
-    """The furthest step of the run at the first of them."""
+    """The step that the run had reached at the first of these failures."""
     step: int = 0
     furthest: int = 0
     """The highest step that any attempt has reached."""
@@ -142,7 +142,8 @@ class ReplicaRecord:
     committed: set[int] = field(default_factory=set)
     """Ranks that have taken an outer step since it was last asked to leave."""
     handed_over: bool = False
-    """Whether it has continued since all of them have, which implies that a checkpoint due there has begun."""
+    """Whether it has begun another step after all its ranks took that outer step. By then, it has begun any checkpoint
+    that was due at the outer step."""
 
     @property
     def has_state(self) -> bool:
@@ -206,7 +207,8 @@ class ReplicaRecord:
     def note_bad_host(self) -> None:
         """Record that a check has found the cause of its failures in a host."""
         self.excused = self.failures
-        if self.attempt.origin is None or not self.attempt.origin.from_copy:  # or no state would be left
+        run_restarts_from_copy = self.attempt.origin is not None and self.attempt.origin.from_copy
+        if not run_restarts_from_copy:
             self.copies.forget("its hosts were replaced")
         self.changes.notify()
 
@@ -224,7 +226,8 @@ class ReplicaRecord:
 
     def cancel_launch(self) -> None:
         """Undo ``begin_launch``, because no process has received the launch."""
-        self.attempt.launched = self.attempt.recalled = False
+        self.attempt.launched = False
+        self.attempt.recalled = False
         self.changes.notify()
 
     def note_running(self, replica: Replica) -> None:
@@ -256,7 +259,8 @@ class ReplicaRecord:
             self.excused = 0
             self.run_step_at_failure = run_step
         self.failures += 1
-        self.excused += excused
+        if excused:
+            self.excused += 1
         self.doubts_hosts = kind in (Kind.GPU_ERROR, Kind.GPU_FAULT) or (self.failures > 1 and kind is not Kind.OUTAGE)
         if fault is StateFault.BAD_HOST and self.hosts is not None:
             self.bad_hosts = "a replica computed wrong numbers there"
@@ -280,7 +284,9 @@ class ReplicaRecord:
     def remove(self) -> None:
         """Exclude it from the run: after its next outer step if it runs, else at once."""
         if self.wanted:
-            self.wanted, self.committed, self.handed_over = False, set(), False
+            self.wanted = False
+            self.committed = set()
+            self.handed_over = False
         if self.replica is None:
             self.joined = False
             self._begin_with(None)  # even if it was never launched
@@ -289,7 +295,9 @@ class ReplicaRecord:
     def leave(self, reason: LeaveReason) -> None:
         """Ask it to change hosts after its next outer step. The last reason before its dismissal counts."""
         if not self.attempt.dismissed:
-            self.attempt.leaving, self.committed, self.handed_over = reason, set(), False
+            self.attempt.leaving = reason
+            self.committed = set()
+            self.handed_over = False
         self.changes.notify()
 
     def cancel_leave(self, reason: LeaveReason) -> None:
@@ -300,7 +308,8 @@ class ReplicaRecord:
 
     def dismiss(self) -> None:
         """Let it leave now, because its peers no longer need it."""
-        self.attempt.dismissed, self.joined = True, self.joined and self.wanted
+        self.attempt.dismissed = True
+        self.joined = self.joined and self.wanted
         self.changes.notify()
 
     def depart(self) -> None:
@@ -313,7 +322,8 @@ class ReplicaRecord:
 
     def take_step(self, step: int) -> None:
         """Record an inner step. Steps are frequent, so only one that may let it leave wakes the waiting tasks."""
-        self.step, self.handed_over = step, len(self.committed) == self.ranks
+        self.step = step
+        self.handed_over = len(self.committed) == self.ranks
         self.attempt.has_begun = True
         if not self.takes_outer_steps:
             self._note_progress(step)
@@ -321,7 +331,7 @@ class ReplicaRecord:
             self.changes.notify()
 
     def take_outer_step(self, step: int, *, contributed: bool) -> None:
-        """Record a committed outer step at the inner ``step``, which is that of its peers if it has healed."""
+        """Record a committed outer step. ``step`` is the inner step; healing makes it jump to that of the peers."""
         self.step = step
         # The outer step after healing involves no training. If it counted as progress, a replica that fails in every
         # window would never be given up.
@@ -357,7 +367,8 @@ class ReplicaRecord:
             case StateServed():
                 attempt.addresses[report.rank] = report.address
             case StateAdopted():
-                attempt.has_state, self.outer_step = True, report.outer_step
+                attempt.has_state = True
+                self.outer_step = report.outer_step
             case OuterStepCommitted():
                 attempt.has_state = True
                 attempt.missed_commit = False
@@ -365,8 +376,11 @@ class ReplicaRecord:
                 self.outer_step = report.outer_step
             case CopyKept():
                 self.copies.note_copy(report.location, report.step, report.outer_step, report.lineage)
-            case SaveStarted() if not (self.wants_to_leave and self.handed_over):  # slow saves follow without a gap
-                attempt.saving.add(report.step)
+            case SaveStarted():
+                # A leaving replica does not wait for later saves. On a slow disk, one would always be running.
+                is_leaving = self.wants_to_leave and self.handed_over
+                if not is_leaving:
+                    attempt.saving.add(report.step)
             case TrainerFinished():
                 attempt.has_state = True
                 attempt.finished[report.rank] = report
@@ -405,7 +419,8 @@ class ReplicaRecord:
 
     def note_usual_window(self) -> None:
         """Record a window of the usual speed, which counts towards its probation."""
-        self.attempt.slow_windows, self.probation = 0, max(0, self.probation - 1)
+        self.attempt.slow_windows = 0
+        self.probation = max(0, self.probation - 1)
         self.changes.notify()
 
     def start_probation(self, windows: int) -> None:

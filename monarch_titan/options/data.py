@@ -14,7 +14,7 @@ DType = Literal["uint16", "uint32", "int64"]
 
 @dataclass(kw_only=True, slots=True)
 class Source:
-    """One part of a mixture of local data."""
+    """One source in a mixture of local data."""
 
     path: str
     """A file, a folder or a pattern such as ``tokens/train_*.bin``."""

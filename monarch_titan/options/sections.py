@@ -73,27 +73,27 @@ class Base:
 
     muon_dtype: Literal["auto", "bfloat16"] | None = None
     """The dtype in which Muon orthogonalizes. ``auto`` is float32 on a CPU without bfloat16 instructions, where that is
-    much faster, and otherwise bfloat16. Default: ``auto``, or that of the run that continues."""
+    much faster, and otherwise bfloat16. Default: ``auto``."""
 
     muon_split_qkv: bool | None = None
-    """Let Muon treat fused query, key and value projections as three matrices. Default: true, or that of the run that
-    continues."""
+    """Let Muon treat fused query, key and value projections as three matrices. Default: true."""
 
     tokenization: Literal["transformers", "torchtitan"] | None = None
-    """Whose ids a Hugging Face tokenizer gives. ``torchtitan`` applies a saved truncation or padding, and begins each
-    document with the ``bos_token``. Default: ``transformers``, or that of the run that continues."""
+    """Tokenize as ``transformers`` does, or as ``torchtitan`` does. The latter applies a saved truncation or padding,
+    and begins each document with the ``bos_token``. Default: ``transformers``."""
 
     chat_template: str | None = None
     """A Jinja file that replaces the tokenizer's chat templates, in training, in checkpoints and in the export."""
 
     find_boundaries: bool | None = None
-    """End documents with the EOS token of ``config.json`` if the tokenizer names none, and read the EOS token that
-    precedes the documents of a token file. Default: true, or that of the run that continues."""
+    """Look further for the token that separates documents. If the tokenizer has no EOS token, use the one in
+    ``config.json``. In token files, also recognize an EOS token that precedes each document. Default: true."""
 
     routing: Literal["torchtitan", "transformers", "auto"] = "torchtitan"
-    """Whose routers a model with experts has. ``transformers`` makes it exportable: Qwen3 and gpt-oss are balanced by
-    an auxiliary loss instead of a bias, and DeepSeek-V3 scores with a sigmoid. ``auto``, as in the recipes: that of the
-    weights that are loaded, or else ``transformers``, except under torchrun or for routers that Python has changed."""
+    """The routers of a mixture-of-experts model. ``transformers`` makes the model exportable: Qwen3 and gpt-oss are
+    balanced by an auxiliary loss instead of a bias, and DeepSeek-V3 scores with a sigmoid. ``auto``, as in the recipes,
+    matches the loaded weights. For a new model, ``auto`` means ``transformers``, unless it runs under torchrun or your
+    code has changed its routers."""
 
     converters: dict[str, dict[str, Any]] = field(default_factory=dict)
     """TorchTitan's low-precision layers: ``float8_linear``, ``float8_grouped_experts``, ``mxfp8_linear``,
@@ -123,7 +123,7 @@ class Base:
 
 
 class _Default(float):
-    """A default value, which differs from an equal one that is set."""
+    """Marks a default, to tell it apart from the same number set by the user."""
 
 
 @dataclass(kw_only=True)
@@ -138,7 +138,7 @@ class OuterOptimizer(Watched):
 
     ramp_momentum: bool | None = None
     """Lower the momentum near the start and the end of the learning-rate schedule, and with ``sync_steps`` below 15.
-    Default: true unless ``momentum`` is set, or the value of the run that continues."""
+    Default: true unless ``momentum`` is set."""
 
     nesterov: bool = True
     """Use Nesterov momentum. Defaults to false if ``momentum`` is 0."""
@@ -207,19 +207,18 @@ class FaultTolerance(Watched):
 
     align_windows: bool | None = None
     """After a window that ended early, shorten the next one, so that outer steps stay at multiples of ``sync_steps /
-    num_fragments``. Default: true, or that of the run that continues."""
+    num_fragments``. Default: true."""
 
     weigh_by_tokens: bool | None = None
     """Weigh each replica's gradient or pseudo-gradient by the tokens that count in its loss. False weighs by steps and
-    micro-batches, which differs if labels are masked, as in chats. Default: true, or that of the run that continues."""
+    micro-batches, which differs if labels are masked, as in chats. Default: true."""
 
     seed_per_replica: bool | None = None
-    """Give each replica its own random numbers, as for dropout, once all have the same initial weights. Default: true,
-    or that of the run that continues."""
+    """Give each replica its own random numbers, as for dropout, once all have the same initial weights. Default: true."""
 
     sync_frozen_parameters: bool | None = None
     """Include parameters without a gradient or an optimizer in outer steps. Set it if your code changes them, or trains
-    them later. Default: false, or that of the run that continues."""
+    them later. Default: false."""
 
     outer_optimizer: OuterOptimizer = field(default_factory=OuterOptimizer)
 
@@ -340,13 +339,13 @@ class Monarch(Watched, metaclass=OldNames):
     as ``10.1.0.0/16``. Default: the fastest network that connects all hosts."""
 
     state_transport: Literal["auto", "tcp", "rdma"] = "auto"
-    """Way of a peer's state to a healing replica. ``auto``: shared memory on one host, RDMA if both hosts have a NIC
-    that Monarch supports, and else TCP. Without such a NIC, ``rdma`` uses Monarch's slow fallback."""
+    """How a healing replica receives a peer's state. ``auto``: shared memory on one host, RDMA if both hosts have a
+    NIC that Monarch supports, and else TCP. Without such a NIC, ``rdma`` uses Monarch's slow fallback."""
 
     save_inner_optimizer: Literal["each", "once", "auto"] = "each"
-    """Save the inner optimizer's state for ``each`` replica, or only ``once``, as healing shares it. With 4 replicas,
-    that takes 16 bytes per parameter instead of 40, but a continued run differs slightly from an uninterrupted one.
-    ``auto``, as in the GPU recipes: ``once`` for a new run, while a run that exists keeps its way."""
+    """Save the inner optimizer's state for ``each`` replica, or ``once`` for all. With 4 replicas, ``once`` takes 16
+    bytes per parameter instead of 40, but a resumed run differs slightly from an uninterrupted one. ``auto``, as in the
+    GPU recipes, means ``once`` for a new run. A resumed run keeps the setting that it was started with."""
 
     controller_timeout_seconds: int = 600
     """Time for which replicas on a cluster keep training while they cannot reach the controller. After that, they save
@@ -370,16 +369,15 @@ class Monarch(Watched, metaclass=OldNames):
     averaging weights them by micro-batches."""
 
     skip_data: list[int] = field(default_factory=list)
-    """``[N, M]`` continues from the checkpoint of step N, and skips the data of the next M steps in each shard. Once a
-    later checkpoint has this skip, the run continues from that, so the option can stay."""
+    """``[N, M]`` resumes from the checkpoint of step N, and skips the data of the next M steps in each shard. You can
+    leave the option set: it has no effect once the run has saved a checkpoint after the skip."""
 
     shard_validation: bool = False
     """Split the validation data across replicas instead of each evaluating all of it. ``validator.freq`` must then be a
     multiple of ``fault_tolerance.sync_steps``, because replicas have equal parameters only after an outer step."""
 
     filter_validation_files: bool | None = None
-    """Ignore cards and metadata among the validation files, and refuse several splits. Default: true, or that of the
-    run that continues."""
+    """Ignore cards and metadata among the validation files, and refuse several splits. Default: true."""
 
     extra_hosts: int = 0
     """Hosts that the run keeps ready beyond those of its replicas. Each can replace a failed host of any replica.

@@ -65,7 +65,7 @@ class Components:
 def build_loop(
     config: TrainerConfig, context: ReplicaContext, manager: ReplicaManager | None, clock: Clock, built: Components
 ) -> Loop:
-    """Return the loop of a rank, with our parts of its checkpoint loaded. Without ``manager``, it has no peers."""
+    """Build a rank's loop, and load the loop's state from the checkpoint. Without ``manager``, there are no peers."""
     monarch = config.monarch
     rejoin = None
     if manager is None:
@@ -119,8 +119,9 @@ def _shared_data(config: TrainerConfig, context: ReplicaContext, clock: Clock, b
     shards = config.monarch.data_shards
     dataset = installed.titan_options(config).data
     finite = shards > 1 and not dataset.infinite
-    away = patience(section.interval) if built.takes_over_shards or finite else sys.maxsize
-    consumed = CommittedBatches(shards, context.replica, away, finite=finite)
+    # Outer steps that a replica may miss before a peer takes over its shard.
+    max_missed = patience(section.interval) if built.takes_over_shards or finite else sys.maxsize
+    consumed = CommittedBatches(shards, context.replica, max_missed, finite=finite)
     drawn = 0 if built.checkpoints is None else built.checkpoints.resume_data()
     if not finite:
         return SharedData(built.dataloader, built.loaders, context, consumed, drawn)

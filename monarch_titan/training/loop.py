@@ -124,13 +124,13 @@ class Loop:
         finally:
             self.writer.wait()  # the step may have had no optimizer step
 
-    def after_backward(self, tokens: StepTokens, loss: StepLoss, *, update_is_next: bool) -> None:
-        """Prepare for the optimizer step. ``update_is_next``: nothing has changed the state in this step."""
+    def after_backward(self, tokens: StepTokens, loss: StepLoss, *, state_is_unchanged: bool) -> None:
+        """Prepare for the optimizer step. ``state_is_unchanged``: only the optimizer changes the state in a step."""
         if not self.context.idle:
             self.sync.measure_step(loss)
         for failed in self.sync.after_backward(tokens, self._request):
             self._apply(failed)
-        self.writer.before_update(overlaps=update_is_next)
+        self.writer.before_update(overlaps=state_is_unchanged)
 
     def _end_window_now(self) -> None:
         """Obey an order to save or to end: in an early outer step, or at once if there are no peers."""
@@ -203,6 +203,7 @@ class Loop:
         """Report the end, and let lagging peers heal from this replica until the controller lets it exit."""
         self._report_finished()
         with self.context.progress.waiting():
+            # The controller sends a future for each quorum to join, and None to let this replica exit.
             while (joined := self.context.commands.get()) is not None:
                 try:
                     if self.sync.help_peer_heal():
@@ -237,7 +238,7 @@ class Loop:
             self.context.report(event)
 
     def _state(self) -> ReplicaState:
-        """Return hashes of the state that all replicas share, and of the state that healing copies."""
+        """Return hashes of the state that all replicas share, and of the state that healing transfers."""
         return ReplicaState(
             replica=self.context.replica,
             rank=self.context.rank,

@@ -64,8 +64,12 @@ STEP_METHODS = {"train_step", "forward_backward_step", "forward_backward"}
 class Rank(titan.Adapter):
     """One rank of a replica, in quorum with the same rank of the other replicas.
 
-    Without ``place``, as under torchrun, it trains a single replica. With ``place``, it builds as much as possible
-    before it needs to know its replica, so a spare is ready when a replica fails.
+    It builds as much as possible before it needs to know its replica, so a spare is ready when a replica fails.
+
+    Args:
+        place: tells this rank which replica it belongs to. None under torchrun, which trains a single replica.
+        is_plain: whether the trainer is a *plain trainer*: a subclass of TorchTitan's that is not written for this
+            package.
     """
 
     def __init__(self, trainer: Any, config: TrainerConfig, place: Assignment | None, *, is_plain: bool) -> None:
@@ -75,9 +79,10 @@ class Rank(titan.Adapter):
         self.manager: ReplicaManager | None = None
         self.loop: Loop | None = None
         self.methods = self.users_methods()
+        """The trainer's methods that the user has written, by name."""
         self.checks = CodeChecks(None, self.methods)
         self.is_built = False
-        """False also in the constructor of a plain trainer, which may take a step to warm up."""
+        """Whether ``build`` has finished. A plain trainer's constructor may take a warm-up step before that."""
         self.stepped = False
         self.followed_dataloader: Any = None
         """The dataloader whose position the loop keeps."""
@@ -94,7 +99,7 @@ class Rank(titan.Adapter):
 
     @functools.cached_property
     def options(self) -> TitanOptions:
-        """Those of the configuration that TorchTitan's constructor has got, which a subclass may have replaced."""
+        """TorchTitan's options, as passed to its constructor. A subclass may have changed them before."""
         return installed.titan_options(self.config)
 
     @functools.cached_property
@@ -117,10 +122,10 @@ class Rank(titan.Adapter):
         keep_precision(self.checkpointer)
         options = self.options
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
-        sharers = self.manager if config.monarch.shard_validation else None
+        validation_manager = self.manager if config.monarch.shard_validation else None
         validated = None
         if options.validates:
-            validated = divide_validation(self, options, sharers, self.context, self.device)
+            validated = divide_validation(self, options, validation_manager, self.context, self.device)
         self.callbacks = Callbacks(config.monarch, self.clock, self.trainer)
         metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:
@@ -186,7 +191,7 @@ class Rank(titan.Adapter):
         A subclass is not built yet at this point, so its first step stays slow.
         """
         compiles = upstream.accelerator() is not None or self.options.compiled
-        if not (compiles and self.config.fault_tolerance.enable and self._is_stock):
+        if self._has_custom_trainer or not (compiles and self.config.fault_tolerance.enable):
             return
         if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
             return
@@ -245,11 +250,13 @@ class Rank(titan.Adapter):
             self.save_checkpoint()
         self.callbacks.after("on_begin", loop.sync.outer_step)
         self._restore_late_states(last_chance=False)
-        # A replica that heals in its first step does not know that step yet.
-        self._randomness.begin(context.replica, -context.attempt if loop.sync.needs_peer_state else self.step)
+        # The seed depends on the step, which is unknown before healing. Such a replica uses its attempt instead,
+        # negated so that it differs from the steps.
+        seed_step = -context.attempt if loop.sync.needs_peer_state else self.step
+        self._randomness.begin(context.replica, seed_step)
 
     def _check_components(self) -> None:
-        """Load the checkpoint if the trainer has not, and name the user's methods that will not run."""
+        """Load the checkpoint if the trainer has not, and warn about the user's methods that will not run."""
         for method, successor in self.unused_methods().items():
             self.checks.warn(method, f"is never called by TorchTitan 0.4: override {successor} instead")
         if self.context is None or not self.options.checkpoints:
@@ -293,7 +300,11 @@ class Rank(titan.Adapter):
             self.replica_checkpoints.load_late_states(names)
 
     def continues(self, *, wanted: bool) -> bool:
-        """Make the trainer's answer that of all ranks and replicas, and do the work between two steps."""
+        """Do the work between two steps, and return whether another follows. All ranks get the same result.
+
+        Args:
+            wanted: the result of this trainer's own ``should_continue_training``.
+        """
         self.check_last_step()
         if self.stepped and self.replica_checkpoints is not None:
             self.replica_checkpoints.save_if_skipped()
@@ -334,7 +345,7 @@ class Rank(titan.Adapter):
             clock.apply(clock.submit().on_all_ranks(self.device))
         if not self.stepped:
             self.stepped = True
-            # TorchTitan does this after the step that follows the loaded one, a number that healing changes.
+            # TorchTitan recognizes its first step by the number, so it would miss that step after healing.
             self.use_training_timeouts()
 
     def _inner_step(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
@@ -360,7 +371,7 @@ class Rank(titan.Adapter):
         # A user's step may have changed the state by now, and so may any hook of a registered object.
         untouched = not (STEP_METHODS & self.methods.keys() or self.steps.has_own_loop or self._user_states.names())
         loss = StepLoss(self.loss_share(), self.loss_tokens)
-        self.loop.after_backward(self._step_tokens(), loss, update_is_next=untouched)
+        self.loop.after_backward(self._step_tokens(), loss, state_is_unchanged=untouched)
 
     def _step_tokens(self) -> StepTokens:
         if self.context is not None and self.context.idle:
@@ -372,7 +383,7 @@ class Rank(titan.Adapter):
         return StepTokens(1, 1)
 
     def save_checkpoint(self) -> None:
-        """Save at a step after which TorchTitan's loop does not, if a checkpoint is due."""
+        """Save a checkpoint if one is due. This is for the places where TorchTitan's loop does not save."""
         if self.checkpointer is not None:
             self.checkpointer.save(self.step, last_step=self.step == self.clock.last_step)
 
@@ -405,11 +416,11 @@ class Rank(titan.Adapter):
         """Whether a user's trainer, callback, optimizer or validator may read or change the state after a step."""
         validator = self.options.validates and not type(self.validator).__module__.startswith("torchtitan.")
         optimizers = any(users_methods(type(each)) for each in (self.optimizers, *self.optimizers.optimizers))
-        return not self._is_stock or bool(self.config.monarch.callbacks) or validator or optimizers
+        return self._has_custom_trainer or bool(self.config.monarch.callbacks) or validator or optimizers
 
     @property
-    def _is_stock(self) -> bool:
-        return not (self.is_plain or self.methods)
+    def _has_custom_trainer(self) -> bool:
+        return self.is_plain or bool(self.methods)
 
     def _overridable(self, method: str) -> Any:
         """Return a method of this class, or the version that a subclass of MonarchTrainer has."""
@@ -451,4 +462,4 @@ class Rank(titan.Adapter):
 def share(micro_batches: int, rank: int, members: int) -> int:
     """Return one quorum member's share of a step's micro-batches, at least 1."""
     each, remainder = divmod(micro_batches, members)
-    return max(1, each + (rank < remainder))
+    return each + 1 if rank < remainder else max(1, each)

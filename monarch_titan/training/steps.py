@@ -40,11 +40,11 @@ class Steps:
         self.feed = BatchFeed(self._generate, rank.progress, rank.open_iterator, self._draw)
         self._count: OwnCount | None = None
         self._thread: threading.Thread | None = None
-        """The one that is in ``train``."""
+        """The thread that runs ``train``."""
         self._has_finished = False
         self._is_released = False
-        self._answer: bool | None = None
-        """Whether another step follows, from that question until the end of that step."""
+        self._step_follows: bool | None = None
+        """Whether another step follows. None from the end of a step until that is decided."""
         self._in_step = False
         self._in_passes = False
         self._taken = 0
@@ -54,10 +54,10 @@ class Steps:
         self._has_drawn = False
         self._draws = 0
 
-    def install(self, *, skips_step: bool) -> None:
-        """Enclose the trainer's methods. ``skips_step``: its ``train_step`` does not call MonarchTrainer's."""
+    def install(self, *, skips_super: bool) -> None:
+        """Wrap the trainer's methods. ``skips_super``: its ``train_step`` does not call MonarchTrainer's."""
         rank = self._rank
-        if skips_step:
+        if skips_super:
             rank.enclose("train_step", self.take)
         rank.enclose("train_step", self._called_by_loop)
         rank.enclose("train", self.train)
@@ -74,7 +74,7 @@ class Steps:
             rank.checks.refuse("train", code_checks.ONE_LOOP)
         result = None
         self._has_finished = False
-        self._answer = None
+        self._step_follows = None
         with contextlib.ExitStack() as stack:
             if self._thread is None:
                 self._watch(stack)
@@ -100,12 +100,13 @@ class Steps:
         if self.has_own_loop:
             self._follow_own_loop()
             stack.enter_context(self.feed.serving(rank.dataloader))
-        for optimizer in rank.optimizers.optimizers if rank.methods else ():
-            stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
+        if rank.methods:  # a user's method may step an optimizer itself
+            for optimizer in rank.optimizers.optimizers:
+                stack.enter_context(optimizer.register_step_pre_hook(self._before_update))
 
     @property
     def loop_loads(self) -> bool:
-        """Whether the loop, by its text, loads a checkpoint in TorchTitan's way."""
+        """Whether the loop loads a checkpoint as TorchTitan's does, judging by the names that its code uses."""
         rank = self._rank
         if "load_checkpoint" in rank.methods or {"load", "_load"} & users_methods(type(rank.checkpointer)).keys():
             return False
@@ -121,20 +122,21 @@ class Steps:
     def _should_continue(self, method: Callable[[], bool]) -> bool:
         if self._thread is None or self._in_step:
             return method()
-        if self._answer is not None:
+        if self._step_follows is not None:
             wanted = method()
-            return self._answer and (wanted or self._rank.has_peers)
+            # A replica with peers cannot stop alone, so the earlier decision stands.
+            return self._step_follows and (wanted or self._rank.has_peers)
         return self._between_steps(method)
 
     def _between_steps(self, is_wanted: Callable[[], bool] | None = None) -> bool:
         """Return whether another step follows, and prepare it, once."""
         rank = self._rank
-        if self._answer is None:
-            self._answer = True  # for callbacks that ask meanwhile
+        if self._step_follows is None:
+            self._step_follows = True  # for callbacks that ask meanwhile
             with self._count.between_steps() if self._count else contextlib.nullcontext():
                 rank.begin_training()
-                self._answer = rank.continues(wanted=is_wanted() if is_wanted else not rank.clock.at_end)
-        return bool(self._answer)
+                self._step_follows = rank.continues(wanted=is_wanted() if is_wanted else not rank.clock.at_end)
+        return bool(self._step_follows)
 
     def _finish(self) -> None:
         rank = self._rank
@@ -155,10 +157,10 @@ class Steps:
     def _end_early(self) -> None:
         """End all replicas after a loop has returned. Peers hear of that in an outer step."""
 
-        def without_data(_: Iterator[Any]) -> None:
+        def end_the_data(_: Iterator[Any]) -> None:
             raise titan.Trainer.DataExhausted
 
-        def empty(_: Iterator[Any]) -> None:
+        def count_idle_step(_: Iterator[Any]) -> None:
             rank.context.idle = True
             rank.clock.pass_step()
 
@@ -177,7 +179,9 @@ class Steps:
             needs_step = rank.loop.sync.window and not rank.loop.sync.has_local_steps
             clock.move_to(clock.step + rank.counted_by_loop)
             with rank.counting_step():
-                rank.loop.step(empty if needs_step else without_data, self.feed.own, must_save_now=lambda: True)
+                rank.loop.step(
+                    count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True
+                )
         rank.save_checkpoint()
 
     # A step ----------------------------------------------------------------------------------------------------------
@@ -187,7 +191,7 @@ class Steps:
         if self._in_step or not rank.is_built:
             return train_step(*arguments, **keywords)
         is_replica = rank.context is not None and self._thread is not None
-        if is_replica and self._answer is None and not (self.has_own_loop or rank.stepped):
+        if is_replica and self._step_follows is None and not (self.has_own_loop or rank.stepped):
             self._follow_own_loop()  # TorchTitan's loop would have asked whether to continue
         if is_replica and not self._between_steps():
             if rank.stepped and not rank.clock.interrupted:
@@ -204,7 +208,7 @@ class Steps:
                 self._finished = rank.step
         finally:
             self._in_step = False
-        self._answer = None
+        self._step_follows = None
         self._has_drawn = False
         return result
 
@@ -233,7 +237,7 @@ class Steps:
         try:
             result = train_step()
         except titan.Trainer.DataExhausted:
-            rank.clock.move_to(step)  # a user's step may have taken itself back
+            rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
             if self.has_own_loop and (rank.options.data.infinite or not rank.has_peers):
                 raise _EpochEnded from None
             raise
@@ -271,8 +275,11 @@ class Steps:
             if self._is_synchronous:
                 self._rank.checks.warn("train_step", code_checks.LATE_AVERAGE)
             self.note_gradients()
-        elif self.has_own_loop and not self._in_step and any(group.get("lr") for group in optimizer.param_groups):
-            self._rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)  # loading a state takes a step with lr = 0
+        elif self.has_own_loop and not self._in_step:
+            # Loading an optimizer's state takes a step with lr = 0, which is no training.
+            trains = any(group.get("lr") for group in optimizer.param_groups)
+            if trains:
+                self._rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
 
     # Batches ---------------------------------------------------------------------------------------------------------
 

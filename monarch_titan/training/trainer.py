@@ -39,7 +39,7 @@ _assignment: ContextVar[Assignment | None] = ContextVar("assignment", default=No
 
 
 class Offered:
-    """An attribute of a trainer that gives way to a subclass's own. ``read`` gets the trainer."""
+    """Like a read-only property, but a subclass may assign its own attribute of that name. ``read`` is the getter."""
 
     def __init__(self, read: Callable[[Any], Any]) -> None:
         self._read = read
@@ -122,7 +122,7 @@ class MonarchTrainer(titan.Trainer):
         rank = Rank(
             self, config, place or _assignment.get(), is_plain=subclasses == (type(self),) and _is_mixed(classes)
         )
-        rank.steps.install(skips_step=replaces(subclasses, "train_step"))
+        rank.steps.install(skips_super=replaces(subclasses, "train_step"))
         rank.build(functools.partial(super().__init__, config, *arguments, **keywords), config)
 
     def train(self, *arguments: Any, **keywords: Any) -> Any:
@@ -158,7 +158,7 @@ class MonarchTrainer(titan.Trainer):
         rank_of(self).clock.end_at(step, interrupted=interrupted)
 
     def state_fault(self, error: BaseException) -> StateFault | None:
-        """Return the fault of the state that an error of ``train`` shows, if any."""
+        """Return what is wrong with the training state, judging by an error of ``train``. None for other errors."""
         return rank_of(self).state_fault(error)
 
 
@@ -178,7 +178,8 @@ def _is_mixed(classes: tuple[type, ...]) -> bool:
 def _inherited_build(config: type) -> Callable[..., Any]:
     """Return the ``build`` that ours overrides: TorchTitan's, or a plain trainer's own."""
     builds = [vars(base)["build"] for base in config.__mro__ if "build" in vars(base)]
-    return builds[-builds[::-1].index(MonarchTrainer.Config.build)]
+    last_of_ours = max(index for index, build in enumerate(builds) if build is MonarchTrainer.Config.build)
+    return builds[last_of_ours + 1]
 
 
 def as_monarch(config: Any) -> MonarchTrainer.Config:
@@ -221,7 +222,7 @@ def _combined(ours: Any, our_config: Any, other: Any, config: Any) -> Any:
 
 
 def _own_names(ours: type, other: type) -> dict[str, Any]:
-    """Return the members with which a plain trainer keeps its names, where ours would hide them."""
+    """Return class members that keep MonarchTrainer's attributes from hiding a plain trainer's of the same name."""
     members = {}
     for name, member in (vars(titan.Trainer) | vars(MonarchTrainer)).items():
         if (
