@@ -1,7 +1,8 @@
 """The defaults that have changed between versions, and the values that a run has had for these options.
 
-A run keeps its results: an option of ``CHANGED`` that the user has not set takes the run's value. Each checkpoint and
-``config.toml`` therefore store these values and this package's version. This module loads neither torch nor TorchTitan.
+An upgrade must not change a resumed run's results, so an option of ``CHANGED`` that the user has not set keeps the
+value that the run had before. Each checkpoint and ``config.toml`` therefore store these values and this package's
+version. This module loads neither torch nor TorchTitan.
 """
 
 from __future__ import annotations
@@ -20,14 +21,21 @@ from monarch_titan.options.given import lookup
 from monarch_titan.released import VERSION
 from monarch_titan.titan import stored_options
 
-FIRST, THIRD = "0.1.0", "0.1.0+84bb2be"
-"""Version 0.1.0 was released three times. The first two, 3c8985f and f89a996, have the same defaults."""
+# Version 0.1.0 was released three times. The first two, 3c8985f and f89a996, have the same defaults.
+FIRST = "0.1.0"
+THIRD = "0.1.0+84bb2be"
 
-VERSION_KEY, VALUES_KEY = "monarch_titan_version", "changed_defaults"
-"""The entries of a checkpoint's ``options.json``."""
+
+# Keys in a checkpoint's options.json.
+VERSION_KEY = "monarch_titan_version"
+VALUES_KEY = "changed_defaults"
+
 
 HEADING = "# Written by monarch-titan "
-"""Precedes the version in the first line of ``config.toml``. As a comment, it is no option when the file is trained."""
+"""The text before the version in the first line of ``config.toml``.
+
+The line is a comment, so that training from this file does not read the version as an option.
+"""
 
 MOMENTUM = "fault_tolerance.outer_optimizer.momentum"
 """Stored too, because the default of its ramp depends on it."""
@@ -42,7 +50,7 @@ class ChangedDefault:
     old: Any
     new: Any
     unset: Any = None
-    """The value with which a configuration leaves the choice to the run."""
+    """The value which means that the user has not chosen one, such as None or ``"auto"``."""
     scope: str = ""
     """The runs that it applies to, for the manual; empty for all."""
 

@@ -64,7 +64,7 @@ class _CpuDevice(types.ModuleType):
 
 
 def _all_to_all(outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: Any = None) -> None:
-    """``torch.distributed.all_to_all`` for parts of any size, over ``all_to_all_single``."""
+    """``torch.distributed.all_to_all`` for chunks of any size, over ``all_to_all_single``."""
     import torch
     import torch.distributed as dist
 
@@ -72,8 +72,8 @@ def _all_to_all(outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: 
     received = torch.empty(sum(sizes), dtype=outputs[0].dtype, device=outputs[0].device)
     sent = torch.cat([tensor.reshape(-1) for tensor in inputs])
     dist.all_to_all_single(received, sent, sizes, [tensor.numel() for tensor in inputs], group=group)
-    for output, part in zip(outputs, received.split(sizes), strict=True):
-        output.copy_(part.view_as(output))
+    for output, chunk in zip(outputs, received.split(sizes), strict=True):
+        output.copy_(chunk.view_as(output))
 
 
 def install_cpu_device() -> None:
@@ -101,7 +101,8 @@ def install_cpu_device() -> None:
     import torchtitan.tools.utils as tools
 
     if tools.device_type != "cpu":
-        tools.device_type, tools.device_module = "cpu", _CpuDevice("monarch_titan_cpu")
+        tools.device_type = "cpu"
+        tools.device_module = _CpuDevice("monarch_titan_cpu")
 
 
 @contextlib.contextmanager
@@ -132,25 +133,26 @@ def orthogonalize_with(function: Callable[..., Any]) -> None:
 
 
 def orthogonalize_apart(
-    optimizer: Any, parts_of: Mapping[str, Callable[[torch.Tensor], Sequence[torch.Tensor]]]
+    optimizer: Any, views_of: Mapping[str, Callable[[torch.Tensor], Sequence[torch.Tensor]]]
 ) -> None:
-    """Make a DistMuon treat views of some whole matrices, by their names, as matrices of their own.
+    """Make a DistMuon orthogonalize slices of a matrix separately, such as q, k and v in a fused weight.
 
-    TorchTitan can only cut a matrix into blocks of consecutive rows.
+    ``views_of`` maps a parameter's name to a function that splits the unsharded matrix into views. TorchTitan itself
+    can only cut a matrix into blocks of consecutive rows.
     """
     muon: Any = importlib.import_module("torchtitan.distributed.flex_shard.dist_muon")
     as_one = optimizer._compute_update
 
     def compute(layout: Any, whole: torch.Tensor) -> None:
-        if layout.fqn not in parts_of or not whole.numel():
+        if layout.fqn not in views_of or not whole.numel():
             as_one(layout, whole)
             return
         group = optimizer._group(layout)
         rate = functools.partial(muon._adjust_muon_learning_rate, 1.0, group["adjust_lr_fn"])
         options = {name: group[name] for name in ("ns_coefficients", "ns_steps", "eps")}
-        for part in parts_of[layout.fqn](whole.view(layout.param.shape)):
-            matrix = muon._zeropower_via_newtonschulz(part.flatten(0, -2), **options)
-            part.copy_(matrix.reshape(part.shape)).mul_(rate(matrix.shape) / rate(layout.param.shape))
+        for view in views_of[layout.fqn](whole.view(layout.param.shape)):
+            matrix = muon._zeropower_via_newtonschulz(view.flatten(0, -2), **options)
+            view.copy_(matrix.reshape(view.shape)).mul_(rate(matrix.shape) / rate(layout.param.shape))
 
     optimizer._compute_update = compute
 
@@ -168,7 +170,11 @@ def owner(config: type) -> Any:
 
 @contextlib.contextmanager
 def transformers_unpatched() -> Generator[None]:
-    """Undo what building a model of the transformers backend does to all models that this process loads later."""
+    """Restore the weight initialization methods of ``PreTrainedModel`` after the block.
+
+    Building a model of TorchTitan's transformers backend replaces them, which would affect all models that this process
+    loads later.
+    """
     base = getattr(sys.modules.get("transformers.modeling_utils"), "PreTrainedModel", None)
     methods = {name: getattr(base, name) for name in ("_init_weights", "_initialize_weights") if hasattr(base, name)}
     try:
@@ -186,7 +192,8 @@ def full_state(checkpoints: Any) -> dict[str, Any]:
 def forget_model_state(checkpoints: Any) -> None:
     """Empty a checkpointer's cache of the model's state. It serves only TorchTitan's own asynchronous saves.
 
-    On TorchTitan 0.3 it has the whole attention weights, gathered on every GPU: 3 GiB for Llama 8B, 142 GiB for 405B.
+    On TorchTitan 0.3 the cache holds the unsharded attention weights on every GPU: 3 GiB for Llama 8B, 142 GiB for
+    405B.
     """
     checkpoints.states["model"].cached_state_dict = {}
 
@@ -266,7 +273,10 @@ FLAVOR_PARTS = {
 
 
 class FlavorParts:
-    """The ``FLAVOR_PARTS`` of a module with flavors. TorchTitan's public functions build only fixed sizes."""
+    """Access to the private helpers with which a TorchTitan module builds its flavors (model sizes).
+
+    ``FLAVOR_PARTS`` has their names. TorchTitan's public functions build only fixed sizes.
+    """
 
     def __init__(self, module: str) -> None:
         self._module = importlib.import_module(module)

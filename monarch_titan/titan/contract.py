@@ -64,7 +64,7 @@ class Dataset:
     """Its configuration."""
     infinite: bool
     sources: list[Any]
-    """For ``local_text``, the parts of a mixture."""
+    """For ``local_text``, the sources of a mixture."""
 
 
 def blocks_of(model: Any) -> list[Any]:
@@ -194,7 +194,7 @@ class TitanOptions:
 
 
 Facts = TitanOptions
-"""Its released name."""
+"""The name of ``TitanOptions`` in earlier releases."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -13,16 +13,16 @@ from monarch_titan.runtime.user_code import is_users
 from monarch_titan.titan.compat import owner
 
 EXPERIMENTS = "torchtitan.experiments."
-"""They shard and train in their own ways, as another project does."""
+"""The prefix of TorchTitan's experiments. They shard and train in their own ways, so they count as a user's code."""
 
 
 class InspectionFailed(ConfigError):
-    """Code has failed outside of a trainer, where it may work. This never stops a run."""
+    """Code failed when a check ran it outside of a trainer. It may work in a trainer, so this never stops a run."""
 
 
 @contextlib.contextmanager
 def inspecting(consequence: str = "") -> Generator[None]:
-    """Turn any error other than a refusal into InspectionFailed, whose message begins with ``consequence``."""
+    """Turn any error other than ConfigError into InspectionFailed, whose message begins with ``consequence``."""
     start = f"{consequence}: " if consequence else ""
     try:
         yield

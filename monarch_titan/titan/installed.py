@@ -88,10 +88,10 @@ class Options(Protocol):
     def complete_components(
         self, config: Any, *, checkpoints: bool = False, tokenizer: bool = False, replicas: bool = False
     ) -> None:
-        """Select in place the classes that values from Python stand for.
+        """Switch in place to the classes that options set in Python select, such as ``dataset = "local_text"``.
 
         Args:
-            checkpoints: also turn those on.
+            checkpoints: also turn checkpoints on.
             tokenizer: also replace the byte tokenizer, if ``hf_assets_path`` names another.
             replicas: also turn CUDA graphs off, as loading does for replicas.
         """
@@ -163,16 +163,16 @@ def parallelism() -> Parallelism:
 class ModelSize(Protocol):
     """The memory of a rank."""
 
-    def activation_bytes(self, config: TrainerConfig, part: RankModel) -> tuple[int, int]:
+    def activation_bytes(self, config: TrainerConfig, rank_model: RankModel) -> tuple[int, int]:
         """Return a rank's peak activation bytes: of its micro-batches in flight, and of one recomputed block."""
 
-    def logit_bytes(self, config: TrainerConfig, part: RankModel) -> int:
+    def logit_bytes(self, config: TrainerConfig, rank_model: RankModel) -> int:
         """Return the bytes that the loss of a micro-batch needs."""
 
     def optimizer_bytes(self, config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
         """Return the bytes of a rank's optimizer state."""
 
-    def saving_bytes(self, part: RankModel) -> int:
+    def saving_bytes(self, rank_model: RankModel) -> int:
         """Return the bytes that a checkpoint gathers on each GPU for a moment."""
 
 
@@ -248,7 +248,7 @@ class Routers(Protocol):
     """Changes to the configuration of a router, for ``titan/routing.py``."""
 
     def with_loss(self, router: Any, weight: float, step_tokens: int) -> Any:
-        """Return one with an auxiliary loss that balances the experts' load."""
+        """Return the router's configuration with an auxiliary loss that balances the experts' load."""
 
     def use_sigmoid(self, router: Any) -> None:
         """Replace softmax scores in place."""
@@ -272,7 +272,7 @@ class Training(Protocol):
         """Return a model's configuration with adapters on some layers. The argument is changed."""
 
     def canonical_fqn(self, name: str, /) -> str:
-        """Return a parameter's name without the parts that wrappers add."""
+        """Return a parameter's name without the segments that wrappers add."""
 
     def init_optim_state(self, optimizer: torch.optim.Optimizer, /) -> None:
         """Allocate the state of an optimizer that has taken no step."""

@@ -21,9 +21,13 @@ from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.hf.hugging_face import special_ids
 
-MANIFEST, FINGERPRINTS, DOCUMENTS = "data_manifest", "data_fingerprints", "documents"
-"""Keys recorded with a checkpoint's options: the name of its data manifest, one fingerprint per source or, in the
-oldest checkpoints, a document count."""
+# These keys are recorded with a checkpoint's options.
+MANIFEST = "data_manifest"
+"""The key of the name of the data manifest."""
+FINGERPRINTS = "data_fingerprints"
+"""The key of the list with one fingerprint per source."""
+DOCUMENTS = "documents"
+"""The key of the document count, which the oldest checkpoints have instead of fingerprints."""
 
 DATA_RANKS = "data_ranks"
 """The key of the number of ranks that read different data, in all shards together."""
@@ -111,7 +115,10 @@ def _corpus(
 
 
 def reopened(state: dict[str, Any], texts: LocalTextDataset) -> dict[str, Any]:
-    """Return a dataloader's state that continues with added files. One that has ended would start all data again."""
+    """Return the dataloader state, changed to "unfinished" if files were added to the data.
+
+    From a finished state, the dataloader would start all data again instead of reading the added files.
+    """
     grown = any(corpus is not None and corpus.has_grown for corpus in texts.corpora)
     return upstream.as_unfinished(state) if grown else state
 

@@ -23,7 +23,7 @@ OPTION = "torchtitan.lora"
 
 
 def _layers(model: Any) -> list[str]:
-    """Return the linear layers of the blocks. A router's gate is too small to need one."""
+    """Return the linear layers of the blocks. A router's gate is too small to need an adapter."""
     names = (name for name, *_ in model.traverse(Linear.Config, recurse=True))
     return [name for name in names if name.startswith("layers.") and ".router." not in name]
 
@@ -51,7 +51,7 @@ def _takes_adapter(linear: Any) -> bool:
 
 
 def model_to_train(config: TrainerConfig) -> Any:
-    """Return the configuration of the model that is trained: a copy with other routers or adapters, if it gets any."""
+    """Return the configuration of the model to train, with its routers and LoRA adapters. ``config`` is unchanged."""
     lora = config.torchtitan.lora
     model = with_routers(config)
     if not lora.rank or adapter_scales(model):
@@ -71,7 +71,7 @@ def freeze_routing_biases(model: torch.nn.Module) -> None:
 
 
 def check_lora(config: TrainerConfig) -> None:
-    """Raise ConfigError for options with which the adapters would not be what they say."""
+    """Raise ConfigError for LoRA options that are invalid or cannot be applied to this model."""
     lora = config.torchtitan.lora
     options = installed.titan_options(config)
     rank = f"{OPTION}.rank"

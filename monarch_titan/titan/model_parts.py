@@ -1,12 +1,12 @@
-"""Build and shard a model on the meta device to find each rank's part of it.
+"""Build and shard a model on the meta device to find each rank's shards of it.
 
 No sharding rule is reimplemented. A fake process group lets this process act as any rank, ``build_mesh`` builds the
 replica's meshes, and the model's pipelining and parallelizing functions split and shard it. Meta tensors use no memory:
 one of 256 ranks of the 671B model takes half a second.
 
     model = MetaModel(config)
-    with model.on_rank(32) as part:
-        sum(parameter.to_local().numel() for module in part.modules for parameter in module.parameters())
+    with model.on_rank(32) as rank_model:
+        sum(parameter.to_local().numel() for module in rank_model.modules for parameter in module.parameters())
 
 Three features that do not affect sharding are disabled: activation checkpointing and compilation, which set global
 state, and symmetric memory, which needs a GPU.
@@ -33,13 +33,13 @@ from monarch_titan.titan.user_code.tree import deep_copy
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RankModel:
-    """One rank's part of the model on the meta device. It is valid only inside ``MetaModel.on_rank``."""
+    """One rank's sharded model on the meta device. It is valid only inside ``MetaModel.on_rank``."""
 
     rank: int
     coordinates: dict[str, int]
     """The rank's index on each axis of the dense mesh, outermost first, and then on ``efsdp`` and ``ep``."""
     modules: list[Any]
-    """TorchTitan's model, or its part in each pipeline stage of this rank."""
+    """TorchTitan's model, or its chunk in each pipeline stage of this rank."""
     schedule: Any
     """TorchTitan's pipeline schedule; None without pipeline parallelism."""
 
@@ -57,7 +57,7 @@ class RankModel:
 
 
 class BaseMetaModel:
-    """The unsharded model of a configuration, and its part on each rank of a replica.
+    """The unsharded model of a configuration, and the sharded model on each rank of a replica.
 
     The configuration is copied. Raises ConfigError if TorchTitan rejects it, and InspectionFailed for other errors.
     """
@@ -74,7 +74,7 @@ class BaseMetaModel:
 
     @abstractmethod
     def on_rank(self, rank: int) -> contextlib.AbstractContextManager[RankModel]:
-        """Act as ``rank`` of a replica inside the block, and yield its part of the model."""
+        """Act as ``rank`` of a replica inside the block, and yield that rank's model."""
 
     def first_ranks(self) -> list[int]:
         """Return the first rank of each group that shares pipeline stages. It holds the group's largest shards.
@@ -117,7 +117,7 @@ def import_overrides(config: TrainerConfig) -> None:
         ) from error
 
 
-# Parameters of a part -------------------------------------------------------------------------------------------------
+# Parameters of a rank's model -----------------------------------------------------------------------------------------
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:

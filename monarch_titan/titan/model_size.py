@@ -36,7 +36,7 @@ OPTIMIZER_STATES = {"Adam": 2, "AdamW": 2, "DistMuon": 1}
 """The number of parameter-sized state tensors of each optimizer."""
 
 LOGIT_BYTES = 2 + 4 + 4 + 4
-"""Bytes per logit: its bf16 value and, because the loss is computed in fp32, a copy, log-probability and gradient."""
+"""Bytes per logit: its bf16 value and, for the loss, its value, log-probability and gradient in fp32."""
 
 # Elementwise reads and writes in a forward pass, per element of the hidden states (a block's norms, sums and copies),
 # of a linear layer's output (rotary embeddings and SwiGLU, on average) and of a token sent to an expert and back.
@@ -164,26 +164,30 @@ Count = Callable[[nn.Module], float]
 """Returns the elements per token that a sharded block saves."""
 
 
-def peak_elements(part: RankModel, everything: Count, kept: Count | None, microbatches: int) -> tuple[float, float]:
+def peak_elements(
+    rank_model: RankModel, everything: Count, kept: Count | None, microbatches: int
+) -> tuple[float, float]:
     """Return a rank's peak of saved elements per token: of its micro-batches in flight, and of one recomputed block.
 
     Args:
         everything: counts a block without checkpointing.
         kept: counts a checkpointed block; None without checkpointing.
     """
-    stages = [_blocks(module) for module in part.modules]
+    stages = [_blocks(module) for module in rank_model.modules]
     recomputed = max((everything(layer) for stage in stages for layer in stage), default=0.0) if kept else 0.0
-    return _in_flight(part, [sum(map(kept or everything, stage)) for stage in stages], microbatches), recomputed
+    return _in_flight(rank_model, [sum(map(kept or everything, stage)) for stage in stages], microbatches), recomputed
 
 
-def _in_flight(part: RankModel, kept: list[float], microbatches: int) -> float:
+def _in_flight(rank_model: RankModel, kept: list[float], microbatches: int) -> float:
     """Return the peak of the elements per token that this rank's stages save, by replaying the pipeline schedule."""
-    if part.schedule is None:
+    if rank_model.schedule is None:
         return sum(kept)
-    order = part.schedule.pipeline_order
+    order = rank_model.schedule.pipeline_order
     if not order:
         return sum(kept) * microbatches
-    steps = [step for action in order[part.coordinates["pp"]] if action for step in action.sub_actions or (action,)]
+    steps = [
+        step for action in order[rank_model.coordinates["pp"]] if action for step in action.sub_actions or (action,)
+    ]
     stages = sorted({step.stage_index for step in steps})
     size = dict(zip(stages, kept, strict=True))
     held = 0.0
@@ -197,9 +201,9 @@ def _in_flight(part: RankModel, kept: list[float], microbatches: int) -> float:
     return peak
 
 
-def loss_bytes(part: RankModel, loss: Any, tokens: int) -> int:
+def loss_bytes(rank_model: RankModel, loss: Any, tokens: int) -> int:
     """Return the bytes of the logits of one loss chunk, plus the fp32 gradient of the hidden states."""
-    heads = [module.lm_head for module in part.modules if getattr(module, "lm_head", None) is not None]
+    heads = [module.lm_head for module in rank_model.modules if getattr(module, "lm_head", None) is not None]
     if not heads:
         return 0
     chunks = getattr(loss, "num_chunks", 1)

@@ -58,8 +58,8 @@ def operations(model: torch.nn.Module) -> float:
     return sum(5 * numel * short * (4 + 2 * short / long) for numel, short, long in matrices)
 
 
-def _trained(parts: Iterable[torch.nn.Module]) -> Named:
-    return [(name, each) for part in parts for name, each in part.named_parameters() if each.requires_grad]
+def _trained(model_parts: Iterable[torch.nn.Module]) -> Named:
+    return [(name, each) for model in model_parts for name, each in model.named_parameters() if each.requires_grad]
 
 
 def _first_match(groups: Sequence[Any], name: str) -> int | None:
@@ -80,16 +80,16 @@ class Division:
     """The arguments of DistMuon that say which rank computes what."""
 
 
-def divide(parts: Sequence[torch.nn.Module], groups: Sequence[Any]) -> Division:
+def divide(model_parts: Sequence[torch.nn.Module], groups: Sequence[Any]) -> Division:
     """Divide the parameters of sharded model parts. Raises ConfigError if TorchTitan's Muon cannot train them.
 
     Args:
         groups: the configured optimizers, each with a ``pattern``.
     """
-    if not all(any(is_matrix(*each) for each in _trained([part])) for part in parts):
+    if not all(any(is_matrix(*each) for each in _trained([model])) for model in model_parts):
         what = "each pipeline stage and model must have a block with a matrix to train, other than LoRA's"
         raise ConfigError.must("torchtitan.optimizer", 'be "adamw" here', f'"muon": {what}')
-    matrices = [each for each in _trained(parts) if is_matrix(*each)]
+    matrices = [each for each in _trained(model_parts) if is_matrix(*each)]
     source, *others = {_first_match(groups, name) for name, _ in matrices}
     if others or source is None:
         patterns = [group.pattern for group in groups]
@@ -97,7 +97,7 @@ def divide(parts: Sequence[torch.nn.Module], groups: Sequence[Any]) -> Division:
             f"one optimizer's pattern must match all matrices {WITH_MUON}, got {patterns}.",
             related=["torchtitan.optimizer"],
         )
-    used = {_first_match(groups, name) for name, each in _trained(parts) if not is_matrix(name, each)}
+    used = {_first_match(groups, name) for name, each in _trained(model_parts) if not is_matrix(name, each)}
     layouts = {canonical_fqn(name): _layout(canonical_fqn(name), each) for name, each in matrices}
     blocks: dict[str, list[str]] = {}
     for name in layouts:
@@ -115,7 +115,10 @@ def divide(parts: Sequence[torch.nn.Module], groups: Sequence[Any]) -> Division:
 
 
 def _layout(name: str, parameter: Any) -> ComputeLayout:
-    """Let each rank compute the experts that it holds, and one rank each other matrix."""
+    """Choose the ranks that orthogonalize a parameter's update.
+
+    Each rank handles the experts that it holds. Any other matrix is handled whole, by a single rank.
+    """
     axes = [axis for axis in parameter.device_mesh.mesh_dim_names if sharded_dim(parameter, axis) is not None]
     axes = [axis for axis in axes if axis_size(parameter, axis) > 1] or axes[:1]
     in_bfloat16: dict[str, Any] = {"compute_dtype": torch.bfloat16} if versions.torchtitan() > 3 else {}
@@ -142,14 +145,19 @@ def _orthogonal_in_float32(
     return wide.mT if is_tall else wide
 
 
-def _projections(parts: Sequence[torch.nn.Module]) -> dict[str, Callable[[torch.Tensor], Sequence[torch.Tensor]]]:
-    """Return for each fused matrix a function for its query, key and value rows, which alternate by groups of heads."""
+def _projections(model_parts: Sequence[torch.nn.Module]) -> dict[str, Callable[[torch.Tensor], Sequence[torch.Tensor]]]:
+    """Map the name of each fused QKV weight to a function that splits it into query, key and value rows.
+
+    In the weight, these rows alternate by groups of heads.
+    """
 
     def split(module: Any, matrix: torch.Tensor) -> Sequence[torch.Tensor]:
         heads = [module.heads_per_kv, 1, 1]
         return matrix.view(-1, sum(heads), module.head_dim, matrix.size(-1)).split(heads, dim=1)
 
-    fused = ((name, each) for part in parts for name, each in part.named_modules() if hasattr(each, "heads_per_kv"))
+    fused = (
+        (name, each) for model in model_parts for name, each in model.named_modules() if hasattr(each, "heads_per_kv")
+    )
     return {canonical_fqn(f"{name}.wqkv.weight"): functools.partial(split, each) for name, each in fused}
 
 
@@ -184,9 +192,10 @@ def with_muon(container: Any, add: Callable[[Any, Sequence[torch.nn.Module]], An
 
 
 def allocate_state(optimizer: torch.optim.Optimizer) -> None:
-    """Give an optimizer without state the tensors of one, to load into.
+    """Allocate the state of an optimizer that has taken no step, so that a saved state can be loaded into it.
 
-    TorchTitan does that with a step. Muon's has collectives, but the ranks of a replica heal independently.
+    TorchTitan allocates the state by taking a step. That does not work for Muon: its step has collectives, but the
+    ranks of a replica heal independently.
     """
     if not isinstance(optimizer, DistMuon):
         installed.trainer().init_optim_state(optimizer)
@@ -208,5 +217,5 @@ def check_muon(config: TrainerConfig) -> None:
     require("DistMuon" not in names, "torchtitan.optimizer", rule, "muon")
     model = installed.meta_model(config)
     for rank in model.first_ranks():
-        with model.on_rank(rank) as part:
-            divide(part.modules, groups)
+        with model.on_rank(rank) as rank_model:
+            divide(rank_model.modules, groups)

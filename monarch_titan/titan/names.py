@@ -49,8 +49,11 @@ COMPUTED = {
 }
 """Options whose successors depend on other options as well."""
 
-ASYNC_TP, BALANCED = "compile.enable_async_tensor_parallel", "debug.moe_force_load_balance"
-"""Options that keep their names in files, because 0.4 offers these choices only in Python."""
+
+# These two options keep their names in files, because 0.4 offers these choices only in Python.
+ASYNC_TP = "compile.enable_async_tensor_parallel"
+BALANCED = "debug.moe_force_load_balance"
+
 
 REMOVED: dict[str, tuple[Any, str]] = {
     "parallelism.spmd_backend": ("spmd_types", "has no other backend"),

@@ -18,7 +18,7 @@ from monarch_titan.titan import installed
 from monarch_titan.titan.warm_up import replaced
 
 ROUTING_BIAS = r"\.expert_bias_E$"
-"""A buffer that is known without building its model."""
+"""The pattern of the routers' bias buffer, which keeps float32 even if the model cannot be built to list buffers."""
 
 ALWAYS_FLOAT32 = {"DeepSeekV3Model": [r"\.router\.gate\.weight$"]}
 """TorchTitan's class -> its names for ``_keep_in_fp32_modules_strict`` of ``transformers``."""
@@ -57,7 +57,10 @@ class Precision:
 
 
 def _patterns(model: torch.nn.Module, by_class: dict[str, list[str]], attribute: str) -> set[str]:
-    """Return a model's entries of a table. With the transformers backend, its modules have them as an attribute."""
+    """Return the name patterns that ``by_class`` lists for the model, and those in its modules' ``attribute``.
+
+    Modules have that attribute with the transformers backend.
+    """
     listed = {pattern for kind in type(model).__mro__ for pattern in by_class.get(kind.__name__, ())}
     return listed | {
         name.replace("*", ".*") for each in model.modules() for name in getattr(each, attribute, None) or ()

@@ -21,7 +21,7 @@ from monarch_titan.titan.hf.transformers_config import class_name, has_sigmoid, 
 from monarch_titan.titan.user_code.tree import deep_copy
 
 LOSS_WEIGHT = 1e-3
-"""That of the auxiliary loss of each layer, as in TorchTitan 0.4's flavors."""
+"""The weight of the auxiliary loss of each layer, as in TorchTitan 0.4's flavors."""
 
 FAMILIES = {"DeepSeekV3Model": "deepseek_v3", "Qwen3Model": "qwen3_moe", "GptOssModel": "gpt_oss"}
 """TorchTitan's class -> ``model_type`` in ``transformers``."""
@@ -32,7 +32,7 @@ def _experts(model: Any) -> list[Any]:
 
 
 def with_routers(config: TrainerConfig) -> Any:
-    """Return the configuration of the model, or a copy with the routers of ``transformers``."""
+    """Return the configuration of the model, or a duplicate with the routers of ``transformers``."""
     options = installed.titan_options(config)
     if _chosen(config) != ROUTING.new or not _experts(options.model):
         return options.model
@@ -60,7 +60,7 @@ def _routing_of(weights: Path) -> str | None:
 
 
 def record_routing(checkpoint: Path, folder: Path) -> None:
-    """Let a folder with only the weights of a checkpoint tell that they need the routers of ``transformers``."""
+    """Record in a weights-only ``folder`` that it needs the routers of ``transformers``, if its checkpoint does."""
     if _recorded(checkpoint) == ROUTING.new:
         write_options(folder, {"torchtitan": {"routing": ROUTING.new}, VERSION: versions.torchtitan()})
 

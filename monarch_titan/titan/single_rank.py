@@ -1,4 +1,4 @@
-"""Train a replica of one CPU rank without FSDP, which would only copy parameters and gradients and so double a step.
+"""Train a single CPU rank without FSDP, which would only copy parameters and gradients and double the step time.
 
 Parameters are then plain tensors instead of DTensors. Losses and checkpoints are the same, bit for bit. FSDP stays
 wherever it has an effect, and wherever code that may expect it gets to see the model.

@@ -17,7 +17,7 @@ def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, res
         stored: the parsed ``config.toml``, with all options of the last start.
         saved: the step of the newest checkpoint.
         steps: the target step of the last start.
-        resumed: the step that the last start continued from.
+        resumed: the step that the last start resumed from.
     """
     overrides = []
     if saved >= steps:
@@ -33,7 +33,8 @@ def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, res
         overrides.append("checkpoint.load_only=false")
     if checkpoint.get("load_step", -1) != -1:
         overrides.append("checkpoint.load_step=-1")
-    if checkpoint.get("exclude_from_loading") and saved > resumed:  # an older one may not load without it
+    # The exclusion stays until a newer checkpoint exists, because the older checkpoint may not load without it.
+    if checkpoint.get("exclude_from_loading") and saved > resumed:
         overrides.append("checkpoint.exclude_from_loading=[]")
     return overrides
 
@@ -59,7 +60,10 @@ def checkpoint_location(stored: dict[str, Any]) -> str:
 
 
 def for_branch(text: str, dump_folder: str, checkpoints: str) -> str:
-    """Return the text of a ``config.toml`` with another place, and without the options of one start. Comments stay."""
+    """Return the text of a ``config.toml`` with another ``dump_folder`` and checkpoint folder. Comments are kept.
+
+    ``load_step`` and ``exclude_from_loading`` are reset, because they apply to only one start of a run.
+    """
     import tomlkit
 
     document = tomlkit.parse(text)

@@ -36,7 +36,10 @@ PROBE = "It's 12345.6 \u00b0C,  na\u00efve cafe\u0301\n\n\t#include <a_b>  \u4f6
 
 
 class _Chat(str):
-    """A rendered chat, whose template has placed all special tokens. TorchTitan's loaders strip it."""
+    """A rendered chat, whose template has placed all special tokens.
+
+    TorchTitan's dataloaders call ``rstrip`` on the text, so that method keeps the type.
+    """
 
     __slots__ = ()
 
@@ -115,14 +118,14 @@ class TransformersTokenizer(CopiedTokenizer):
         return opening + self.tokenizer.encode(text, add_special_tokens=False).ids + closing
 
     def locate_tokens(self, text: str) -> tuple[list[int], list[tuple[int, int]], list[tuple[int, int]]]:
-        """Return the ids of a rendered chat, the characters of each, and those of the special tokens among them."""
+        """Return a rendered chat's token ids, the character span of each token, and the spans of the special tokens."""
         encoded = self.tokenizer.encode(text, add_special_tokens=False)
         ids = encoded.ids
         places = encoded.offsets
         return ids, places, [place for id_, place in zip(ids, places, strict=True) if id_ in self._special]
 
     def set_chat_template(self, template: Any) -> None:
-        """Also take what TorchTitan cannot compile: named templates, and the tag ``generation``."""
+        """Set the chat template. Unlike TorchTitan, also accept named templates and the Jinja tag ``generation``."""
         self._with_tools = None
         if isinstance(template, list):
             template = {each["name"]: each["template"] for each in template}
@@ -158,7 +161,7 @@ def tokenizer_config(config: Any) -> Any:
     return TransformersTokenizer.Config(
         copy=folder,
         find_boundaries=base.find_boundaries is not False,
-        chat_template="" if folder else configured_template(config),  # the run's copy has it
+        chat_template="" if folder else configured_template(config),  # the run's folder has the template
     )
 
 
@@ -223,7 +226,11 @@ def require_known_ids(tokenizer: Any) -> None:
 
 
 def _class_with_other_ids(tokenizer: TransformersTokenizer) -> str | None:
-    """Compare with ``transformers`` if it is installed: the class of a model family replaces rules of the file."""
+    """Return the name of the class that ``AutoTokenizer`` picks, if it gives other ids for ``PROBE``.
+
+    The class of a model family can replace rules of ``tokenizer.json``. Returns None if the ids are equal, or if
+    ``transformers`` is not installed or cannot load the folder.
+    """
     folder = tokenizer.tokenizer_path
     named = tokenizer.settings.get("tokenizer_class")
     may_replace = (named and named not in PLAIN_CLASSES) or os.path.isfile(os.path.join(folder, "config.json"))

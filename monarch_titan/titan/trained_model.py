@@ -28,11 +28,14 @@ RECORD = "trained_model"
 """The key among a checkpoint's options."""
 
 STOCK_PACKAGES = frozenset({"torchtitan", "torch", "torchao", "monarch_titan", "abc", "builtins", "typing"})
-"""Those whose modules compute what ``transformers`` does for the same weights."""
+"""The packages whose modules compute what ``transformers`` does for the same weights."""
 
 
 FORMULAS = re.compile("Norm|RoPE|Sigmoid|Softmax|GLU|SiLU|GELU")
-"""In the names of the classes that are a formula, and not one of several ways to compute the same."""
+"""Matches the names of classes that define a formula, so that another class in their place changes the outputs.
+
+Other classes, such as attention kernels, are only different ways to compute the same result.
+"""
 
 CONSTANTS = (
     *("eps", "elementwise_affine", "theta", "scaling", "sliding_window_size", "swiglu_limit"),
@@ -43,15 +46,19 @@ CONSTANTS = (
 
 def _modules(model: Any) -> Iterator[tuple[str, Any, type]]:
     """Yield the name, the configuration and the class of each module."""
-    for name, part, *_ in model.traverse(Configurable.Config, recurse=True):
-        if isinstance(kind := owner(type(part)), type):
-            yield name, part, kind
+    for name, module, *_ in model.traverse(Configurable.Config, recurse=True):
+        if isinstance(kind := owner(type(module)), type):
+            yield name, module, kind
 
 
 def adapter_scales(model: Any) -> dict[str, float]:
     """Return module -> scale for the LoRA adapters in a model's configuration."""
-    lora = ((name, part) for name, part, kind in _modules(model) if kind.__name__.startswith("LoRA"))
-    return {name: part.alpha / part.rank for name, part in lora if hasattr(part, "alpha") and getattr(part, "rank", 0)}
+    lora = ((name, module) for name, module, kind in _modules(model) if kind.__name__.startswith("LoRA"))
+    return {
+        name: module.alpha / module.rank
+        for name, module in lora
+        if hasattr(module, "alpha") and getattr(module, "rank", 0)
+    }
 
 
 def built_adapters(scales: Mapping[str, float]) -> dict[str, float]:
@@ -62,7 +69,7 @@ def built_adapters(scales: Mapping[str, float]) -> dict[str, float]:
 
 def own_parts(model: Any) -> tuple[list[str], dict[str, float]]:
     """Return what only a program can add to a model's configuration: modules of its own classes, and its adapters."""
-    return list(_own_modules({name: (part, kind) for name, part, kind in _modules(model)})), adapter_scales(model)
+    return list(_own_modules({name: (module, kind) for name, module, kind in _modules(model)})), adapter_scales(model)
 
 
 def model_record(model: Any) -> dict[str, Any]:
@@ -71,7 +78,7 @@ def model_record(model: Any) -> dict[str, Any]:
     It has ``adapters``, module -> scale; ``config``, from ``describe``; and ``change``, the first reason why that does
     not describe the model, or an empty string.
     """
-    modules = {name: (part, kind) for name, part, kind in _modules(model)}
+    modules = {name: (module, kind) for name, module, kind in _modules(model)}
     own = next(_own_modules(modules), "")
     config = None if own else try_describe(model)
     change = own or (next(_differences(modules, config), "") if config and not is_backend(model) else "")
@@ -91,17 +98,17 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
         write_json(Path(folder, "config.json"), dict(config))
         try:
             stock = installed.titan_options(installed.base_configs().base_config(Base(model=folder))).model
-        except ConfigError:  # transformers has models that TorchTitan cannot continue
+        except ConfigError:  # transformers has models that TorchTitan cannot build
             return
-    expected = {name: (part, kind) for name, part, kind in _modules(stock)}
+    expected = {name: (module, kind) for name, module, kind in _modules(stock)}
     for name in [*expected, *(modules.keys() - expected.keys())]:
-        (part, kind), (stock_part, stock_kind) = (each.get(name, (None, None)) for each in (modules, expected))
+        (module, kind), (stock_module, stock_kind) = (each.get(name, (None, None)) for each in (modules, expected))
         ours, theirs = (getattr(each, "__name__", "") for each in (kind, stock_kind))
         if FORMULAS.search(f"{ours} {theirs}") and not (kind and stock_kind and issubclass(kind, stock_kind)):
             yield f"{name} is {ours or 'missing'}, where transformers has {theirs or 'nothing'}"
-        for option in CONSTANTS if part is not None and stock_part is not None else ():
-            value = getattr(part, option, None)
-            stock_value = getattr(stock_part, option, None)
+        for option in CONSTANTS if module is not None and stock_module is not None else ():
+            value = getattr(module, option, None)
+            stock_value = getattr(stock_module, option, None)
             # transformers fixes the eps of DeepSeek's latent norms at 1e-6, and TorchTitan's flavors have 1e-5.
             latent = option == "eps" and "kv_lora_rank" in config and name.endswith(("q_norm", "kv_norm"))
             negligible = latent and all(isinstance(eps, float) and eps <= 1e-5 for eps in (value, stock_value))
@@ -113,10 +120,10 @@ def _differences(modules: Mapping[str, tuple[Any, type]], config: Mapping[str, A
 def _uneven_layers(modules: Mapping[str, tuple[Any, type]], expected: Mapping[str, tuple[Any, type]]) -> Iterator[str]:
     """Yield the numbers and switches that differ between layers, although ``config.json`` has one for all of them."""
     first: dict[tuple[str, str, object], tuple[str, object]] = {}
-    for name, (stock_part, _) in expected.items():
-        for option in (each.name for each in dataclasses.fields(stock_part)) if name in modules else ():
+    for name, (stock_module, _) in expected.items():
+        for option in (each.name for each in dataclasses.fields(stock_module)) if name in modules else ():
             value = getattr(modules[name][0], option, None)
-            stock_value = getattr(stock_part, option)
+            stock_value = getattr(stock_module, option)
             if isinstance(value, int | float) and isinstance(stock_value, int | float | None):
                 other, usual = first.setdefault((re.sub(r"\d+", "", name), option, stock_value), (name, value))
                 if value != usual:
@@ -140,15 +147,16 @@ def merge_adapters(
 
     Args:
         scales: the result of ``built_adapters``.
-        model: on the meta device. It stores an update as it stores the weight, which it may split into several.
+        model: on the meta device. Its ``state_dict`` gives each update the layout of the saved weight, which may be
+            split into several tensors.
     """
     merged = dict(tensors)
     for name in [name.removesuffix(DOWN) for name in tensors if name.endswith(DOWN)]:
         down = merged.pop(name + DOWN).float()
         up = merged.pop(name + UP).float()
         update = scales[name] * up.reshape(*down.shape[:-2], -1, down.shape[-2]) @ down
-        for stored, part in _as_stored(model, name, update).items():
-            merged[stored] = merged[stored].float() + part
+        for stored, delta in _as_stored(model, name, update).items():
+            merged[stored] = merged[stored].float() + delta
     return merged
 
 

@@ -44,13 +44,15 @@ def forwarded(path: str) -> Any:
 
 
 class BaseAdapter:
-    """The contract between ``training.rank.Rank`` and the adapter of each version, from which that derives.
+    """The contract between ``training.rank.Rank`` and the adapter of each version, which is its base class.
 
-    An adapter stands beside the trainer, whose subclass may take any name. It shows the trainer's components under the
-    names of TorchTitan 0.3, and calls three methods of ``Rank`` at the same moments in each version.
+    The adapter is a separate object, so that its attributes cannot clash with those of a user's trainer subclass. It
+    exposes the trainer's components under the names of TorchTitan 0.3, and calls three methods of ``Rank`` at the same
+    moments in each version.
 
     Args:
-        is_plain: whether the trainer's class was written for TorchTitan alone, so that no name of it refers to ours.
+        is_plain: whether the trainer's class was written for TorchTitan alone, so that none of its attributes is
+            meant to override one of ``MonarchTrainer``.
     """
 
     counted_by_loop: ClassVar[int]
@@ -83,7 +85,7 @@ class BaseAdapter:
         setattr(trainer, ADAPTER, self)
 
     def enclose(self, method: str, hook: Callable[..., Any]) -> None:
-        """Make a call of the trainer's method call ``hook`` with that method, whichever subclass has it."""
+        """Wrap a trainer's method, including any override: a call then runs ``hook(original, *args, **kwargs)``."""
         setattr(self.trainer, method, functools.partial(hook, getattr(self.trainer, method)))
 
     # Rank implements these. They are called in this order, and the first two only for a replica ----------------------
@@ -194,13 +196,13 @@ class BaseAdapter:
         return rank % (dims.world_size // dims.pp) == 0 and (not dims.pp_enabled or self.pp_has_last_stage)
 
     def loss_ignores_padding(self) -> bool:
-        """Return whether a validation may have positions without labels: its data is ours, or its loss is known."""
+        """Return whether validation batches may be padded: the data is ``local_text``, or the loss is cross entropy."""
         data = installed.titan_options(self.config).validation_data
         loss = getattr(self.config.loss, "loss_fn", self.config.loss)  # a chunked loss wraps another
         return (data is not None and data.name == LOCAL_TEXT) or isinstance(loss, CrossEntropyLoss.Config)
 
     def loss_share(self) -> torch.Tensor | None:
-        """Return this rank's part of the replica's mean loss in the step in progress, as a new tensor."""
+        """Return this rank's share of the replica's mean loss in the step in progress, as a new tensor."""
         dims = self.parallel_dims
         if self._rank_loss is None or (dims.pp_enabled and not self.pp_has_last_stage):
             return None

@@ -149,10 +149,14 @@ __all__ = [
 ]
 
 ends_with_its_run = False
-"""Set by a command. A program that calls ``train`` may go on to a local run, or to actors of its own."""
+"""Whether this process exits after its run. The command-line entry points set it.
+
+It stays False in a program that calls ``train``, which may go on to a local run or to actors of its own.
+"""
 
 
 def close_local_monarch() -> None:
     """In a command, close the socket for Monarch's processes on this host. None can start afterwards."""
-    if ends_with_its_run:  # callers assign to the name in this module, which no other would see
+    # This function is here because callers assign to upstream.ends_with_its_run, which a submodule would not see.
+    if ends_with_its_run:
         close_abstract_socket()

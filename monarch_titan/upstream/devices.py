@@ -46,7 +46,7 @@ def unpin_memory(device: torch.device, address: int) -> None:
 def use_huge_pages() -> None:
     """Make torch put large CPU tensors in huge pages, unless the user has decided. Call it before any tensor exists.
 
-    Each step allocates its gradients again, and then has a third to a tenth of the page faults.
+    Each step allocates its gradients again. With huge pages, a step has a third to a tenth as many page faults.
     """
     import torch
 

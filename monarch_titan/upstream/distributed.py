@@ -1,4 +1,4 @@
-"""Private parts of ``torch.distributed`` and autograd: FSDP, collectives, the store and checkpoints."""
+"""Private APIs of ``torch.distributed`` and autograd: FSDP, collectives, the store and checkpoints."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class FsdpGroup:
         return list(getattr(self._group, "_reduce_scatter_param_indices", range(len(self._group.fsdp_params))))
 
     def shard_numels(self) -> list[int]:
-        """Return the current size of each parameter in a rank's part of a message, in elements, including padding.
+        """Return the current size of each parameter in a rank's slice of a message, in elements, including padding.
 
         The sizes change for the all-gather after a forward pass that resharded over fewer ranks. They do not match the
         message if :attr:`transforms` is true.

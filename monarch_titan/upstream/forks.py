@@ -48,10 +48,10 @@ def gpus_counted_in_a_fork(seconds: float) -> Generator[None]:
 
 @contextlib.contextmanager
 def gpu_described_as(architecture: str | None) -> Generator[None]:
-    """Answer questions for the GPU's architecture, such as ``gfx942`` or ``sm_90``, without starting its driver.
+    """Answer queries for the GPU's architecture, such as ``gfx942`` or ``sm_90``, without starting its driver.
 
-    Importing TorchTitan imports torchao 0.18, which asks them. Any other question still goes to the driver. So do all
-    questions after the block, also through a function or an answer that a module has kept.
+    Importing TorchTitan imports torchao 0.18, which makes such queries. Other device properties still come from the
+    driver. After the block all of them do, even if a module has kept a patched function or its result.
     """
     import torch
     import torch._dynamo.device_interface  # binds the real functions

@@ -48,9 +48,9 @@ def _wrap_iter(kind: Any) -> None:
 
 
 def sampling_shard(shard: int, shards: int) -> contextlib.AbstractContextManager[None]:
-    """Give each ``DistributedSampler(dataset)`` that a block creates its rank among those of all replicas.
+    """Make each ``DistributedSampler(dataset)`` that is created in the block shard over the ranks of all replicas.
 
-    By default it asks ``torch.distributed``, which sees one replica.
+    By default a sampler takes its rank and world size from ``torch.distributed``, which sees only one replica.
     """
     _wrap_sampler()
     return _setting(_shard, (shard, shards))

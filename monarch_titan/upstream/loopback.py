@@ -24,7 +24,8 @@ def bind_to_loopback() -> None:
             options["master_listen_fd"] = socket.create_server((LOOPBACK, port), backlog=1024).detach()
         return TCPStore(port=port, is_master=is_master, **options)
 
-    TCPStore, rendezvous.TCPStore = rendezvous.TCPStore, store  # noqa: N806
+    TCPStore = rendezvous.TCPStore  # noqa: N806
+    rendezvous.TCPStore = store
     hide_manager_server()
     os.environ["MASTER_ADDR"] = LOOPBACK
     for backend in ("GLOO", "NCCL"):

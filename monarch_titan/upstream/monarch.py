@@ -151,7 +151,7 @@ def close_abstract_socket() -> None:
                 continue
             with contextlib.suppress(OSError), socket.socket(fileno=os.dup(each.fd)) as duplicate:
                 if duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                    os.dup2(idle.fileno(), each.fd, inheritable=False)  # Monarch still owns the number
+                    os.dup2(idle.fileno(), each.fd, inheritable=False)  # Monarch still owns the descriptor
 
 
 def monarch_bootstrap_main() -> None:
@@ -176,4 +176,9 @@ def read_process_report(report: str) -> tuple[int | None, int | None]:
         code = -int(killed[1])
     elif stopped := re.search(r"(?:Stopped\(exit(?:_code)?=|non-zero code )(-?\d+)", report):
         code = int(stopped[1])
-    return int(point[1] or 0) * int(point[3]) + int(point[2]) if point else None, code
+    if point is None:
+        return None, code
+    host = int(point[1] or 0)
+    local_rank = int(point[2])
+    ranks_per_host = int(point[3])
+    return host * ranks_per_host + local_rank, code

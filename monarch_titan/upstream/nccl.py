@@ -39,8 +39,9 @@ def nonfatal_nccl_errors() -> Generator[None]:
     A group reads these settings from the environment when it is created. TorchTitan 0.3 makes errors fatal, which is
     right within a replica, but a replica must survive the failure of a peer.
 
-    Blocking waits turn the watchdog off. That of torch 2.13 polls the communicator while a collective does, and NCCL
-    may then free the collective's thread twice. Torch 2.16 needs its own, or a call that fails aborts by itself.
+    On torch 2.13, blocking waits are enabled to turn torch's watchdog off. That watchdog polls the communicator at
+    the same time as a collective, and NCCL may then free the collective's thread twice. On torch 2.16 the watchdog
+    stays on, because without it a call that fails aborts by itself.
     """
     settings = {
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -149,4 +150,7 @@ class NcclHandle:
 
 def wait_on_stream(work: Any) -> None:
     """Make the current stream wait for an NCCL collective. A blocking ``work.wait`` would stop the thread too."""
-    (work if _nccl_is_rewritten() else work.get_future()).wait()
+    if _nccl_is_rewritten():
+        work.wait()
+    else:
+        work.get_future().wait()

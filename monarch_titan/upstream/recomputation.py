@@ -4,7 +4,7 @@ Recomputed scores can differ in their last bit, so a near tie may fall the other
 sizes of their all-to-all: pytorch/torchtitan#3336. So the result of each ``topk`` is saved:
 
 - in a compiled block, by a policy of selective checkpointing;
-- with a memory budget, by a mark for the partitioner;
+- with a memory budget, by an annotation for the partitioner;
 - in any other block, by a tape that only its routers use. A policy would slow each operator of that block, and forbid
   the second backward pass of zero-bubble pipelines.
 """
@@ -39,7 +39,8 @@ def keep_top_k(model: torch.nn.Module, router: type[torch.nn.Module]) -> None:
     compiler: Any = importlib.import_module("torch._functorch.config")
     if compiler.activation_memory_budget < 1 and compiler.joint_custom_pass in (None, _mark_top_k):
         compiler.joint_custom_pass = _mark_top_k
-        # With exactly 0, the partitioner ignores all marks. The cache's key has the budget too, but not the pass.
+        # With a budget of exactly 0, the partitioner ignores all annotations. Changing the budget also changes the
+        # compile cache's key, which does not include the custom pass.
         compiler.activation_memory_budget += 1e-9
 
 

@@ -94,7 +94,8 @@ class QuorumClient:
         names = [name for name in dir(result) if not name.startswith("_")]
         quorum = self._last = types.SimpleNamespace(**{name: getattr(result, name) for name in names})
         # Read the attempt only now: the lighthouse may have restarted during the request.
-        self.quorum_id, self.heal = quorum.quorum_id + self._attempt() * self.IDS_PER_LIGHTHOUSE, quorum.heal
+        self.quorum_id = quorum.quorum_id + self._attempt() * self.IDS_PER_LIGHTHOUSE
+        self.heal = quorum.heal
         members = zlib.crc32(" ".join(quorum.replica_ids).encode()) % 2**24
         self.group_id = quorum.quorum_id = self.quorum_id * 2**24 + members
         # TorchFT appends a unique suffix to each name.

@@ -1,4 +1,4 @@
-"""Check a configuration against the options of the checkpoint that a run continues from.
+"""Check a configuration against the options of the checkpoint that a run resumes from.
 
 Some options are recorded with each checkpoint, so a restart can tell which ones changed. Most changes are applied
 silently. A change that is ignored or has a surprising effect gets a note. A change for which the checkpoint has no
@@ -105,13 +105,13 @@ def checkpoint_options(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
         return previous.options
     options = recorded(config) | last_start(previous).record()
     for step in previous.parts.values():
-        with contextlib.suppress(OSError):  # only later restarts need the copy
+        with contextlib.suppress(OSError):  # only later restarts need this file
             write_options(step, options)
     return options
 
 
 def _keep_config_of_0_3(run: RunFolder) -> None:
-    """Copy a ``config.toml`` of TorchTitan 0.3 that a newer version is about to replace, so that the run can return."""
+    """Back up a ``config.toml`` of TorchTitan 0.3 before a newer version replaces it, to allow a downgrade."""
     if versions.torchtitan() > 3:
         with contextlib.suppress(OSError, ValueError):
             text = run.config.read_text(encoding="utf-8")

@@ -49,13 +49,13 @@ def check_degrees(options: TitanOptions) -> None:
 
 def module_configs(options: TitanOptions, *kinds: Any) -> list[Any]:
     """Return the configurations of all modules of these classes, or of their subclasses, in the model."""
-    return [part for kind in kinds for _, part, *_ in options.model.traverse(kind.Config)]
+    return [module for kind in kinds for _, module, *_ in options.model.traverse(kind.Config)]
 
 
 def check_heads(options: TitanOptions) -> None:
     degree = options.tp
-    parts = [getattr(layer, "attention", None) for layer in blocks_of(options.model)]
-    attentions: list[Any] = [part for part in parts if hasattr(part, "n_heads")]
+    modules = [getattr(layer, "attention", None) for layer in blocks_of(options.model)]
+    attentions: list[Any] = [module for module in modules if hasattr(module, "n_heads")]
     heads = {attention.n_heads for attention in attentions}
     kv_heads = {getattr(attention, "n_kv_heads", None) or attention.n_heads for attention in attentions}
     for name, numbers in (("attention heads", heads), ("key and value heads", kv_heads - heads)):
@@ -67,7 +67,7 @@ def check_heads(options: TitanOptions) -> None:
 def check_expert_count(options: TitanOptions, kind: type) -> None:
     """Check a degree of expert parallelism above 1. ``kind`` is a class of modules that have ``num_experts``."""
     option = "parallelism.expert_parallel_degree"
-    experts = {part.num_experts for part in module_configs(options, kind)}
+    experts = {module.num_experts for module in module_configs(options, kind)}
     own_modules, _ = own_parts(options.model)  # they may be experts
     require(bool(experts or own_modules), option, f"be 1 for {options.model_name}, which has no experts", options.ep)
     for number in experts:
@@ -101,7 +101,10 @@ def require_whole_backward(schedule: str, reason: str) -> None:
 
 
 def loss_chunks(config: Any) -> int | None:
-    """Return the number of equal chunks that TorchTitan's loss needs. A project's own may take uneven ones."""
+    """Return the number of equal chunks that TorchTitan's loss splits its input into.
+
+    Returns None for a loss without chunks, and for a user's loss, which may accept uneven chunks.
+    """
     return getattr(config.loss, "num_chunks", None) if builds_known(config.loss) else None
 
 
@@ -119,7 +122,7 @@ def check_on_cpu(options: TitanOptions, checkpointer: Any, gpu_modules: list[Any
     mode = getattr(checkpointer, "async_mode", None)
     rule = 'be "async" or "disabled" without a GPU'
     require(mode != "async_with_pinned_mem", installed.option_name("checkpoint.async_mode"), rule, mode)
-    for part in module_configs(options, *gpu_modules):
-        kind = type(part).__qualname__.removesuffix(".Config")
+    for module in module_configs(options, *gpu_modules):
+        kind = type(module).__qualname__.removesuffix(".Config")
         rule = f"give a model without {kind}, which needs a GPU"
         require(False, "torchtitan.config", rule, options.config.torchtitan.config)

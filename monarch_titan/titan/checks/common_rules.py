@@ -75,7 +75,10 @@ def check_checkpointer(options: TitanOptions, checkpointer: Any, *, seed: bool) 
 
 
 def check_max_norm(config: TrainerConfig, section: str) -> None:
-    """Refuse a limit with which TorchTitan clips all gradients to 0. A project's trainer may take it for no limit."""
+    """Refuse a ``max_norm`` that is not positive: with 0, TorchTitan clips all gradients to 0.
+
+    The check is skipped if a user's trainer has its own ``train_step``, which may read 0 as "no clipping".
+    """
     trainers = [base for base in owner(type(config)).__mro__ if "train_step" in vars(base)]
     if all(map(is_known, trainers)):
         positive(getattr(config, section), section, "max_norm")
@@ -114,7 +117,7 @@ def check_dispatch(options: TitanOptions, kinds: ModuleType) -> None:
     """Check ``float8_comm.expert_dispatch``. ``kinds`` is TorchTitan's module of token dispatchers."""
     config = options.config
     path = "float8_comm.expert_dispatch"
-    dispatchers = [part for _, part, *_ in options.model.traverse(kinds.LocalTokenDispatcher.Config)]
+    dispatchers = [module for _, module, *_ in options.model.traverse(kinds.LocalTokenDispatcher.Config)]
     require(bool(dispatchers), path, f"be false for {options.model_name}, which has no experts", True)
     for dispatcher in dispatchers:
         supported = type(dispatcher) in (kinds.AllToAllTokenDispatcher.Config, kinds.TorchAOTokenDispatcher.Config)
@@ -155,7 +158,7 @@ def _require_fitting_tokenizer(options: TitanOptions) -> None:
 
 
 def check_ids(config: TrainerConfig) -> None:
-    """Raise ConfigError if a new run may not get the ids of ``transformers``."""
+    """Raise ConfigError if a new run's token ids may differ from those that ``transformers`` gives."""
     from monarch_titan.titan.tokenizer import require_known_ids
 
     if builds_known(config.tokenizer):
@@ -240,7 +243,11 @@ def attention_notes(options: TitanOptions) -> list[str]:
 
 
 def tokenizer_notes(config: TrainerConfig) -> list[str]:
-    """Return a note on the tokens around documents, or on a rule that a project's tokenizer or loader may not need."""
+    """Return a note about missing BOS or EOS tokens, or about a tokenizer that may not work.
+
+    With a user's tokenizer or dataloader class, a tokenizer that does not fit the model gives a note instead of an
+    error, because that class may still work.
+    """
     try:
         with inspecting():
             if not _has_known_tokens(config):

@@ -102,7 +102,11 @@ def check_resumed(config: TrainerConfig, step: Path) -> None:
 
 
 def _require_same_changes(config: TrainerConfig, options: Mapping[str, Any], step: Path) -> None:
-    """Refuse the stock model for the weights of a changed one, and other adapters. Loading would not notice either."""
+    """Raise ConfigError for two mismatches that loading the checkpoint would not notice.
+
+    Either the checkpoint holds a model that was changed in Python while the run now builds the stock model, or its LoRA
+    adapters are on other layers.
+    """
     before = options.get(RECORD)
     if not before or not installed.titan_options(config).is_language_model:
         return
@@ -123,7 +127,7 @@ def _require_same_changes(config: TrainerConfig, options: Mapping[str, Any], ste
 
 
 def model_notes(config: TrainerConfig, step: Path) -> list[str]:
-    """Return a note for each change since a checkpoint with which its weights compute something else."""
+    """Return a note for each change to the model that makes a checkpoint's weights give different outputs."""
     if (before := read_options(step).get(RECORD)) is None or not installed.titan_options(config).is_language_model:
         return []
     now = model_record(model_to_train(config))[RECORD]
@@ -163,13 +167,13 @@ def _compare(config: TrainerConfig, folder: str, *, in_hf: bool) -> str:
 def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> Iterator[str]:
     """Describe the stored tensors that loading would drop, take from the wrong file, or take for plain numbers."""
     stored: dict[str, Stored] = {}
-    further = _prediction_layers(folder)
+    prediction_layers = _prediction_layers(folder)
     for tensor in stored_tensors(folder):
         if (first := stored.setdefault(tensor.name, tensor)) is not tensor and not tensor.sharded:
             yield f"{tensor.name} is in both {first.path.name} and {tensor.path.name}"
     for name, tensor in stored.items():
         if name not in expected:
-            if not _is_harmless(tensor, stored, further, quantized=quantized):
+            if not _is_harmless(tensor, stored, prediction_layers, quantized=quantized):
                 tied = (
                     ", and it differs from the embedding although tie_word_embeddings is true" if name == HEAD else ""
                 )
@@ -180,19 +184,23 @@ def _misread(folder: Path, expected: Mapping[str, Any], *, quantized: bool) -> I
                 yield f"{name} is {tensor.dtype} and not one of {', '.join(FLOATS)}"
 
 
-def _is_harmless(tensor: Stored, stored: Mapping[str, Stored], further: range, *, quantized: bool) -> bool:
-    """Return whether a tensor is a table of RoPE, a scale, an equal tied head, or in one of the ``further`` layers."""
+def _is_harmless(tensor: Stored, stored: Mapping[str, Stored], prediction_layers: range, *, quantized: bool) -> bool:
+    """Return whether the model can do without a stored tensor.
+
+    That holds for RoPE's frequencies, a quantization scale, an output layer that equals the embedding, and the tensors
+    of the ``prediction_layers``.
+    """
     if tensor.name.endswith("rotary_emb.inv_freq") or (quantized and tensor.name.endswith(SCALES)):
         return True
     if tensor.name == HEAD and (embedding := stored.get(EMBEDDING)) is not None:
         alike = (tensor.dtype, tensor.size) == (embedding.dtype, embedding.size)
         return alike and all(one == other for one, other in zip(tensor.parts(), embedding.parts(), strict=True))
     layer = re.match(r"model\.layers\.(\d+)\.", tensor.name)
-    return layer is not None and int(layer[1]) in further
+    return layer is not None and int(layer[1]) in prediction_layers
 
 
 def _prediction_layers(folder: Path) -> range:
-    """Return the layers with which DeepSeek predicts further tokens. ``transformers`` does not load them either."""
+    """Return DeepSeek's multi-token prediction layers. ``transformers`` does not load them either."""
     settings = read_json(folder / "config.json")
     first = settings.get("num_hidden_layers") or 0
     return range(first, first + (settings.get("num_nextn_predict_layers") or 0))

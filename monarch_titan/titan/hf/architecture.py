@@ -42,8 +42,12 @@ GPT_OSS_ROPE = {"rope_type": "yarn", "factor": 32.0, "truncate": False, "origina
 QUANTIZATION = {"deepseek_v3": "fp8", "gpt_oss": "mxfp4"}
 """The ``quant_method`` that TorchTitan can dequantize while it loads the weights."""
 
-MAX_LAYERS, MAX_EXPERTS, MAX_SIZE = 1024, 2**14, 2**25
-"""Limits of ``config.json``, far above any published model. The last is for all other sizes."""
+
+# Limits of the values in config.json, far above any published model.
+MAX_LAYERS = 1024
+MAX_EXPERTS = 2**14
+MAX_SIZE = 2**25  # for all other sizes
+
 
 FULL = "full_attention"
 SLIDING = "sliding_attention"

@@ -1,4 +1,4 @@
-"""Selects the small files that a run keeps, and makes its trainers read their copy."""
+"""Copy the tokenizer's and the model's small files to a run's folder, and make the trainers read them there."""
 
 from __future__ import annotations
 
@@ -36,22 +36,35 @@ def _is_gone(config: TrainerConfig) -> bool:
     return not reads_bytes(config) and not os.path.exists(folder)
 
 
-def _has_template(part: Path | None, name: str) -> bool:
-    """Return whether a step was trained with this value of ``torchtitan.chat_template``. Another may be mistyped."""
-    return part is not None and read_config(part / CONFIG).get("torchtitan", {}).get("chat_template") == name
+def _has_template(checkpoint: Path | None, name: str) -> bool:
+    """Return whether a checkpoint was trained with this value of ``torchtitan.chat_template``.
+
+    If not, a path that does not exist may be a typo, and must not be replaced by the saved template.
+    """
+    return (
+        checkpoint is not None and read_config(checkpoint / CONFIG).get("torchtitan", {}).get("chat_template") == name
+    )
 
 
-def replace_lost_files(config: TrainerConfig, part: Path | None) -> list[str]:
-    """Let ``hf_assets_path`` name a step's files, if its own are gone. Returns notes."""
+def replace_lost_files(config: TrainerConfig, checkpoint: Path | None) -> list[str]:
+    """Point the configuration at the tokenizer and chat template in a replica's checkpoint, if the originals are gone.
+
+    Returns a note for each file or folder that is gone.
+    """
     named = config.hf_assets_path
     stand_in = hub.stand_in(config.torchtitan.model)
     lost = [] if stand_in is None else [f"{hub.OPTION}: {config.torchtitan.model!r} has no model"]
-    if (saved := saved_assets(part, TOKENIZER)) is not None and _is_gone(config):
+    if (saved := saved_assets(checkpoint, TOKENIZER)) is not None and _is_gone(config):
         config.hf_assets_path = str(saved)
         if named != str(stand_in):
             lost.append(f"hf_assets_path: {named!r} has no tokenizer")
     template = config.torchtitan.chat_template
-    if saved is not None and template and not Path(template).expanduser().exists() and _has_template(part, template):
+    if (
+        saved is not None
+        and template
+        and not Path(template).expanduser().exists()
+        and _has_template(checkpoint, template)
+    ):
         config.torchtitan = dataclasses.replace(config.torchtitan, chat_template=str(saved / hub.TEMPLATE_FILE))
         lost.append(f"{CHAT_TEMPLATE}: {template!r} does not exist")
     return [f"{each}, so the run resumes with the files in its checkpoint" for each in lost]
@@ -82,6 +95,9 @@ def use_copy(config: TrainerConfig, run: RunFolder) -> None:
 
 
 def use_own_folder(config: TrainerConfig, named: str) -> None:
-    """Give a tokenizer of the user's class its folder if that exists, because it may read files that no step has."""
+    """Set ``hf_assets_path`` to ``named`` for a tokenizer of the user's class, if that folder exists.
+
+    Such a tokenizer may read files that checkpoints do not include.
+    """
     if not is_stock(config) and os.path.exists(named):
         config.hf_assets_path = named

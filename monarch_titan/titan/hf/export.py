@@ -86,15 +86,15 @@ class Export:
     """TorchTitan's state dict adapter, which converts weights to the names and shapes of ``transformers``."""
     tokenizer: Any
     assets: str
-    """The step's copy of ``hf_assets_path`` or, without one, that folder."""
+    """The checkpoint's copy of the files in ``hf_assets_path``, or that folder itself if the checkpoint has none."""
     dtype: str
     """A valid value of ``checkpoint.export_dtype``."""
     record: Mapping[str, Any] = field(default_factory=lambda: {"adapters": {}, "change": "", "config": None})
     """The ``model_record`` of the trained model."""
     special_inputs: list[int] | None = None
-    """The special tokens that the model has read, or None if that is unknown, as after any initial weights."""
+    """The special tokens in the training data. None if unknown, as for a run that began with pretrained weights."""
     weights_only: bool = False
-    """Write all weights, those without a name in ``transformers`` under TorchTitan's, and no ``config.json``."""
+    """Write all weights, and no ``config.json``. Weights that ``transformers`` lacks keep TorchTitan's names."""
 
     @classmethod
     def of(
@@ -112,7 +112,8 @@ class Export:
         Args:
             config: the configuration of a built trainer or of a ``MetaModel``, in which the model is complete.
             tokenizer, dtype: default to the configured ones.
-            record: the checkpoint's ``model_record``, if it is at hand. If it is empty, ``config`` was trained.
+            record: the checkpoint's ``model_record``, read from the checkpoint by default. An empty one means that
+                ``config`` describes the trained model.
         """
         view = installed.checkpoint_format(config)
         assets = config.hf_assets_path
@@ -232,7 +233,8 @@ class Export:
                 save_file(tensors, self.partial / names[number], {"format": "pt"})
             except SafetensorError as error:
                 raise OSError(one_line(error)) from error
-            sync_paths(self.partial / names[number])  # the host that finishes cannot do that for another
+            # Flush the file here: rank 0, which finishes the export, cannot flush the writes of another host.
+            sync_paths(self.partial / names[number])
         if rank == 0:
             write_json(self.partial / INDEX, _index(dict(zip(names, files, strict=True))))
 
@@ -326,7 +328,10 @@ def _is_tied(model: Any) -> bool:
 
 
 def _is_own(config: Any, export: Export) -> bool:
-    """Return whether the model or its adapter has a project's own code. A published model must stay that model."""
+    """Return whether the model or its state dict adapter has a user's code.
+
+    Always False with ``torchtitan.model``, because a published model must be exported as that model.
+    """
     own_modules, _ = own_parts(export.model)
     return not config.torchtitan.model and (bool(own_modules) or not is_known(type(export.adapter)))
 
@@ -433,11 +438,11 @@ def _units(tensors: dict[str, torch.Tensor], convert: Convert) -> list[dict[str,
 
 
 def _convert_independently(
-    parts: Iterable[dict[str, torch.Tensor]], whole: dict[str, torch.Tensor], convert: Convert
+    groups: Iterable[dict[str, torch.Tensor]], whole: dict[str, torch.Tensor], convert: Convert
 ) -> bool:
     try:
-        converted = [item for part in parts for item in convert(part).items()]
-    except LookupError:  # the adapter joins tensors of different parts
+        converted = [item for group in groups for item in convert(group).items()]
+    except LookupError:  # the adapter joins tensors of different groups
         return False
     shapes = {name: tensor.shape for name, tensor in converted}
     return shapes == {name: tensor.shape for name, tensor in convert(whole).items()} and len(shapes) == len(converted)

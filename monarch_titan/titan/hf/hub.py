@@ -39,14 +39,17 @@ _stand_ins: dict[str, tempfile.TemporaryDirectory[str]] = {}
 
 
 def add_stand_in(model: str, saved: Path) -> None:
-    """Let a step's files stand for a model's folder that is gone. They are copied, because the step may not last."""
+    """Create a temporary substitute for a model's folder that is gone, from the ``config.json`` in a checkpoint.
+
+    The file is copied, because the checkpoint may be deleted during the run.
+    """
     if model not in _stand_ins:
         _stand_ins[model] = tempfile.TemporaryDirectory(prefix="monarch-titan-")
     shutil.copyfile(saved / "config.json", Path(_stand_ins[model].name, "config.json"))
 
 
 def stand_in(model: str) -> Path | None:
-    """Return the folder that stands for a model's own, as long as that is gone."""
+    """Return the substitute from ``add_stand_in``, or None if there is none or the model's own folder is back."""
     if model not in _stand_ins or Path(model, "config.json").is_file():
         return None
     return Path(_stand_ins[model].name)
@@ -112,11 +115,11 @@ def _missing(model: str, commit: str, name: str) -> ConfigError:
 
 
 def copy_files(source: Path, target: Path, patterns: Sequence[str]) -> None:
-    """Copy the matching files that ``target`` lacks. An interrupted copy leaves no truncated file under its name."""
+    """Copy the matching files that ``target`` lacks. An interruption leaves no truncated file under its name."""
     for path in (path for pattern in patterns for path in source.glob(pattern) if path.is_file()):
-        if not (copy := target / path.relative_to(source)).exists():
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            Path(shutil.copyfile(path, f"{copy}.partial")).replace(copy)
+        if not (destination := target / path.relative_to(source)).exists():
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            Path(shutil.copyfile(path, f"{destination}.partial")).replace(destination)
 
 
 def read_table(path: Path) -> dict[str, Any]:

@@ -17,8 +17,10 @@ from monarch_titan.titan.byte_tokenizer import NUM_BYTES, ByteTokenizer
 from monarch_titan.titan.hf.hub import GENERATION_CONFIG, TEMPLATE_FILE, TOKENIZER_CONFIG, TOKENIZER_FILES, copy_files
 from monarch_titan.titan.hf.transformers_config import try_describe
 
-BEGIN, END = "<|begin_of_text|>", "<|end_of_text|>"
-"""Names of the byte tokenizer's special tokens."""
+# Names of the byte tokenizer's special tokens.
+BEGIN = "<|begin_of_text|>"
+END = "<|end_of_text|>"
+
 
 DROPPED_KEYS = (
     *("_name_or_path", "auto_map", "dtype", "torch_dtype", "transformers_version"),
@@ -58,7 +60,7 @@ def document_delimiters(tokenizer: Any) -> tuple[int | None, int | None]:
 def configured_id(tokenizer: Any, assets: Path, kind: str, *, model: bool = True) -> int | None:
     """Return the id of the token ``bos``, ``eos`` or ``pad`` in a folder. This rule serves training and export.
 
-    The tokenizer's settings decide and, with ``model``, then the first id in ``config.json``.
+    The tokenizer's settings have precedence. If ``model`` is true, the fallback is the first id in ``config.json``.
     """
     token = token_text(tokenizer_settings(assets).get(f"{kind}_token"))
     number = tokenizer.token_to_id(token) if token and hasattr(tokenizer, "token_to_id") else None
@@ -69,7 +71,11 @@ def configured_id(tokenizer: Any, assets: Path, kind: str, *, model: bool = True
 
 
 def tokenizer_settings(assets: Path) -> dict[str, Any]:
-    """Return a tokenizer's settings. As in ``transformers``, the older file wins in a folder of the older kind."""
+    """Return the settings in ``tokenizer_config.json``.
+
+    As in ``transformers``, ``special_tokens_map.json`` overrides them if they are in the older format, which has no
+    ``added_tokens_decoder``.
+    """
     settings = read_json(assets / TOKENIZER_CONFIG)
     return settings if "added_tokens_decoder" in settings else settings | read_json(assets / "special_tokens_map.json")
 
@@ -137,7 +143,10 @@ def save_tokenizer(
 
 
 def _adding_begin(library: Any, begin: int | None) -> Any:
-    """Return a tokenizer that adds the token which began the documents, or None if ``library`` does."""
+    """Return a copy of the tokenizer ``library`` that puts the token ``begin`` before each text, as training did.
+
+    Returns None if there is no such token, or if ``library`` adds it already.
+    """
     from tokenizers import Tokenizer, processors
 
     if begin is None or begin in library.encode("a").ids:
@@ -166,7 +175,10 @@ def save_generation_config(folder: Path, assets: Path, ids: dict[str, int | None
     if ids["bos_token_id"] is None:
         settings.pop("bos_token_id", None)
     stops = settings.get("eos_token_id")
-    stops = stops if isinstance(stops, list) else [] if stops is None else [stops]
+    if stops is None:
+        stops = []
+    elif not isinstance(stops, list):
+        stops = [stops]
     if missing := [each for each in dict.fromkeys([eos, *ends]) if each is not None and each not in stops]:
         settings["eos_token_id"] = [*stops, *missing]
     write_json(folder / GENERATION_CONFIG, settings)
@@ -215,7 +227,8 @@ def complete(
         model: TorchTitan's model configuration.
         assets: ``hf_assets_path``.
         dtype: the dtype of the weights.
-        special_inputs: the special tokens that the model has read, if they are known. No other one is its begin token.
+        special_inputs: the special tokens in the training data, if they are known. The export has a BOS token only
+            if that token is among them.
     """
     assets_folder = Path(assets)
     config = {

@@ -1,4 +1,4 @@
-"""Build TorchTitan's configuration of a model from its ``config.json``. ``hugging_face.describe`` is the inverse.
+"""Build TorchTitan's model configuration from a ``config.json``. ``transformers_config.describe`` is the inverse.
 
 The layers come from the functions that build TorchTitan's own flavors, so they are initialized and sharded alike.
 """

@@ -19,11 +19,18 @@ from monarch_titan.titan.hf.hugging_face import read_json
 
 SINGLE = "model.safetensors"
 
-DOWN, UP = ".lora_a.weight", ".lora_b.weight"
-"""Endings of the names of the two matrices of a LoRA adapter."""
 
-SAMPLED_TENSORS, SAMPLES, SAMPLED_BYTES = 1024, 8, 256
-"""The tensors that ``digest`` reads, the places in each, and the bytes at each place."""
+# Endings of the names of the two matrices of a LoRA adapter.
+DOWN = ".lora_a.weight"
+UP = ".lora_b.weight"
+
+
+SAMPLED_TENSORS = 1024
+"""The largest number of tensors that ``digest`` reads."""
+SAMPLES = 8
+"""The number of samples from each of these tensors."""
+SAMPLED_BYTES = 256
+"""The size of one sample."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -37,7 +44,7 @@ class Stored:
     start: int
     size: int
     sharded: bool
-    """Whether it is one rank's part, as torch writes them."""
+    """Whether it is one rank's shard, as torch writes them."""
 
     def parts(self, size: int = 2**24) -> Iterator[bytes]:
         with self.path.open("rb") as file:

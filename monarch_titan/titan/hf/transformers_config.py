@@ -17,7 +17,7 @@ LLAMA_POSITIONS = 131_072
 
 
 def try_describe(model: Any) -> dict[str, Any] | None:
-    """Call ``describe``, but return None for a custom model that has a known class name and different parts."""
+    """Call ``describe``, but return None for a custom model that has a known class name and different modules."""
     try:
         return describe(model)
     except (AttributeError, LookupError, TypeError, ValueError):
@@ -113,11 +113,13 @@ def moe_of(layer: Any) -> Any:
 
 
 def has_sigmoid(router: Any) -> bool:
-    return (score if isinstance(score := router.score_func, str) else class_name(score)).lower() == "sigmoid"
+    score = router.score_func
+    name = score if isinstance(score, str) else class_name(score)
+    return name.lower() == "sigmoid"
 
 
 def swiglu_of(moe: Any) -> Any:
-    """Return the part of gpt-oss's experts that has ``swiglu_limit``."""
+    """Return the module of gpt-oss's experts that has ``swiglu_limit``."""
     return getattr(moe.routed_experts, "inner_experts", None) or moe.routed_experts.activation_fn
 
 

@@ -27,12 +27,12 @@ class Vocabulary:
 
     @classmethod
     def of_bytes(cls) -> Vocabulary:
-        """Return that of the byte tokenizer, which equals that of its export."""
+        """Return the byte tokenizer's vocabulary, which is the same in its exported form."""
         return cls._of(byte_library(0))
 
     @classmethod
     def read(cls, folder: Path) -> Vocabulary | None:
-        """Return that of a folder, or None if it has no tokenizer that can be loaded."""
+        """Return a folder's vocabulary, or None if it has no tokenizer that can be loaded."""
         try:
             library = TransformersTokenizer(tokenizer_path=str(folder)).tokenizer
         except Exception:  # noqa: BLE001 (the library raises this class)

@@ -38,7 +38,10 @@ STAND_INS = {
     "MASTER_ADDR": upstream.LOOPBACK,
     "MASTER_PORT": "",  # or init_process_group would wait for ranks that do not exist
 }
-"""Set in the controller only for code that fails without them. Other code may take RANK to mean that it has a GPU."""
+"""Placeholder values of torchrun's variables, for running a user's code in the controller.
+
+They are set only after the code has failed without them, because other code may take RANK to mean that it has a GPU.
+"""
 
 KEPT_CALLS = 32
 
@@ -80,7 +83,10 @@ class Result:
 
 
 def objects_of(node: Any) -> dict[str, Any]:
-    """Return those objects of a node that a rank should make itself, because a copy would not share their state."""
+    """Return the objects of a configuration's node that each rank should create itself, by their role.
+
+    A duplicate that is unpickled from the controller would not share its state with the user's code in the rank.
+    """
     kind = type(node)
     if isinstance(node, tree.PLAIN):
         return {}
@@ -198,7 +204,7 @@ def can_be_repeated(module: str) -> bool:
 
 @contextlib.contextmanager
 def from_entry_point(config: Any, module: str, function: str) -> Generator[None]:
-    """Let a run in this block repeat the call from which TorchTitan's entry point has ``config``."""
+    """Record the call with which TorchTitan's entry point made ``config``, so that a run in the block can repeat it."""
     for name in (f"{module}.config_registry", module):
         if can_be_repeated(name) and hasattr(sys.modules.get(name), function):
             call = Call(module=name, function=function)
@@ -228,9 +234,10 @@ def origin_of(config: Any) -> Result | None:
 
 
 def fit_to_replica(config: Any) -> None:
-    """Update in place the values that the function has derived from other sizes than a replica's. Raises ConfigError.
+    """Call the configuration function again with a replica's true sizes, and update the derived values in place.
 
-    The sizes are unknown at the first call if the function or a program sets them, or if they follow the parallelism.
+    The sizes are variables such as ``WORLD_SIZE``. They are unknown at the first call if the function or a program sets
+    them, or if they follow from the parallelism. Raises ConfigError.
     """
     if not any(result.variables.keys() & SIZES for result in results_for(config)):
         return

@@ -90,7 +90,7 @@ def require_packable(config: Any) -> None:
         return
     objects = _made_by_function(config)
     if _pickling_error(config, objects):
-        for path, node in reversed(list(tree.walk(config))):  # parts before their containers
+        for path, node in reversed(list(tree.walk(config))):  # children before their containers
             if error := _pickling_error(node, objects):
                 rule = "be picklable, or be made by the function that [torchtitan] names, which each rank calls"
                 raise ConfigError.must(tree.option_of(path), rule, path_of(node), cause=error)

@@ -28,7 +28,7 @@ def option_of(path: Keys) -> str:
 
 
 def children(node: Any) -> dict[Any, Any] | None:
-    """Return the parts of a container by their keys, or None for any other node."""
+    """Return the children of a container by their keys, or None for any other node."""
     kind = type(node)
     if kind in (list, tuple):
         return dict(enumerate(node))
@@ -42,7 +42,7 @@ def children(node: Any) -> dict[Any, Any] | None:
 
 
 def walk(node: Any, path: Keys = (), above: tuple[int, ...] = ()) -> Iterator[tuple[Keys, Any]]:
-    """Yield all nodes with their paths, each before its parts."""
+    """Yield all nodes with their paths, each before its children."""
     if id(node) not in above:
         yield path, node
         for key, child in (children(node) or {}).items():
@@ -66,21 +66,21 @@ def _replaced(node: Any, path: Keys, value: Any) -> Any:
     if not path:
         return value
     key = path[0]
-    parts = dict(children(node) or {})
-    parts[key] = _replaced(parts[key], path[1:], value)
+    items = dict(children(node) or {})
+    items[key] = _replaced(items[key], path[1:], value)
     if isinstance(node, dict):
-        return parts
+        return items
     if isinstance(node, list | tuple):
-        return type(node)(parts.values())
+        return type(node)(items.values())
     if isinstance(node, functools.partial):
-        return functools.partial(parts["func"], *parts["args"], **parts["keywords"])
+        return functools.partial(items["func"], *items["args"], **items["keywords"])
     node = copy.copy(node)
-    object.__setattr__(node, str(key), parts[key])  # it may be frozen
+    object.__setattr__(node, str(key), items[key])  # it may be frozen
     return node
 
 
 def fingerprint(node: Any) -> str:
-    """Return a text that is the same for equal nodes. That of a container does not cover its parts."""
+    """Return a text that is the same for equal nodes. For a container, it does not cover the children's values."""
     if isinstance(node, PLAIN):
         return repr(node)
     if isinstance(node, type):
@@ -88,13 +88,13 @@ def fingerprint(node: Any) -> str:
     if isinstance(node, FunctionType):
         values = [*captured(node).values(), *(node.__defaults__ or ())] if is_local(node) else []
         return f"{node.__qualname__} {[each for each in values if isinstance(each, PLAIN)]}"
-    if (parts := children(node)) is not None:
-        return f"{type(node).__qualname__} {list(parts)}"
+    if (items := children(node)) is not None:
+        return f"{type(node).__qualname__} {list(items)}"
     return f"{type(node).__qualname__} {hashlib.sha256(pickled(node)).hexdigest()}"
 
 
 def unchanged(config: Any, before: dict[Keys, str]) -> dict[Keys, str]:
-    """Return those of the fingerprints ``before`` whose nodes, with all their parts, are the same in ``config``."""
+    """Return the fingerprints in ``before`` whose nodes, with all their descendants, are the same in ``config``."""
     same = {}
     for path, node in walk(config):
         if path and before.get(path) == fingerprint(node):

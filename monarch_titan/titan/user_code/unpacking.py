@@ -118,7 +118,11 @@ def _listed(names: set[str]) -> str:
 
 
 class _Unpickler(pickle.Unpickler):
-    """Takes referenced objects from ``own``, the rank's result, unless they differ for a reason other than the rank."""
+    """An unpickler that resolves references to the objects which the configuration function has made.
+
+    It prefers the object in ``own``, the result of this rank's call. It takes the controller's object if the rank has
+    none, or if the two differ although the function does not depend on the rank (``follows_rank``).
+    """
 
     def __init__(self, packed: Packed, own: Any, warn: Warn, *, follows_rank: bool) -> None:
         super().__init__(io.BytesIO(packed.config))

@@ -52,7 +52,7 @@ def base_config(base: Base) -> Any:
     config = call_function(registry, base.config)
     require_trainer_config(config)
     model = _model(base) if base.flavor else config.model_spec
-    # A copy, because a configuration function may return the same object again.
+    # A new object, because a configuration function may return the same object again.
     return dataclasses.replace(config, model_spec=model, loss=loss_for(config.loss, model.model))
 
 

@@ -26,7 +26,7 @@ from monarch_titan.titan.muon import is_matrix
 from monarch_titan.titan.v3.titan_options import titan_options
 
 
-def activation_bytes(config: TrainerConfig, part: RankModel) -> tuple[int, int]:
+def activation_bytes(config: TrainerConfig, rank_model: RankModel) -> tuple[int, int]:
     """Return a rank's peak activation bytes: of its micro-batches in flight, and of one recomputed block."""
     tokens = tokens_per_microbatch(config)
     size = 2 if config.training.mixed_precision_param == "bfloat16" else 4
@@ -40,13 +40,13 @@ def activation_bytes(config: TrainerConfig, part: RankModel) -> tuple[int, int]:
         return _kept(block(layer, sequence_parallel=sequence_parallel), config.activation_checkpoint)
 
     policy = None if config.activation_checkpoint is None else kept
-    saved, recomputed = peak_elements(part, everything, policy, microbatches)
+    saved, recomputed = peak_elements(rank_model, everything, policy, microbatches)
     return int(saved * tokens * size), int(recomputed * tokens * size)
 
 
-def saving_bytes(part: RankModel) -> int:
+def saving_bytes(rank_model: RankModel) -> int:
     """Return the bytes that a checkpoint gathers on each GPU for a moment: all fused attention weights, whole."""
-    named = (pair for module in part.modules for pair in module.named_parameters())
+    named = (pair for module in rank_model.modules for pair in module.named_parameters())
     return sum(each.numel() * each.element_size() for name, each in named if ".wqkv." in name)
 
 
@@ -65,9 +65,9 @@ def _kept(counts: Block, checkpointing: Any) -> float:
     return counts.input + checkpointing.memory_budget * (counts.everything - counts.input)
 
 
-def logit_bytes(config: TrainerConfig, part: RankModel) -> int:
+def logit_bytes(config: TrainerConfig, rank_model: RankModel) -> int:
     """Return the bytes that the loss of a micro-batch needs."""
-    return loss_bytes(part, config.loss, tokens_per_microbatch(config))
+    return loss_bytes(rank_model, config.loss, tokens_per_microbatch(config))
 
 
 def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Tensor]]) -> int:
@@ -85,6 +85,8 @@ def optimizer_bytes(config: TrainerConfig, parameters: list[tuple[str, torch.Ten
         )
         adam = kind in ("Adam", "AdamW")
         size = 2 if bf16 and adam else parameter.element_size()
-        states = OPTIMIZER_STATES.get(kind, 2) + bool(adam and group.optimizer_kwargs.get("amsgrad"))
+        states = OPTIMIZER_STATES.get(kind, 2)
+        if adam and group.optimizer_kwargs.get("amsgrad"):
+            states += 1
         total += local(parameter).numel() * states * size
     return total

@@ -24,8 +24,8 @@ def use_muon(config: TrainerConfig) -> None:
         config.optimizer = muon.with_muon(config.optimizer, _add, config.torchtitan)
 
 
-def _add(container: Any, parts: Sequence[torch.nn.Module]) -> Any:
-    division = muon.divide(parts, container.param_groups)
+def _add(container: Any, model_parts: Sequence[torch.nn.Module]) -> Any:
+    division = muon.divide(model_parts, container.param_groups)
     given = division.source.optimizer_kwargs
     default_decay = 0.01 if division.source.optimizer_name == "AdamW" else 0.0
     rates = {"lr": given["lr"], "weight_decay": given.get("weight_decay", default_decay)}

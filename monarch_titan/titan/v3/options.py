@@ -30,7 +30,8 @@ def release() -> str:
 
 def apply_options(config: Any, given: SourcedValue) -> Any:
     """Return the configuration with the user's options. Raises ConfigError for a wrong key, type or value."""
-    if has_replicas(config, given):  # or TorchTitan would refuse experts and pipelines for graphs that stay off
+    # Replicas never use CUDA graphs. With the option left on, TorchTitan would refuse experts and pipelines.
+    if has_replicas(config, given):
         config = copy.copy(config)
         config.training = dataclasses.replace(config.training, disable_cuda_graphs=True)
     refuse_names_of_0_4(config, given)
@@ -85,7 +86,7 @@ def match_components(base: Any, config: Any) -> None:
 def complete_components(
     config: Any, *, checkpoints: bool = False, tokenizer: bool = False, replicas: bool = False
 ) -> None:
-    """Select in place the classes that values from Python stand for."""
+    """Switch in place to the classes that options set in Python select, such as ``dataset = "local_text"``."""
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
     from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 

@@ -73,7 +73,10 @@ def _take_mask(routers: list[Any], _model: Any, given: Any, named: dict[str, Any
 
 
 def _recomputing_with_mask(checkpoint: Callable[..., Any], routers: list[Any]) -> Callable[..., Any]:
-    """Wrap activation checkpointing. In a pipeline, later micro-batches pass before a block is computed again."""
+    """Wrap activation checkpointing so that a block is recomputed with the mask of its own micro-batch.
+
+    In a pipeline, later micro-batches replace the routers' mask before the recomputation.
+    """
 
     def checkpoint_with_mask(block: Callable[..., Any], *given: Any, **named: Any) -> Any:
         if torch.compiler.is_compiling():  # a graph saves the mask like its other inputs
@@ -90,7 +93,7 @@ def _recomputing_with_mask(checkpoint: Callable[..., Any], routers: list[Any]) -
 
 
 def _subtract_padding(moe: Any, router: torch.nn.Module, _inputs: Any, routing: tuple[torch.Tensor, ...]) -> None:
-    """Subtract the padding's part of the load that the layer is about to add."""
+    """Subtract the padding's share of the load that the layer is about to add."""
     with torch.no_grad():
         chosen = local(routing[1])
         if (padding := padding_in(router, chosen)) is None:

@@ -50,10 +50,10 @@ def unmatched_filter_notes(config: TrainerConfig) -> list[str]:
 
     layers = [fqn for fqn, *_ in config.model_spec.model.traverse(Linear.Config)]
     return [
-        f"{OPTION}.{name}.filter_fqns: {part!r} matches no layer of this model"
+        f"{OPTION}.{name}.filter_fqns: {pattern!r} matches no layer of this model"
         for name, table in config.torchtitan.converters.items()
-        for part in table.get("filter_fqns", [])
-        if part != AUTO_FILTER and not any(part in fqn for fqn in layers)
+        for pattern in table.get("filter_fqns", [])
+        if pattern != AUTO_FILTER and not any(pattern in fqn for fqn in layers)
     ]
 
 

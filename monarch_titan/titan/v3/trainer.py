@@ -159,7 +159,10 @@ class Adapter(BaseAdapter):
 
     @functools.cached_property
     def padding_methods(self) -> dict[str, Any]:
-        """The trainer's methods during a pass, if its experts may get padding. The first use prepares the model."""
+        """Replacements for the trainer's methods that pass the padding mask to the routers during a forward pass.
+
+        Empty unless the model has experts and the data may have padded chats. The first use adds hooks to the model.
+        """
         config = self.config
         is_local = isinstance(config.dataloader, LocalTextDataLoader.Config)
         may_have_chats = is_local and getattr(self.tokenizer, "has_chat_template", False)
@@ -180,10 +183,11 @@ class Adapter(BaseAdapter):
         return {"post_dataloading_process": process}
 
     def note_pass(self, loss: object) -> None:
-        """Count a backward pass. A user's method may return anything to the user's own step."""
+        """Count a backward pass and add up its loss. With a user's methods, ``loss`` need not be a tensor."""
         if isinstance(loss, torch.Tensor):
             before = self._rank_loss
-            self._rank_loss = loss.detach().clone() if before is None else before + loss.detach()  # a graph reuses it
+            # The first loss is cloned, because a CUDA graph reuses its tensor.
+            self._rank_loss = loss.detach().clone() if before is None else before + loss.detach()
         self._micro_batches += 1
         if self._micro_batches >= self.gradient_accumulation_steps:
             self._on_complete_gradients()

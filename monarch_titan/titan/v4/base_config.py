@@ -119,7 +119,7 @@ def _without_torchft(config: Any) -> dict[str, Any]:
 
 
 def _refuse_short_name(module: str) -> None:
-    """Refuse 0.3's name of a model whose numbers of 0.3 are not known here, and name 0.4's recipes for it."""
+    """Refuse 0.3's name of a model that has no entry in ``PRESETS``. The error names 0.4's recipes for the model."""
     name = short_name(module)
     for package in ("torchtitan_recipes.models", "torchtitan_recipes.tests.models", "torchtitan_recipes.tests"):
         searched = name == "torchft.llama3" if package.endswith("tests") else name.isidentifier()

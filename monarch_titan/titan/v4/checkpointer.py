@@ -33,7 +33,8 @@ class Checkpointer(CheckpointManager):
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
-        self.__changes = changes_of(self.states[MODEL].model)  # now, because ``keeps`` runs beside the steps
+        # Computed now: changes_of reshards the model, and ``keeps`` needs the result while steps are running.
+        self.__changes = changes_of(self.states[MODEL].model)
 
     @property
     def loads_data_position(self) -> bool:

@@ -99,7 +99,10 @@ def fake_world(rank: int, world_size: int) -> Generator[None]:
 
 @contextlib.contextmanager
 def uncounted_aux_losses() -> Generator[None]:
-    """Build a model that does not train. TorchTitan divides logged auxiliary losses by all that a process has built."""
+    """Keep a model that is built in the block, and never trained, out of TorchTitan's count of auxiliary losses.
+
+    TorchTitan divides the logged auxiliary losses by the number of such losses that the process has built.
+    """
     from torchtitan.models.common.aux_loss import AuxLoss
 
     counts = AuxLoss._group_counts.copy()

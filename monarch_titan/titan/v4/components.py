@@ -1,4 +1,4 @@
-"""The parts of a configuration that a file selects by name or switches on, where TorchTitan 0.4 has classes or None."""
+"""The components that a file selects by name or switches on, where TorchTitan 0.4 has classes or None."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from monarch_titan.titan.model_parts import BaseMetaModel, RankModel, as_config_
 from monarch_titan.titan.v4 import compat
 
 AXES = {axis: axis for axis in ("pp", "dp_replicate", "dp_shard", "cp", "tp")} | {"efsdp": "edp_shard", "ep": "ep"}
-"""The axes of ``Part.coordinates``, and TorchTitan's names for them."""
+"""The axes of ``RankModel.coordinates``, and TorchTitan's names for them."""
 
 
 class MetaModel(BaseMetaModel):

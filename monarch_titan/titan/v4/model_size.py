@@ -16,7 +16,7 @@ from monarch_titan.titan.v4 import compat
 from monarch_titan.titan.v4.remat import all_elements, saved_elements
 
 
-def activation_bytes(config: TrainerConfig, part: RankModel) -> tuple[int, int]:
+def activation_bytes(config: TrainerConfig, rank_model: RankModel) -> tuple[int, int]:
     """Return a rank's peak activation bytes under ``activation_remat``: the saved ones, and one recomputed block."""
     policy = config.activation_remat
     parallelism = config.parallelism
@@ -24,19 +24,19 @@ def activation_bytes(config: TrainerConfig, part: RankModel) -> tuple[int, int]:
     kept = None if policy is None else functools.partial(saved_elements, policy=policy, sequence_parallel=sharded)
     fused = "fused_binary_activation" in config.model.local_compile_regions
     everything = functools.partial(all_elements, sequence_parallel=sharded, fused=fused)
-    saved, recomputed = peak_elements(part, everything, kept, parallelism.num_pp_microbatches)
+    saved, recomputed = peak_elements(rank_model, everything, kept, parallelism.num_pp_microbatches)
     size = _tokens(config) * TORCH_DTYPE_MAP[config.training.mixed_precision_param].itemsize
     return int(saved * size), int(recomputed * size)
 
 
-def saving_bytes(part: RankModel) -> int:
+def saving_bytes(rank_model: RankModel) -> int:
     """Return the bytes that a checkpoint gathers on each GPU: none, unlike on TorchTitan 0.3."""
     return 0
 
 
-def logit_bytes(config: TrainerConfig, part: RankModel) -> int:
+def logit_bytes(config: TrainerConfig, rank_model: RankModel) -> int:
     """Return the bytes that the loss of a micro-batch needs."""
-    return loss_bytes(part, config.loss, _tokens(config))
+    return loss_bytes(rank_model, config.loss, _tokens(config))
 
 
 def _tokens(config: TrainerConfig) -> int:

@@ -36,7 +36,7 @@ BUFFERED = (DISPATCHERS["deepep"], DISPATCHERS["hybridep"])
 
 def parts(model: Any, *kinds: Any) -> list[Any]:
     """Return the configurations of all modules of these classes, nested ones included."""
-    return [part for kind in kinds for _, part, *_ in model.traverse(kind.Config, recurse=True)]
+    return [module for kind in kinds for _, module, *_ in model.traverse(kind.Config, recurse=True)]
 
 
 def package_of(model: Any) -> str:
@@ -85,9 +85,9 @@ def compile_regions(model: Any, components: Collection[str]) -> list[str]:
 def set_context_length(model: Any, length: int) -> None:
     """Set the context length of a model and of its RoPE caches."""
     before = getattr(model, "max_context_length", length)
-    for part in parts(model, Configurable) if before != length else ():
-        if (own := getattr(part, "max_context_length", None)) is not None and (own == before or own < length):
-            part.max_context_length = length
+    for module in parts(model, Configurable) if before != length else ():
+        if (own := getattr(module, "max_context_length", None)) is not None and (own == before or own < length):
+            module.max_context_length = length
 
 
 def use_context_parallelism(model: Any, degree: int) -> None:

@@ -23,8 +23,8 @@ def use_muon(config: TrainerConfig) -> None:
         config.optim = replace(config.optim, optimizer=optimizer)
 
 
-def _add(container: Any, parts: Sequence[torch.nn.Module]) -> Any:
-    division = muon.divide(parts, container.optimizers)
+def _add(container: Any, model_parts: Sequence[torch.nn.Module]) -> Any:
+    division = muon.divide(model_parts, container.optimizers)
     rates = {"lr": division.source.lr, "weight_decay": division.source.weight_decay}
     first = DistMuon.Config(pattern=division.pattern, **muon.ARGUMENTS, **rates, **division.placement)
     return replace(container, optimizers=[first, *division.rest])

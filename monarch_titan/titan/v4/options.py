@@ -239,7 +239,7 @@ def match_components(base: Any, config: Any) -> None:
 def complete_components(
     config: Any, *, checkpoints: bool = False, tokenizer: bool = False, replicas: bool = False
 ) -> None:
-    """Select in place the classes that values from Python stand for."""
+    """Switch in place to the classes that options set in Python select, such as ``dataset = "local_text"``."""
     if type(config.tokenizer) is components.HuggingFaceTokenizer.Config or (
         tokenizer and config.hf_assets_path != components.BYTE_TOKENIZER
     ):

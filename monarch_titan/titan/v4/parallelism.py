@@ -91,7 +91,7 @@ def _check_sharding(view: TitanOptions) -> None:
 
 
 def _check_context_parallel(view: TitanOptions) -> None:
-    kinds = {compat.owner(type(part)) for part in common.module_configs(view, InnerAttention)}
+    kinds = {compat.owner(type(module)) for module in common.module_configs(view, InnerAttention)}
     if any(issubclass(kind, AllGatherKVFlex) for kind in kinds):
         tokens = view.config.training.num_tokens_per_microbatch_per_dp_rank
         block = view.cp * upstream.CONTEXT_PARALLEL_BLOCK

@@ -41,7 +41,7 @@ class LocalTextDataLoader(BaseDataLoader):
         sources: list[Source] = field(default_factory=list)
         """Several paths with weights, instead of ``dataset_path``. In a file: ``[[data.sources]]``."""
         indexed: bool = False
-        """Use the document order of checkpoints without a fingerprint of the files. A continued run sets it."""
+        """Use the document order of checkpoints without a fingerprint of the files. A resumed run sets it."""
         encoding: str = UTF_8
         """Encoding of text and ``.jsonl`` files that have no byte order mark, such as ``cp1252``."""
         text_field: str = "text"

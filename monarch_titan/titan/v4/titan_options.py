@@ -108,4 +108,4 @@ def titan_options(config: Any) -> TitanOptions:
 
 
 facts = titan_options
-"""Its released name."""
+"""The name of ``titan_options`` in earlier releases."""

@@ -178,7 +178,11 @@ class Adapter(BaseAdapter):
         return engine
 
     def _open_after_model(self, build: BuildShard) -> Any:
-        """TorchTitan builds its dataloader before the model, and gets ``build``. A user's later one opens at once."""
+        """Delay opening the data until the model exists.
+
+        TorchTitan builds its dataloader before the model, so it gets ``build`` as a placeholder, which
+        ``_after_optimizers`` replaces. A dataloader that a user's code builds later is opened at once.
+        """
         return self._open_data(build) if self._has_data else build
 
     def _after_optimizers(self) -> dict[str, Any]:
@@ -342,7 +346,9 @@ class Adapter(BaseAdapter):
         self._completed_before = self.engine.num_completed_steps
         try:
             yield
-            self.engine.num_completed_steps = self.step  # it has no update if the data has ended or peers have finished
+            # The engine counts a step in its optimizer update. There is none if the data has ended or the peers have
+            # finished.
+            self.engine.num_completed_steps = self.step
         finally:
             self._completed_before = None
 
@@ -361,9 +367,10 @@ class Adapter(BaseAdapter):
 
 
 def _refuse_unused_overrides(trainer: type[Trainer]) -> None:
-    """Raise ConfigError for a method or a section of 0.3, without which the class would silently train."""
+    """Raise ConfigError if a subclass has a method or a config section of 0.3, which 0.4 would silently ignore."""
     bases = trainer.__mro__
-    if bases[bases.index(Trainer) + 1] is not torchtitan.trainer.Trainer:  # a plain trainer may take any name
+    # A trainer that was written for TorchTitan alone may use these names for its own purposes.
+    if bases[bases.index(Trainer) + 1] is not torchtitan.trainer.Trainer:
         return
     for base in bases:
         for name, successor in MOVED_METHODS.items():

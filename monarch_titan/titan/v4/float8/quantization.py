@@ -53,7 +53,7 @@ class Float8LinearConverter(titan.QuantizationConverter):
             return [
                 (fqn, layer, parent, key)
                 for fqn, layer, parent, key in model.traverse(Linear.Config)
-                if _aligned(layer) and not any(part in fqn for part in self.filter_fqns)
+                if _aligned(layer) and not any(pattern in fqn for pattern in self.filter_fqns)
             ]
 
     def __init__(self, config: Config) -> None:
@@ -186,20 +186,22 @@ def _enabled(config: TrainerConfig) -> dict[str, Any]:
     converters = enabled_tables(config.torchtitan.converters, CONVERTERS, _defaults)
     for name, option in SELECTORS.items():
         if name in converters:
-            fqns = [fqn for part in getattr(converters[name], option) for fqn in _named(config, part) or [part]]
+            fqns = [
+                fqn for pattern in getattr(converters[name], option) for fqn in _named(config, pattern) or [pattern]
+            ]
             converters[name] = replace(converters[name], **{option: fqns})
     return converters
 
 
-def _named(config: TrainerConfig, part: str) -> list[str]:
-    """Return the linear layers whose names contain ``part``.
+def _named(config: TrainerConfig, pattern: str) -> list[str]:
+    """Return the linear layers whose names contain ``pattern``.
 
-    The versions disagree on some parts: ``feed_forward`` includes shared experts only in 0.4. The names of 0.3 have
+    The versions disagree on some patterns: ``feed_forward`` includes shared experts only in 0.4. The names of 0.3 have
     precedence, except in the recipes of 0.4.
     """
     layers = [fqn for fqn, *_ in config.model.traverse(Linear.Config)]
-    new = [fqn for fqn in layers if part in fqn]
-    old = [fqn for fqn in layers if any(part in name for name in _old_names(fqn))]
+    new = [fqn for fqn in layers if pattern in fqn]
+    old = [fqn for fqn in layers if any(pattern in name for name in _old_names(fqn))]
     return (new or old) if config.torchtitan.module.startswith("torchtitan_recipes") else (old or new)
 
 
@@ -224,7 +226,7 @@ def check_convertible(config: TrainerConfig) -> None:
                     _require_plain(fqn, layer, f"{name}.filter_fqns")
         elif name in SELECTORS:
             for fqn, layer, *_ in config.model.traverse(Linear.Config):
-                if not converter.fqns or any(part in fqn for part in converter.fqns):
+                if not converter.fqns or any(pattern in fqn for pattern in converter.fqns):
                     _require_plain(fqn, layer, f"{name}.fqns")
         else:
             _check_experts(config.model, f"{OPTION}.{name}.enable")
@@ -253,11 +255,11 @@ def _check_experts(model: Any, option: str) -> None:
 def unmatched_filter_notes(config: TrainerConfig) -> list[str]:
     """Return a note for each layer name that selects no layer or half of one, and for layers that FP8 skips."""
     notes = [
-        f"{OPTION}.{name}.{option}: {part!r} {remark}"
+        f"{OPTION}.{name}.{option}: {pattern!r} {remark}"
         for name, option in SELECTORS.items()
-        for part in config.torchtitan.converters.get(name, {}).get(option, [])
-        if part != AUTO_FILTER
-        for remark in _remarks(config, part, config.torchtitan.converters[name][option])
+        for pattern in config.torchtitan.converters.get(name, {}).get(option, [])
+        if pattern != AUTO_FILTER
+        for remark in _remarks(config, pattern, config.torchtitan.converters[name][option])
     ]
     converter = _enabled(config).get("float8_linear")
     layers = converter.layers(config.model) if converter else []
@@ -266,10 +268,10 @@ def unmatched_filter_notes(config: TrainerConfig) -> list[str]:
     return notes
 
 
-def _remarks(config: TrainerConfig, part: str, parts: list[str]) -> Iterator[str]:
-    if not (layers := _named(config, part)):
+def _remarks(config: TrainerConfig, pattern: str, patterns: list[str]) -> Iterator[str]:
+    if not (layers := _named(config, pattern)):
         yield "matches no layer of this model"
     for fqn in layers:
-        if len({any(each in name for each in parts) for name in _old_names(fqn)}) > 1:
+        if len({any(each in name for each in patterns) for name in _old_names(fqn)}) > 1:
             yield f"applies to both w1 and w3, which are one layer in TorchTitan 0.4, such as {fqn}"
             return

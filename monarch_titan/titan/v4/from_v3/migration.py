@@ -1,4 +1,4 @@
-"""Continue a run of TorchTitan 0.3: its checkpoints in the names and shapes of 0.4, and its models' constants.
+"""Resume a run of TorchTitan 0.3: its checkpoints in the names and shapes of 0.4, and its models' constants.
 
 0.4 renamed some parameters and fused others (E experts, F hidden features, D the model's width)::
 
@@ -53,19 +53,22 @@ def as_in_0_3(model_config: Any, module: str, flavor: str) -> None:
     """Give a flavor of llama3, qwen3, deepseek_v3 or gpt_oss the constants that it has in TorchTitan 0.3."""
     if module not in ("llama3", "qwen3", "deepseek_v3", "gpt_oss"):
         return
-    for rope in _parts(model_config, RoPE.Config):
+    for rope in _module_configs(model_config, RoPE.Config):
         rope.scaling_factor = ROPE_SCALING
-    for moe in _parts(model_config, MoE.Config):
+    for moe in _module_configs(model_config, MoE.Config):
         moe.router.aux_loss = None
         moe.load_balance_coeff = 1e-3
         if module == "deepseek_v3" and flavor in ("debugmodel", "16B"):
             moe.router.score_func = Softmax.Config()
             moe.router.route_norm = False
     if module == "deepseek_v3":
-        for norm in _parts(model_config, RMSNorm.Config):
+        for norm in _module_configs(model_config, RMSNorm.Config):
             norm.eps = 1e-5
     if module in ("llama3", "deepseek_v3"):
-        for layer in (*_parts(model_config, DenseFeedForward.Config), *_parts(model_config, RoutedExperts.Config)):
+        for layer in (
+            *_module_configs(model_config, DenseFeedForward.Config),
+            *_module_configs(model_config, RoutedExperts.Config),
+        ):
             both = layer.w13.param_init["weight"]
             down = layer.w2.param_init["weight"]
             layer.w13.param_init = layer.w13.param_init | {"weight": functools.partial(_init_w3_like_w2, both, down)}
@@ -78,14 +81,14 @@ def _init_w3_like_w2(w13: Callable[..., Any], w2: Callable[..., Any], weight: to
 
 def new_in_0_4(model_config: Any) -> str:
     """Name a property of the model that no flavor of TorchTitan 0.3 has; empty if there is none."""
-    if any(moe.router.aux_loss is not None for moe in _parts(model_config, MoE.Config)):
+    if any(moe.router.aux_loss is not None for moe in _module_configs(model_config, MoE.Config)):
         return "routers with an auxiliary loss"
-    factors = {rope.scaling_factor for rope in _parts(model_config, RoPE.Config) if rope.scaling == "llama"}
+    factors = {rope.scaling_factor for rope in _module_configs(model_config, RoPE.Config) if rope.scaling == "llama"}
     return f"a RoPE scaling factor of {max(factors):g}" if factors - {ROPE_SCALING} else ""
 
 
-def _parts(model_config: Any, kind: type) -> list[Any]:
-    return [part for _, part, _, _ in model_config.traverse(kind)]
+def _module_configs(model_config: Any, kind: type) -> list[Any]:
+    return [module for _, module, _, _ in model_config.traverse(kind)]
 
 
 # The names -----------------------------------------------------------------------------------------------------------
@@ -177,7 +180,7 @@ def _changes(model: torch.nn.Module) -> Iterator[tuple[str, tuple[str, ...], _Fu
         for old in (old for old in _sources(name) if old[0] not in names):
             if ".w13." in name:
                 rows = (1, 1) if len(old) == 2 else (2,)
-                yield name, old, _Fusion(axis=int(".routed_experts." in name), rows=rows, paired=True)
+                yield name, old, _Fusion(axis=1 if ".routed_experts." in name else 0, rows=rows, paired=True)
             elif isinstance(owner, QKVLinear):
                 rows = (owner.heads_per_kv * owner.head_dim, owner.head_dim, owner.head_dim)
                 yield name, old, _Fusion(axis=0, rows=rows, paired=False)
@@ -241,7 +244,7 @@ class MigratingReader(Reader):
             if fusion is not None and isinstance(entry, TensorStorageMetadata) and len(entry.size) > fusion.axis:
                 size = fusion.shape([part.size for part in parts])
                 entries[new_key] = dataclasses.replace(entry, size=size, chunks=[_chunk([range(n) for n in size])])
-            else:  # the parts of a fused parameter have equal step counts and options
+            else:  # the sources of a fused parameter have equal step counts and options
                 entries[new_key] = entry
                 fusion = None
             self._origins[new_key] = (old_keys, fusion)
