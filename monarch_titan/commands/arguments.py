@@ -135,13 +135,14 @@ def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
     from monarch_titan.config.recipes import quoted
 
     source = "config" if hasattr(options, "config") else "name"
-    copies = hasattr(options, "file")
+    takes_file = hasattr(options, "file")
     # argparse cannot tell which of the positional arguments is omitted.
     words = [getattr(options, source), getattr(options, "file", None), *options.overrides]
     words = [word for word in words if word is not None]
-    paths = list(itertools.takewhile(lambda word: not _is_override(word), words[: 1 + copies]))
+    max_paths = 2 if takes_file else 1
+    paths = list(itertools.takewhile(lambda word: not _is_override(word), words[:max_paths]))
     options.overrides = words[len(paths) :]
-    if copies:
+    if takes_file:
         options.file = Path(paths.pop()) if paths else parser.error("the following arguments are required: FILE")
     setattr(options, source, paths[0] if paths else None)
     if "" in (options.model, options.data):
@@ -151,7 +152,9 @@ def expand_model_options(parser: Parser, options: argparse.Namespace) -> None:
     if options.model:
         options.overrides.insert(0, f"torchtitan.model={quoted(options.model)}")
     if not paths and not any(word.startswith("torchtitan.model=") for word in options.overrides):
-        parser.error(f"the following arguments are required: {source.upper()} or --model{', FILE' if copies else ''}")
+        parser.error(
+            f"the following arguments are required: {source.upper()} or --model{', FILE' if takes_file else ''}"
+        )
 
 
 def _is_override(word: str) -> bool:

@@ -46,7 +46,7 @@ def branch(options: argparse.Namespace) -> int:
         raise ConfigError(f"{options.run_dir} cannot be branched to '{options.new_folder}': {error}.") from error
     finally:
         shutil.rmtree(partial, ignore_errors=True)
-        with contextlib.suppress(OSError):  # unless it has the branch
+        with contextlib.suppress(OSError):  # rmdir fails, as intended, if the branch was written
             if is_new:
                 target.rmdir()
     _print_command(RunFolder(options.new_folder), step)

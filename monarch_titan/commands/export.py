@@ -67,22 +67,22 @@ def _export_run(run: Path, options: argparse.Namespace) -> None:
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
     config = _exportable(file, point.part) if point.step else None  # refuse before the large files are read
     with _console().status(COMPARING):
-        part, ignored = newest_part(found.all_checkpoints(), options.step)
+        checkpoint, ignored = newest_part(found.all_checkpoints(), options.step)
     for line in ignored:
         _say(f"not exported: {line}")
-    if part is None:
+    if checkpoint is None:
         steps = ", ".join(map(str, found.steps())) or "none"
         if options.step is None:
             raise ConfigError(f"{run} must have a whole checkpoint, got {steps}.")
         raise ConfigError(f"--step must be one with a whole checkpoint, got {options.step}; {run} has {steps}.")
     # The default folder may already hold the final model in PyTorch's format.
-    folder = options.output or run / part.relative_to(run).parts[0] / MODELS / part.name
+    folder = options.output or run / checkpoint.relative_to(run).parts[0] / MODELS / checkpoint.name
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
-    if part != point.part:
-        config = _exportable(file, part)
-    name = str(part.relative_to(run))
-    _carry_out(_planned(config, part, name, folder, options), name)
+    if checkpoint != point.part:
+        config = _exportable(file, checkpoint)
+    name = str(checkpoint.relative_to(run))
+    _carry_out(_planned(config, checkpoint, name, folder, options), name)
 
 
 def _export_url(url: str, options: argparse.Namespace) -> None:
@@ -91,54 +91,54 @@ def _export_url(url: str, options: argparse.Namespace) -> None:
 
     plans: dict[Path, Export] = {}
 
-    def plan(part: Path, name: str) -> None:
-        plans[part] = _planned_step(part, name, options)
+    def plan(checkpoint: Path, name: str) -> None:
+        plans[checkpoint] = _planned_step(checkpoint, name, options)
 
     with requests.terminable(), _folder_beside(options.output) as staging:
-        part, name = download_weights(url, options.step, Path(staging, "step"), _say, plan)
-        _require_whole(part, name)
-        _carry_out(plans[part], name)
+        checkpoint, name = download_weights(url, options.step, Path(staging, "step"), _say, plan)
+        _require_whole(checkpoint, name)
+        _carry_out(plans[checkpoint], name)
 
 
-def _export_step(part: Path, options: argparse.Namespace) -> None:
+def _export_step(checkpoint: Path, options: argparse.Namespace) -> None:
     """Export one step's folder."""
     if options.step is not None:
         raise ConfigError(f"--step must be omitted for the folder of one step, got {options.step}.")
-    name = str(part)
-    _require_whole(part, name)
-    _carry_out(_planned_step(part, name, options), name)
+    name = str(checkpoint)
+    _require_whole(checkpoint, name)
+    _carry_out(_planned_step(checkpoint, name, options), name)
 
 
-def _require_whole(part: Path, name: str) -> None:
+def _require_whole(checkpoint: Path, name: str) -> None:
     """Raise ConfigError unless a step's folder, which the user knows as ``name``, has intact global weights."""
     try:
         with _console().status(COMPARING):
-            manifests = verified(part)
+            manifests = verified(checkpoint)
     except CheckpointCorrupt as error:
         raise ConfigError(f"{name} must be a whole checkpoint: {error}.") from error
     if manifests[0].within_window:
         raise ConfigError(f"{name} must be a whole checkpoint: it was saved within a window; resume the run.")
 
 
-def _planned_step(part: Path, name: str, options: argparse.Namespace) -> Export:
-    """Return ``_planned`` for a step with its own configuration."""
-    runs = [] if (run := RunFolder.of_part(part)) is None else [run.path]
-    if (file := _first_config(part, *runs)) is None:
+def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> Export:
+    """Plan the export of a step's folder with its own ``config.toml``, or else with its run's."""
+    runs = [] if (run := RunFolder.of_part(checkpoint)) is None else [run.path]
+    if (file := _first_config(checkpoint, *runs)) is None:
         remedy = "copy the run's config.toml into the step's folder, or export the run's dump_folder"
         raise ConfigError(f"{name} must have a config.toml, which the steps of older versions lack: {remedy}.")
-    return _planned(_exportable(file, part), part, name, options.output, options)
+    return _planned(_exportable(file, checkpoint), checkpoint, name, options.output, options)
 
 
 def _first_config(*folders: Path) -> Path | None:
     return next((folder / CONFIG for folder in folders if (folder / CONFIG).is_file()), None)
 
 
-def _exportable(file: Path, part: Path | None) -> Any:
+def _exportable(file: Path, checkpoint: Path | None) -> Any:
     """Load a run's configuration with a step's files. Raises ConfigError if its model cannot be exported."""
     from monarch_titan.config.writer import load_for_export
 
     with upstream.quiet_libraries():
-        config = load_for_export(file, part)
+        config = load_for_export(file, checkpoint)
     from monarch_titan.titan.hf.export import require_exportable
 
     require_exportable(config)
@@ -146,13 +146,13 @@ def _exportable(file: Path, part: Path | None) -> Any:
 
 
 @inspecting(FAILED)
-def _planned(config: Any, part: Path, name: str, folder: Path, options: argparse.Namespace) -> Export:
+def _planned(config: Any, checkpoint: Path, name: str, folder: Path, options: argparse.Namespace) -> Export:
     """Describe the export of a checkpoint from its small files. Raises ConfigError if it is impossible."""
     from monarch_titan.titan.changed_defaults import tokenization_of
     from monarch_titan.titan.hf.export import INSTEAD, Export
 
-    config.torchtitan.tokenization = tokenization_of(read_options(part))
-    model = Export.of(installed.meta_model(config).config, part, folder, dtype=options.dtype)
+    config.torchtitan.tokenization = tokenization_of(read_options(checkpoint))
+    model = Export.of(installed.meta_model(config).config, checkpoint, folder, dtype=options.dtype)
     if options.weights_only:
         model.require_readable()
         model = dataclasses.replace(model, weights_only=True)
@@ -210,7 +210,7 @@ def export_options(command: argparse.ArgumentParser) -> None:
 
 @inspecting(FAILED)
 def _write_model(model: Export, console: Console) -> bool:
-    """Export a step's folder to an empty one; as ``Export.finish``."""
+    """Write the exported model to its empty folder, and return the result of ``Export.finish``."""
     from rich.progress import track
 
     try:
@@ -225,7 +225,7 @@ def _write_model(model: Export, console: Console) -> bool:
 
 
 def _require_empty(folder: Path) -> None:
-    """Raise ConfigError for a folder that something would be written over in."""
+    """Raise ConfigError unless the output folder is new, or empty and writable."""
     try:
         found = sorted(path.name for path in folder.iterdir())
     except FileNotFoundError:
@@ -234,5 +234,5 @@ def _require_empty(folder: Path) -> None:
         raise ConfigError(f"--output must be a folder, got '{folder}': {error.strerror}.") from error
     if not os.access(folder, os.W_OK):
         raise ConfigError(f"--output must be a writable folder, got '{folder}'.")
-    if found and found != [PARTIAL]:  # of an export that was killed
+    if found and found != [PARTIAL]:  # PARTIAL is left over from an export that was killed
         raise ConfigError(f"--output must be a new or an empty folder, got '{folder}' with {found[0]}.")

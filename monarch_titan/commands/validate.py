@@ -127,7 +127,10 @@ def validate_options(given: SourcedValue) -> Validation:
 
 
 def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[OptionStatus]) -> list[ConfigError]:
-    """Check again without each wrong key in turn. Return the errors that the missing keys cannot have caused."""
+    """Find more errors by removing each wrong key in turn and checking again.
+
+    Returns only the errors that the removal itself cannot have caused.
+    """
     from monarch_titan.config.checks import check
 
     found = []
@@ -149,7 +152,8 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
             return found
         except ConfigError as error:
             last = [error]
-            found += [] if _may_follow(error, missing) else [error]
+            if not _may_follow(error, missing):
+                found.append(error)
 
 
 def _may_follow(error: ConfigError, missing: set[str]) -> bool:
@@ -294,7 +298,12 @@ def print_validation(result: Validation, source: str, console: Console, *, all_k
 
 def _format_row(row: OptionStatus) -> Text:
     """Format a row as ``applied  training.dataset -> dataloader.dataset = "c4"  (reason)``."""
-    name = row.old if not row.new or row.old == row.new else f"{row.old} -> {row.new}" if row.old else row.new
+    if not row.new or row.old == row.new:
+        name = row.old
+    elif row.old:
+        name = f"{row.old} -> {row.new}"
+    else:
+        name = row.new
     value = json.dumps(row.value, ensure_ascii=False, default=str)
     text = Text.assemble((f"{row.status:<12}", STYLES[row.status]), f"{name} = {value}")
     if row.reason:

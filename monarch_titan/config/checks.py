@@ -103,7 +103,7 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
         _check_devices(config)
         installed.rules().check_converters_here(config)
     installed.rules().check_tokenizer(config)
-    if not previous.step:  # an update of transformers never stops a run
+    if not previous.step:  # an update of transformers must not stop a resumed run
         titan.check_ids(config)
     if scheduler == "local":
         titan.check_test_data(config)
@@ -134,7 +134,7 @@ def _check_client(scheduler: str) -> None:
 
 
 def _check_factory(path: str) -> None:
-    """Check that the factory's module exists. Only a job's keeper imports it."""
+    """Check that the factory's module exists, without importing it. Only the process that holds a job does that."""
     module = path.rpartition(".")[0]
     rule = "be the import path of a function make(name, hosts), such as my_jobs.make"
     try:
@@ -156,7 +156,10 @@ def check_kubernetes(options: Kubernetes) -> None:
 
 
 def check_folder_on_volume(folder: str, options: Kubernetes) -> None:
-    """Without this check, the pods would get their GPUs and then not find the run's folder."""
+    """Raise ConfigError unless the run's folder is on a volume that the pods mount.
+
+    Without this check, the pods would get their GPUs and then not find the folder.
+    """
     container = pod_template(options)["spec"]["containers"][0]
     mounts = [mount.get("mountPath", "") for mount in container.get("volumeMounts", [])]
     rule = f"be below {' or '.join(mounts)}" if mounts else "be on a volume, such as monarch.kubernetes.pvc"
@@ -276,7 +279,7 @@ def _check_callbacks(monarch: Monarch) -> None:
     for index, path in enumerate(monarch.callbacks):
         option_path = f"monarch.callbacks.{index}"
         rule = "name a class derived from monarch_titan.Callback"
-        is_object = isinstance(path, str) and path.startswith("<")  # as config.toml names one
+        is_object = isinstance(path, str) and path.startswith("<")  # config.toml writes an object as <its class>
         require(not is_object, option_path, "come from the program that has made it: resume with that program", path)
         try:
             callback = callbacks.load_callback(path)

@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def copy_config(config: MonarchTrainer.Config, *shared: object) -> MonarchTrainer.Config:
-    """Return a copy that shares the callbacks, their arguments, a policy's own state, and ``shared``."""
+    """Return a copy of the configuration.
+
+    The callbacks, their arguments, a recovery policy's own attributes and the objects in ``shared`` are not copied.
+    """
     monarch = config.monarch
     own = (*monarch.callbacks, monarch.callback_options, *_own_state(monarch.recovery).values())
     return copy_tree(config, *own, *shared)
@@ -37,7 +40,7 @@ def copy_tree(tree: Any, *shared: object) -> Any:
             for each in dataclasses.fields(value):
                 item = getattr(value, each.name, None)
                 if (copied := visit(item)) is not item:
-                    object.__setattr__(result, each.name, copied)  # this is no assignment of the user's
+                    object.__setattr__(result, each.name, copied)  # must not be recorded as a user's assignment
         return result
 
     return visit(tree)
@@ -49,7 +52,10 @@ def _is_mutable_dataclass(value: object) -> bool:
 
 
 def return_own_state(used: RecoveryPolicy, original: RecoveryPolicy) -> None:
-    """Give a user's policy the attributes that its methods have set on the controller's copy, such as a count."""
+    """Write the attributes that a user's policy has set during the run, such as a count, back to ``original``.
+
+    The controller has worked on ``used``, a copy of that policy.
+    """
     for name, value in _own_state(used).items():
         object.__setattr__(original, name, value)
 

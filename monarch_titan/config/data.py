@@ -44,7 +44,7 @@ class RunData:
     lines: list[str]
     """What is read and what is ignored, one line for each source."""
     sample: str = ""
-    """The first chat, with its trained parts marked."""
+    """The first chat, with its trained spans marked."""
 
     @property
     def first_files(self) -> list[str]:
@@ -91,7 +91,7 @@ def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> Ru
     has_older_chats = any(each.chats and not each.skips_incomplete for each in before)
     for dataset, configured in local_sources(config):
         sources = configured
-        if sources[0].options.held_out and has_older_chats:  # validated as they are trained
+        if sources[0].options.held_out and has_older_chats:  # validation keeps the same chats as training
             sources = [replace(each, options=replace(each.options, skips_incomplete=False)) for each in configured]
         unfiltered = config.monarch.filter_validation_files is False and not dataset.loader.indexed
         if sources[0].options.held_out and unfiltered:
@@ -109,7 +109,7 @@ def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> Ru
     if first_ids := {file: ids for _, inventory in inventories for file, ids in inventory.first_ids.items()}:
         lines += titan.separator_notes(config, first_ids)
     if len(inventories) == 2:
-        lines += _compare(inventories[0][1], inventories[1][1], continues=previous is not None)
+        lines += _compare(inventories[0][1], inventories[1][1], resumes=previous is not None)
     sample = next((check.sample for check in checks.values()), "")
     return RunData(inventories=inventories, lines=lines, sample=sample)
 
@@ -138,10 +138,14 @@ def _check_chats(config: MonarchTrainer.Config, corpora: list[Corpus]) -> dict[C
 
 
 def _manifest(run: RunFolder, point: ResumePoint) -> list[ListedSource]:
-    """Return the data manifest of a checkpoint. Without it, as in a copy of only an older step, fingerprints do."""
+    """Return the data manifest of a checkpoint, or an empty list if it is missing. Raises ConfigError.
+
+    The manifest is missing if, for example, only the folder of an older step was copied. The checkpoint's fingerprints
+    then identify the files, which is enough unless the data was resharded.
+    """
     if MANIFEST in point.options:
-        copies = (part / DATA_FILES for part in point.parts.values())
-        for path in (run.data_manifests / point.options[MANIFEST], *copies):
+        in_checkpoints = (folder / DATA_FILES for folder in point.parts.values())
+        for path in (run.data_manifests / point.options[MANIFEST], *in_checkpoints):
             with contextlib.suppress(KeyError, OSError, ValueError):
                 return read_manifest(str(path.absolute()))
     if point.data_layout:  # only the manifest tells what the earlier readers have read
@@ -149,11 +153,11 @@ def _manifest(run: RunFolder, point: ResumePoint) -> list[ListedSource]:
     return []
 
 
-def _compare(training: Inventory, validation: Inventory, *, continues: bool) -> list[str]:
+def _compare(training: Inventory, validation: Inventory, *, resumes: bool) -> list[str]:
     """Raise ConfigError if a new run would train some of its validation files. The same data for both gets a note."""
     if not (shared := sorted(training.owners.keys() & validation.owners.keys())):
         return []
-    if continues or training.owners.keys() == validation.owners.keys():
+    if resumes or training.owners.keys() == validation.owners.keys():
         return ["validation data: it is also trained, so the validation loss is too low"]
     file = shared[0]
     raise ConfigError.must(validation.owners[file], f"share no file with {training.owners[file]}", repr(file))

@@ -1,4 +1,4 @@
-"""A run that continues with other replicas, ranks, readers or dataloader workers reshards its data.
+"""A run that resumes with other replicas, ranks, readers or dataloader workers reshards its data.
 
 The position of each process that has read goes into the data manifest, for ``data.earlier_readers``.
 """
@@ -39,7 +39,7 @@ class _Processes:
     """Ranks that read different data, in all shards together."""
     workers: int
     stages: int
-    """Of the pipeline, if they decide which ranks have which positions; else 1."""
+    """The number of pipeline stages, if it decides which rank has which data position; else 1."""
 
     @property
     def sharing(self) -> int:
@@ -57,14 +57,15 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
     """Add the readers' positions and a note to a resume point if the data is resharded. Raises ConfigError.
 
     Args:
-        point: with only the parts that will be loaded.
+        point: lists only the replicas whose checkpoints will be loaded.
     """
     options = installed.titan_options(config)
     if not options.loads_data_position:
         return point
     layout = RankLayout.of(options)
     saved_layout = RankLayout.recorded(point.options) or _earlier_layout(saved, point) or layout
-    # Replicas with peers keep positions by rank. TorchTitan's own are by reader, whichever ranks that has.
+    # Replicas with peers save data positions by rank. TorchTitan saves them by reader (data-parallel rank), no matter
+    # which ranks share that reader.
     by_rank = config.fault_tolerance.enable and read_manifest(point.parts[point.replicas[0]], 0).state
     now = _Processes(
         shards=config.monarch.data_shards,
@@ -97,21 +98,21 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
 
 def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
     """Return the readers and the pipeline stages of a step from before format 4, if its files tell them."""
-    part = point.parts[point.replicas[0]]
+    checkpoint = point.parts[point.replicas[0]]
     ranks = point.saved_ranks
     if ranks == 1:
         return RankLayout()
-    if stored := read_config(part / CONFIG):  # since format 3
+    if stored := read_config(checkpoint / CONFIG):  # since format 3
         stages = degree(stored, "pipeline")
         return RankLayout(pp=stages, dp=ranks // (stages * degree(stored, "context") * degree(stored, "tensor")))
-    if not read_manifest(part, 0).state:  # it had no peers
-        keys = Reader(part).read_metadata().state_dict_metadata
+    if not read_manifest(checkpoint, 0).state:  # the replica had no peers
+        keys = Reader(checkpoint).read_metadata().state_dict_metadata
         count = len(readers_in({key.removeprefix(LOADER): None for key in keys}))
         return RankLayout(dp=count) if count else None
     shard = writer(saved.folder.all_checkpoints(), point.replicas[0], point.step)
     readers: list[int] = []
     for rank in range(ranks):
-        if loader_states := read_positions(part, rank).get(shard):
+        if loader_states := read_positions(checkpoint, rank).get(shard):
             readers += readers_in(loader_states[max(loader_states)])
     if len(readers) != ranks:
         return None
@@ -132,7 +133,10 @@ def _refusal(point: ResumePoint, before: _Processes, now: _Processes, reason: st
 
 
 def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
-    """Return the dataset's state in each rank, then in the next worker of each. Raises KeyError if one is unknown."""
+    """Return the dataset's state in each reading process: worker 0 of all ranks, then worker 1, and so on.
+
+    Raises KeyError if a state is unknown.
+    """
     loaders = _loader_states(saved, point)
     ranks = loaders.pop("world_size", 1)
     by_rank = {
@@ -144,13 +148,13 @@ def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
 
 def _loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
     """Return the merged states of the dataloaders of all shards that were read. Raises KeyError if one is unknown."""
-    parts = [point.parts[replica] for replica in point.replicas]
-    if not (counts := _values(saved, parts[0], COMMITTED).get(COMMITTED)):  # it had no peers
-        own = {key.removeprefix(LOADER): value for key, value in _values(saved, parts[0], LOADER).items()}
+    checkpoints = [point.parts[replica] for replica in point.replicas]
+    if not (counts := _values(saved, checkpoints[0], COMMITTED).get(COMMITTED)):  # the replica had no peers
+        own = {key.removeprefix(LOADER): value for key, value in _values(saved, checkpoints[0], LOADER).items()}
         return _whole_shard([own], point)
     # A sync delay leaves trained batches uncommitted. Within a window, replicas return to the global parameters.
-    for part in (part for part in parts if not read_manifest(part, 0).within_window):
-        counts = list(map(max, counts, _values(saved, part, TRAINED).get(TRAINED, counts)))
+    for checkpoint in (checkpoint for checkpoint in checkpoints if not read_manifest(checkpoint, 0).within_window):
+        counts = list(map(max, counts, _values(saved, checkpoint, TRAINED).get(TRAINED, counts)))
     positions = ledger(saved.folder.all_checkpoints(), point).of(range(len(counts)))
     merged = {}
     for shard, count in enumerate(counts):
@@ -167,16 +171,16 @@ def _whole_shard(states: list[dict[str, Any]], point: ResumePoint) -> dict[str, 
     return merged
 
 
-def _values(saved: SavedRun, part: Path, prefix: str) -> dict[str, Any]:
+def _values(saved: SavedRun, checkpoint: Path, prefix: str) -> dict[str, Any]:
     """Return the entries of a checkpoint whose keys begin with ``prefix``. They must be no tensors."""
-    reader = Reader(part)
+    reader = Reader(checkpoint)
     values = {key: None for key in reader.read_metadata().state_dict_metadata if key.startswith(prefix)}
     places = reader.read_metadata().storage_data
     try:
         saved.files.require_intact(
-            part, {place.relative_path for index, place in places.items() if index.fqn in values}
+            checkpoint, {place.relative_path for index, place in places.items() if index.fqn in values}
         )
     except OSError as error:
-        raise ConfigError.about("checkpoint.folder", f"{part.name} cannot be read: {reason_of(error)}") from error
+        raise ConfigError.about("checkpoint.folder", f"{checkpoint.name} cannot be read: {reason_of(error)}") from error
     load_alone(values, reader)
     return values

@@ -29,7 +29,10 @@ FOLLOWS = {
 
 
 def derive_defaults(config: MonarchTrainer.Config, sources: Mapping[str, str]) -> None:
-    """Make the defaults fit the options that are set, in place. ``sources`` has those, as from ``options_set``."""
+    """Make the defaults fit the options that are set, in place.
+
+    ``sources`` maps each option that is set to its source, as ``options_set`` returns it.
+    """
     _adjust_sections(config, sources)
     extend_collective_timeouts(config, lambda option: option in sources)
     if sources.get(RANKS) in (None, REPEATED) and config.monarch.ranks_per_replica == 1:

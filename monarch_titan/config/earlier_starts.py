@@ -1,4 +1,4 @@
-"""Keeps the original defaults, the checkpoints and the first model of a run that continues."""
+"""Keeps the original defaults, the checkpoints and the first model of a resumed run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 def keep_defaults(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, routing: bool = True) -> list[str]:
-    """Fill in the unset options of ``CHANGED``: the run's values if it continues, else today's defaults.
+    """Fill in the unset options of ``CHANGED``: the run's values if it resumes, else today's defaults.
 
     Returns one note that names the options which keep an old value, or none.
 
@@ -78,7 +78,7 @@ def _applies(config: MonarchTrainer.Config, change: ChangedDefault, run: RunDefa
 
 
 def keep_checkpoints(config: MonarchTrainer.Config, run: RunFolder, previous: ResumePoint) -> list[str]:
-    """Exempt the checkpoints that were written under a larger ``keep_latest_k``. Returns notes.
+    """Protect the checkpoints that were written under a larger ``keep_latest_k`` from deletion. Returns notes.
 
     Call it before the run's ``config.toml`` is replaced.
     """
@@ -105,7 +105,7 @@ def keep_special_inputs(config: MonarchTrainer.Config, previous: ResumePoint) ->
 
 
 def keep_first_model(config: MonarchTrainer.Config, run: RunFolder, previous: ResumePoint) -> None:
-    """Record the published model of a new run. Raises ConfigError if a run continues with another one."""
+    """Record the published model of a new run. Raises ConfigError if a run resumes with another one."""
     base = config.torchtitan
     if not base.model or base.train_from_scratch:
         return

@@ -174,7 +174,8 @@ class _Translator:
     def _apply_native(self, key: str, item: SourcedValue) -> None:
         """Apply a key that has its new name. A list replaces what old names have set in it.
 
-        Another value from a later source is refused: an old name does not say which of the user's items it means.
+        If a source with a higher precedence sets a different value in the list under an old name, that value is
+        refused: the old name does not say which item of the user's list it means.
         """
         settings = self._settings
         for path in settings.below(key) if isinstance(item.value, list) else ():

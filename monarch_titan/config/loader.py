@@ -110,7 +110,7 @@ def find(name: str | os.PathLike[str] | None, overrides: Iterable[str] = ()) -> 
 
 
 def _resumes_uncompiled(given: SourcedValue) -> bool:
-    """Return whether the options continue a run whose model was not compiled, on any version of TorchTitan."""
+    """Return whether the options resume a run whose model was not compiled, on any version of TorchTitan."""
     if (folder := lookup(_expand_home(given), "dump_folder")) is None:
         return False
     with previous_in(folder.text or str(folder.value), given) as previous:
@@ -144,7 +144,7 @@ def load_given(given: SourcedValue) -> Loaded:
 
 
 def _with_lost_run(row: OptionStatus, used: str) -> OptionStatus:
-    """Add to the reason why a ``dump_folder`` is not applied that it has a run, which does not continue."""
+    """If ``row`` is an overridden ``dump_folder`` with checkpoints, add to its reason that this run is not resumed."""
     is_lost = row.status == "not applied" and row.old.endswith("dump_folder") and row.value != used
     if is_lost and (steps := find_run(Path(str(row.value)).expanduser()).steps()):
         return dataclasses.replace(
@@ -193,7 +193,10 @@ def build(given: SourcedValue, base: MonarchTrainer.Config | None = None) -> Mon
 
 
 def _with_local_validation(given: SourcedValue) -> SourcedValue:
-    """Select ``local_text`` for validation files whose dataset is not named. A copy of C4 stays TorchTitan's."""
+    """Select ``local_text`` for validation files whose dataset is not named.
+
+    Local files of C4 are still read by TorchTitan's own dataset.
+    """
     table = lookup(given, "validator.dataloader")
     if table is None or not isinstance(table.value, dict) or "dataset" in table.value:
         return given

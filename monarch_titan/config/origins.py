@@ -46,7 +46,10 @@ REPEATED = "Python, as loaded"
 """The source of an option of ``CORRECTED`` to which a program has assigned the value that it had."""
 
 CORRECTED = (ENABLE, NESTEROV, RANKS, SYNC_STEPS)
-"""If ``REPEATED``, these still give way to an option that they contradict, because version 0.3.0 ran such programs."""
+"""Options that are adjusted to fit other options even if their source is ``REPEATED``.
+
+Version 0.3.0 ran programs with such a contradiction, so they must keep working.
+"""
 
 
 def options_set(config: MonarchTrainer.Config) -> dict[str, str]:

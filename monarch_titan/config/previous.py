@@ -1,4 +1,4 @@
-"""Asks ``saved`` which checkpoint a configuration continues. This module loads neither torch nor TorchTitan."""
+"""Asks ``saved`` which checkpoint a configuration resumes from. This module loads neither torch nor TorchTitan."""
 
 from __future__ import annotations
 
@@ -47,13 +47,16 @@ def choose(config: MonarchTrainer.Config, saved: SavedRun) -> ResumePoint:
 def previous_of(
     config: MonarchTrainer.Config, *, bucket: bool = True
 ) -> contextlib.AbstractContextManager[ResumePoint]:
-    """Return ``look`` for a command that does not start this configuration. Without ``bucket``, it needs no network."""
+    """Return a context manager that yields the checkpoint to resume from, for a command that starts no run.
+
+    If ``bucket`` is false, only the run's folder is searched, which needs no network.
+    """
     url = installed.titan_options(config).bucket if bucket else ""
     return look(run_folder(config), url, functools.partial(choose, config))
 
 
 def previous_in(folder: str, given: SourcedValue) -> contextlib.AbstractContextManager[ResumePoint]:
-    """Return ``look`` for options that are still being loaded."""
+    """Like ``previous_of``, for options that are still being loaded and are not a configuration yet."""
     return look(find_run(Path(folder)), given_url(given))
 
 

@@ -53,7 +53,8 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
         for option, value, _ in outer_settings(config):
             if option not in sources and lookup(stored, option, value) == value:
                 set_value(config, option, value)
-    # Before 0.3.0, a program that named another tokenizer's folder still trained on bytes. Its run keeps them.
+    # Before 0.3.0, a program that named another tokenizer's folder still trained on bytes. When such a run
+    # resumes, it keeps the byte tokenizer.
     leaves_bytes = bool(loaded) and not loaded[ASSETS] and "tokenizer" not in replaced_in(previous)
     installed.options().complete_components(config, tokenizer=leaves_bytes, replicas=gains_replicas)
     derive_defaults(config, sources)
@@ -66,7 +67,10 @@ def complete(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN) -> 
 
 
 def _discard_preview(config: MonarchTrainer.Config, by_program: set[str], stored: Mapping[str, Any]) -> None:
-    """Take back the values that ``load`` has derived, except those that a resumed run has had with the same options."""
+    """Reset the values that ``load`` has derived, so that they are derived again after the program's changes.
+
+    A resumed run keeps a value of ``FOLLOWS`` if that value and the options it follows are the same as in ``stored``.
+    """
     options = list(COLLECTIVE_TIMEOUTS)
     for option, followed in FOLLOWS.items():
         if any(lookup(stored, each) != lookup(config, each) for each in (option, *followed)):
@@ -81,7 +85,10 @@ def _discard_preview(config: MonarchTrainer.Config, by_program: set[str], stored
 
 
 def _choose_fault_tolerance(config: MonarchTrainer.Config, by_program: set[str], previous: ResumePoint) -> list[str]:
-    """As for a file, turn it on with any option of replicas, and off without. A resumed run keeps its setting."""
+    """Enable fault tolerance if any option of replicas is set, and else disable it, as for a file. Returns notes.
+
+    A resumed run keeps its setting.
+    """
     origins = config.torchtitan.origins
     section = config.fault_tolerance
     before = section.enable

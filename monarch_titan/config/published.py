@@ -45,8 +45,14 @@ LR = "optimizer.param_groups.0.optimizer_kwargs.lr"
 REMAT = "activation_checkpoint.mode"
 COPIES = "monarch.recovery.copy_interval"
 
-CONTINUED_LR, LORA_LR, SCRATCH_LR, MAX_LR = 0.06, 0.6, 1.2, 3e-3
-"""The learning rate times the model's width. From scratch, this gives TorchTitan's rates for Llama 3.1 8B and 70B."""
+CONTINUED_LR = 0.06
+"""The learning rate times the model's width, for a model that is already trained."""
+LORA_LR = 0.6
+"""The same for LoRA."""
+SCRATCH_LR = 1.2
+"""The same from scratch. This gives TorchTitan's rates for Llama 3.1 8B and 70B."""
+MAX_LR = 3e-3
+"""The upper limit of the chosen learning rate."""
 
 STEPS = 1000
 GPUS_PER_HOST = 8
@@ -58,7 +64,7 @@ USABLE_MEMORY = 0.8
 def pinned(given: SourcedValue) -> SourcedValue:
     """Make ``torchtitan.model`` an absolute path, or add its commit, so that ``config.toml`` names the same files.
 
-    A run that continues keeps the commit of its first start. Raises ConfigError.
+    A resumed run keeps the commit of its first start. Raises ConfigError.
     """
     base = apply(Base(), given.value["torchtitan"], "torchtitan")
     if not Path(base.model, "config.json").is_file():
@@ -75,7 +81,10 @@ def pinned(given: SourcedValue) -> SourcedValue:
 
 
 def _follow_run(base: Base, given: SourcedValue) -> None:
-    """Give ``base`` the commit of the run that it continues or, for a folder that is gone, its checkpoint's files."""
+    """Point ``base`` at the model that a resumed run was started with.
+
+    A model of the Hub gets the run's commit. A local folder that is gone is replaced by the files in the checkpoint.
+    """
     folder = given.value["dump_folder"].plain() if "dump_folder" in given.value else _dump_folder(base)
     path = str(Path(base.model).resolve())
     with previous_in(str(folder), given) as point:
@@ -92,7 +101,8 @@ def choose(given: SourcedValue, build: Callable[[SourcedValue], MonarchTrainer.C
     config = build(given)
     cpu = config.monarch.scheduler == "local" and not config.monarch.target_gpu and upstream.accelerator() is None
     offered = [*_training(config, given, cpu=cpu), *_saving(config, given, cpu=cpu), *_replicas(config, cpu=cpu)]
-    offered += _copies(config, given) if cpu else ()
+    if cpu:
+        offered += _copies(config, given)
     rows = [_row(setting) for setting in offered if not _is_set(given, setting[0])]
     if not _is_set(given, "activation_checkpoint"):
         rows.append(_row(_remat(config.monarch, with_settings(given, rows), build, cpu=cpu)))
@@ -117,7 +127,7 @@ def _row(setting: Setting) -> OptionStatus:
 
 
 def _is_set(given: SourcedValue, option: str) -> bool:
-    """Return whether the user sets an option, a part of it or a list around it, under either version's name."""
+    """Return whether the user sets an option, a key below it or a list around it, under either version's name."""
     paths = {names.name_in_0_4(option), names.COMPUTED.get(option, option)}
     keys = [names.name_in_0_4(key) for key, item in leaves(given) if item.value != {}]
     return any(is_within(path, key) or is_within(key, path) for path in paths for key in keys)
@@ -130,7 +140,9 @@ def _dump_folder(base: Base) -> str:
 def _training(config: MonarchTrainer.Config, given: SourcedValue, *, cpu: bool) -> Iterator[Setting]:
     options = installed.titan_options(config)
     file = Architecture(hub.model_folder(config.torchtitan))
-    device, longest, tokens = ("a CPU", 256, 256) if cpu else ("a GPU", 4096, 8192)
+    device = "a CPU" if cpu else "a GPU"
+    longest = 256 if cpu else 4096
+    tokens = 256 if cpu else 8192
     steps = options.steps if _is_set(given, "training.steps") else STEPS
     length = max(1, options.seq_len) if _is_set(given, "training.seq_len") else min(longest, file.context)
     batch = max(1, tokens // length)
@@ -234,7 +246,9 @@ def _remat(
         for mode in ("none", "selective", "full"):
             config = build(with_settings(given, [_row((REMAT, mode, "")), *float32]))
             check(config, files=False)
-            if (needed := (estimate := measure(config)).worst.memory.total) <= USABLE_MEMORY * memory:
+            estimate = measure(config)
+            needed = estimate.worst.memory.total
+            if needed <= USABLE_MEMORY * memory:
                 break
     except ConfigError:  # the checks of every command report it, with its file and line
         return REMAT, "selective", "the memory cannot be estimated"

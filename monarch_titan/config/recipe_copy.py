@@ -37,7 +37,8 @@ OTHER_NAMES = {"training.local_batch_size": names.MICROBATCH, "training.seq_len"
 
 def copy_of(name: str, overrides: Sequence[str], file: Path) -> str:
     """Return the TOML text for ``file``, which trains as the recipe does with these overrides. Raises ConfigError."""
-    config = load_given(given := find(name, overrides)).config
+    given = find(name, overrides)
+    config = load_given(given).config
     choices, rest = recipes.split(overrides)
     changes = with_source({}, COMMAND_LINE)
     for override in rest:  # references to environment variables stay as they are

@@ -1,4 +1,4 @@
-"""Resolves a configuration into a copy with all defaults filled in, for every command. The original never changes."""
+"""Fills in all defaults in a copy of a configuration, for every command. The original never changes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Resolved:
 
 
 def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *, torchrun: bool = False) -> Resolved:
-    """Fill in each option that is not set, from the other options and the run that continues. Raises ConfigError.
+    """Fill in each option that is not set, from the other options and the run that resumes. Raises ConfigError.
 
     Args:
         torchrun: this process is a rank without a controller. Checkpoints, the seed and the routers stay as they are.
@@ -58,7 +58,10 @@ def resolve(original: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *,
 
 
 def with_checkpoints(original: MonarchTrainer.Config) -> MonarchTrainer.Config:
-    """Return a copy that is resolved far enough to find its previous run. Raises ConfigError for a wrong type."""
+    """Return a copy of the configuration, resolved just far enough to find the checkpoint to resume from.
+
+    Raises ConfigError for an option of a wrong type.
+    """
     config = copy_config(original)
     for each in dataclasses.fields(config):
         if each.name != installed.titan_options(config).model_option:

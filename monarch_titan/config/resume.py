@@ -1,4 +1,4 @@
-"""Checks a configuration against the checkpoint that it continues, and adapts each to the other."""
+"""Checks a configuration against the checkpoint that it resumes from, and adapts each to the other."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ OF_THE_CLUSTER = (
 """The options that may differ when a run moves. Any other difference makes a start an experiment."""
 
 OF_ONE_START = ("load_step", "exclude_from_loading", "skip_data")
-"""The options among those that change the training when they are set, and not when they are removed again."""
+"""The exceptions within ``OF_THE_CLUSTER``: setting one of these changes the training, but removing it does not."""
 
 
 def require_continuable(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> None:
@@ -63,7 +63,7 @@ def require_no_experiment(saved: SavedRun, changed: list[str]) -> None:
 
 
 def changed_options(point: ResumePoint, resolved: str) -> list[str]:
-    """Return the options with which a start trains otherwise than the one that saved its checkpoint.
+    """Return the options with which a start trains differently from the start that saved its checkpoint.
 
     Args:
         resolved: the text of this start's ``config.toml``.
@@ -88,17 +88,17 @@ def _by_name(tables: dict[str, Any]) -> dict[str, Any]:
 
 
 def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> ResumePoint:
-    """Return a checkpoint with the parts to load, the data's readers and notes, and tell ``config`` about it.
+    """Return ``point`` with the replicas to load, the data's readers and notes, and update ``config`` to match.
 
     Raises:
         ConfigError: a changed option prevents loading.
-        CheckpointCorrupt: a file had to be read, and ``saved`` has ruled it out.
+        CheckpointCorrupt: a file that had to be read is damaged. ``saved`` will not choose it again.
     """
     if point.step:
         point = with_changes(config, saved, point)
-        part = point.parts[point.replicas[0]]
-        titan.check_resumed(config, part)
-        point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, part)])
+        checkpoint = point.parts[point.replicas[0]]
+        titan.check_resumed(config, checkpoint)
+        point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, checkpoint)])
     keep_first_model(config, saved.folder, point)
     keep_special_inputs(config, point)
     return point
@@ -116,7 +116,10 @@ def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePo
 
 
 def keep_shards(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
-    """Let fewer replicas of the same size keep the shards of the data, and so its order. Returns notes."""
+    """Keep the number of data shards, and thus the data order, if a run resumes with fewer replicas of the same size.
+
+    Returns notes.
+    """
     monarch = config.monarch
     shards = point.saved_replicas
     notes = []

@@ -35,7 +35,7 @@ class RunCheckpoints:
     """Implements ``control.restart.Checkpoints`` for a start that has begun.
 
     Args:
-        first: the checkpoint that it continues from.
+        first: the checkpoint that this start resumes from.
         log: receives the events.
         on_adapted: called when ``first`` was damaged, and ``config`` has been adapted to another checkpoint.
     """
@@ -87,16 +87,16 @@ class RunCheckpoints:
     async def confirm_damage(self, replica: int, step: int, file: str) -> Damage | None:
         folder = self._saved.folder
         files = self._saved.files
-        part = folder.part(replica, step)
+        checkpoint = folder.part(replica, step)
         fault = None
         with contextlib.suppress(OSError):
-            fault = await run_in_thread(lambda: files.examine(part, file))
+            fault = await run_in_thread(lambda: files.examine(checkpoint, file))
         if fault is None:
             return None
         self._has_damage = True
         replicas = range(self._config.monarch.data_shards)
         sharers = [each for each in replicas if folder.part(each, step) / file in files.damaged]
-        return Damage(reason=f"{part.relative_to(folder.path)}: {fault}", replicas=sharers)
+        return Damage(reason=f"{checkpoint.relative_to(folder.path)}: {fault}", replicas=sharers)
 
     async def newest(self, replicas: Sequence[int]) -> Checkpoint:
         before = self.first
@@ -113,7 +113,7 @@ class RunCheckpoints:
         return Checkpoint(step=point.step, outer_step=point.outer_step, replicas=point.replicas, ledger=positions)
 
     def _choose(self) -> ResumePoint:
-        """Return this start's newest checkpoint, else its first, else the one before that."""
+        """Return the newest checkpoint that this start has saved, else the one it resumed from, else an older one."""
         while True:
             point = self._newest_usable()
             if point.start == self.start:
@@ -130,7 +130,10 @@ class RunCheckpoints:
             return self.first
 
     def _newest_usable(self) -> ResumePoint:
-        """Ask the bucket only after damage, so that an outage delays no other restart."""
+        """Return the newest checkpoint that is not known to be damaged.
+
+        The bucket is asked only if a checkpoint is damaged or gone, so that its outage delays no other restart.
+        """
         point = self._saved.choose_here()
         if self._has_damage or point.step < self.first.step:
             self._has_damage = False
@@ -159,7 +162,7 @@ class RunCheckpoints:
     def _return_to(self, point: ResumePoint, replicas: Sequence[int]) -> ResumePoint:
         try:
             point = self._saved.return_to(point, replicas)
-        except (OSError, CheckpointCorrupt) as error:  # the replicas that have a part can still continue
+        except (OSError, CheckpointCorrupt) as error:  # the replicas that have a checkpoint can still resume
             logger.warning("could not prepare step %d for the restart: %s", point.step, error)
         for line in point.ignored:
             logger.warning("checkpoint not used: %s", line)
@@ -174,7 +177,7 @@ class RunCheckpoints:
 
 
 def resumed_event(point: ResumePoint) -> Resumed:
-    """Return the event for the checkpoint that a start continues from."""
+    """Return the event for the checkpoint that a start resumes from."""
     return Resumed(
         step=point.step, outer_step=point.outer_step, replicas=point.replicas, ignored=point.ignored, notes=point.notes
     )

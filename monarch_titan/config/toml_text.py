@@ -61,4 +61,4 @@ def _rank(value: Any) -> int:
     """Return 0 for a value, 1 for an array of tables and 2 for a table."""
     if isinstance(value, list):
         return int(bool(value) and all(isinstance(item, dict) for item in value))
-    return 2 * isinstance(value, dict)
+    return 2 if isinstance(value, dict) else 0

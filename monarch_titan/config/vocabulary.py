@@ -34,13 +34,13 @@ class _Trained:
     """The tokenizer that some weights were trained with."""
 
     weights: str
-    """Their name in a message."""
+    """The name of the weights in a message."""
     source: str
     """A folder, which may be gone, or ``BYTE_TOKENIZER``; empty if unknown."""
     remedy: str = ""
-    """For a refusal. Without one, another vocabulary may be intended, and gets a note."""
+    """The advice in the error for another vocabulary. If empty, a change may be intended, and gets only a note."""
     checksum: str | None = None
-    """Stands for the folder's content in a step of format 3 with ``torchtitan.model``."""
+    """The checksum of the vocabulary, which a checkpoint of format 3 with ``torchtitan.model`` has instead of files."""
 
 
 def use_trained_tokenizer(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
@@ -93,15 +93,15 @@ def require_same_vocabulary(config: MonarchTrainer.Config, previous: ResumePoint
 
 def _of_checkpoint(config: MonarchTrainer.Config, previous: ResumePoint) -> _Trained:
     run = run_folder(config)
-    part = previous.part
+    checkpoint = previous.part
     bucket = installed.titan_options(config).bucket
     weights = f"step {previous.step} of the run in {bucket or run.path}"
     new_run = f"use another dump_folder{' and URL' if bucket else ''} for a new run"
-    if (saved := saved_assets(part, TOKENIZER)) is not None:
+    if (saved := saved_assets(checkpoint, TOKENIZER)) is not None:
         # A start fetches these files from the bucket, and takes them for any folder that is missing.
         folder = run.part(previous.replicas[0], previous.step) / ASSETS / TOKENIZER
         return _Trained(weights=weights, source=str(saved), remedy=f"set it to '{folder}', or {new_run}")
-    file = part / CONFIG if part is not None and (part / CONFIG).is_file() else previous.config_file
+    file = checkpoint / CONFIG if checkpoint is not None and (checkpoint / CONFIG).is_file() else previous.config_file
     source = named_tokenizer(file) if file else previous.options.get("torchtitan", {}).get("model", "")
     restore = f'set it to "{source}"' if source == BYTE_TOKENIZER else f"use the tokenizer that was in {source!r}"
     checksum = recorded_model(run, previous).get("tokens")
@@ -134,7 +134,7 @@ def _vocabulary(source: str) -> Vocabulary | None:
 
 
 def _same_files(one: str, other: str) -> bool:
-    """Spare most starts the seconds that loading two large tokenizers takes."""
+    """Return whether two tokenizers have identical files. This spares most starts the seconds of loading both."""
     if one == other or BYTE_TOKENIZER in (one, other):
         return one == other
     try:

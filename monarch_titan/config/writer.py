@@ -29,7 +29,7 @@ REPLACED = "was replaced in Python and differs from the one in [torchtitan]."
 
 
 def _replaced(text: str) -> set[str]:
-    """Return the sections that the comments of a ``config.toml`` name."""
+    """Return the sections that were replaced in Python, according to the comments of a ``config.toml``."""
     return set(re.findall(rf"^# (\w+)\S* {re.escape(REPLACED)}$", text, re.MULTILINE))
 
 
@@ -39,7 +39,7 @@ def replaced_in(previous: ResumePoint) -> set[str]:
 
 
 def require_same_code(previous: ResumePoint, resolved: str) -> None:
-    """Raise ConfigError if a run would continue without the trainer or the loss that a program has given it.
+    """Raise ConfigError if a run would resume without the trainer or the loss that a program has given it.
 
     Args:
         resolved: the new text of its ``config.toml``.
@@ -48,8 +48,8 @@ def require_same_code(previous: ResumePoint, resolved: str) -> None:
     if any(before.get(name) != now.get(name) for name in ("module", "config")):  # the code may have moved there
         return
     if lost := {"trainer", "loss"} & replaced_in(previous) - _replaced(resolved):
-        is_sealed = any(previous.config_file == part / CONFIG for part in previous.parts.values())
-        file = f"the {CONFIG} that monarch-titan branch writes" if is_sealed else previous.config_file
+        is_in_checkpoint = any(previous.config_file == folder / CONFIG for folder in previous.parts.values())
+        file = f"the {CONFIG} that monarch-titan branch writes" if is_in_checkpoint else previous.config_file
         remedy = f"resume with that program, or delete the comment on it in {file}"
         rule = "be the one that a program has given this run, got that of [torchtitan]"
         raise ConfigError(f"the {min(lost)} must {rule}: {remedy}.")

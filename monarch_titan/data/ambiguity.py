@@ -17,18 +17,18 @@ from monarch_titan.data.splits import SPLITS
 from monarch_titan.errors import ConfigError
 
 MAY_BE_DATA = Reason.UNKNOWN, Reason.NOT_LINES, Reason.LFS
-"""The reasons of ignored files that must not be the larger part of a folder."""
+"""Files that are ignored for these reasons may be the intended data, so they must not outweigh the files read."""
 
 REMEDIES = {Reason.LFS: ", run git lfs pull", Reason.NOT_LINES: ", name a JSON array by itself"}
 
 TOKEN_BYTES = 12
-"""Bytes of token files for each byte of text, above which they were not made from that text."""
+"""If token files have more than this many bytes per byte of the text beside them, they were not made from it."""
 
 REVISION = re.compile(r"(?:^|/)snapshots/[0-9a-f]{40}/")
 """A revision in a cache of the Hugging Face Hub."""
 
 FEW_SCRIPTS = 2
-"""Number of scripts and notes that are not the data, whatever their size."""
+"""Up to this many scripts and notes are never taken for the data, whatever their size."""
 
 Ambiguity: TypeAlias = tuple[str, str, list[str] | None]
 """A broken rule, what breaks it, and the files that are probably meant. They are None if no other path helps."""
@@ -84,10 +84,10 @@ def _ambiguity(listing: Listing, options: ReadOptions) -> Ambiguity | None:
     if listing.is_dataset and len({file.format == "text" for file in files}) == 2:
         text = next(found.name(file.path) for file in files if file.format == "text")
         return "hold only the files of one dataset", f"the plain text {text} beside them", _meant(listing, options)
-    return _larger_part(listing)
+    return _mostly_ignored(listing)
 
 
-def _larger_part(listing: Listing) -> Ambiguity | None:
+def _mostly_ignored(listing: Listing) -> Ambiguity | None:
     """Return the ambiguity of a path whose data is probably among what is left out."""
     rule = "hold mostly files that are read"
     read = sum(file.size for file in listing.files)
@@ -119,8 +119,8 @@ def _documents_below(folder: str) -> Iterator[str]:
 def _meant(listing: Listing, options: ReadOptions, within: str = "") -> list[str]:
     """Return the files of the split that the option is for. Beside other formats, plain text is left out."""
     beside = [path for path, (reason, _) in listing.ignored.items() if reason is Reason.TOKENS]
-    copies = [path for path, (reason, _) in listing.ignored.items() if reason is Reason.COPY and within]
-    paths = [path for path in (*(file.path for file in listing.files), *beside, *copies) if within in path]
+    duplicates = [path for path, (reason, _) in listing.ignored.items() if reason is Reason.COPY and within]
+    paths = [path for path in (*(file.path for file in listing.files), *beside, *duplicates) if within in path]
     splits = {path: listing.splits.get(path, "") for path in paths}
     for split in ("validation", "test") if options.held_out else ("train", "", "validation"):
         if wanted := [path for path in paths if splits[path] == split]:

@@ -74,9 +74,10 @@ def _unfinished_bytes(file: File) -> int:
 
 
 def list_released(path: str | None, listing: Listing, options: ReadOptions, saved: str | int) -> Listed | None:
-    """List a source of a checkpoint that has no manifest. Returns None unless its files have that fingerprint.
+    """List a source of a checkpoint that has no manifest. Returns None unless its files match ``saved``.
 
-    A number is the fingerprint of an ``IndexedCorpus``. The trainers check it, because that takes a pass over the data.
+    ``saved`` is the checkpoint's fingerprint. If it is a number, it belongs to an ``IndexedCorpus``. Checking that
+    number takes a pass over the data, so it is left to the trainers.
     """
     indexed = isinstance(saved, int)
     for found in [indexed_files(path)] if indexed else [released_files(path, options.dtype), listing.files]:
@@ -203,17 +204,22 @@ def _appended(entries: list[Entry], listing: Listing, options: ReadOptions) -> l
 
 
 def _new_files(before: ListedSource, known: set[str], listing: Listing) -> list[File]:
-    """Return the new files that are of the same kind as the known ones. A continued run is never refused for others."""
-    marks = {entry.mark for entry in before.entries}
+    """Return the new files that are of the same kind as the known ones.
+
+    Other new files are ignored: they never stop a run from resuming.
+    """
+    identities = {entry.mark for entry in before.entries}
     ends = {entry.end for entry in before.entries}
-    marks |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
+    identities |= {(f.size, probe(f.path, f.size)) for f in listing.files if f.path in known and f.size not in ends}
     listing.files = [file for file in listing.files if file.path not in known]
     left_out = set(before.left_out or ())
     stems = set(map(without_compression, known))
     listing.ignore(Reason.EARLIER, lambda file: listing.found.name(file.path) in left_out)
     listing.ignore(Reason.COPY, lambda file: without_compression(file.path) in stems)
-    sizes = {size for size, _ in marks}
-    listing.ignore(Reason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in marks)
+    sizes = {size for size, _ in identities}
+    listing.ignore(
+        Reason.COPY, lambda file: file.size in sizes and (file.size, probe(file.path, file.size)) in identities
+    )
     splits = {listing.splits.get(path, "train") for path in known}
     splits = {"train"} if "train" in splits else splits
     listing.ignore(Reason.SPLIT, lambda file: listing.splits.get(file.path, "train") not in splits)

@@ -69,7 +69,10 @@ def _common_start(text: str, other: str) -> int:
 
 
 def earlier_answers(render: Render, marked: MarkedChat, text: str, answers: Sequence[int]) -> dict[int, Span]:
-    """Return the spans of the last ``answers``, back to one that ``text`` does not have as it is generated."""
+    """Return the span in ``text`` of each of ``answers``, by the index of its message.
+
+    The search goes backwards, and stops at the first answer that ``text`` renders differently from how it is generated.
+    """
 
     def rendered_span(index: int) -> Span | None:
         turn = last_turn(render, marked, index)

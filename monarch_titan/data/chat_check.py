@@ -17,10 +17,10 @@ CHECKED_TOKENS = 2_000_000
 """Long chats end the check earlier, so that it takes seconds."""
 
 CHECKED_SEQUENCES = 8
-"""Of each row."""
+"""The maximum number of sequences that are checked per row."""
 
 SHOWN_CHARACTERS = 300
-"""Of each stretch of the sample."""
+"""The maximum number of characters shown of each trained or untrained span of the sample."""
 
 
 class ChatCheck:

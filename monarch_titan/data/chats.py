@@ -42,7 +42,7 @@ PIECE = 2**14
 """Characters that are tokenized at a time, to tell that a long chat cannot fit."""
 
 CUT_TOKENS = 32
-"""More than the tokens that a cut between two pieces adds."""
+"""An upper bound on the extra tokens that a cut between two pieces causes."""
 
 QUESTION = {"role": "user", "content": "Why?"}
 ANSWER = {"role": ASSISTANT, "content": "Because"}
@@ -67,7 +67,7 @@ class LabelledChat:
     inputs: numpy.ndarray
     labels: numpy.ndarray
     done: int
-    """The messages at the chat's end that need no further sequence."""
+    """The number of messages at the chat's end that need no further sequence."""
     text: str
     trained: list[Span]
     """The characters of ``text`` that count in the loss."""
@@ -81,7 +81,7 @@ class _Rendering:
     text: str
     trained: list[Span]
     rest: int
-    """The messages up to the last answer that needs another sequence."""
+    """The number of messages up to the last answer that needs another sequence."""
     lost: list[Text]
     warnings: list[str]
 
@@ -105,7 +105,7 @@ def label_chat(
     """Return the next sequence of a chat: its ids without the last one, and their labels. It is never cut.
 
     Args:
-        done: that of the sequence before.
+        done: ``LabelledChat.done`` of the chat's previous sequence; 0 for the first sequence.
         skips_incomplete: see ``ReadOptions``.
     """
     start = replace(chat, messages=chat.messages[: len(chat.messages) - done])

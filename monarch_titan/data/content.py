@@ -73,8 +73,8 @@ class _Xz(io.RawIOBase):
             stored = b""
             if self._decoder.eof:
                 stored = self._decoder.unused_data.lstrip(b"\0")
-                while not stored and (part := self._file.read(PART)):
-                    stored = part.lstrip(b"\0")
+                while not stored and (chunk := self._file.read(PART)):
+                    stored = chunk.lstrip(b"\0")
                 if not stored:
                     return 0
                 self._decoder = lzma.LZMADecompressor()
@@ -112,7 +112,7 @@ class Content:
         plain = not file.compressed and _decoder(read_range(file, 0, 4), encoding) is None
         self.size = file.size if plain else None
         """Length in bytes; None for a stream."""
-        self._parts: Iterator[bytes] | None = None
+        self._chunks: Iterator[bytes] | None = None
         self._start = 0
         self._buffer = bytearray()
 
@@ -120,28 +120,32 @@ class Content:
         """Return ``size`` bytes from ``offset`` on, or fewer at the end."""
         if self.size is not None:
             return read_range(self._file, offset, size)
-        if self._parts is None or offset < self._start:
-            self._parts, self._start, self._buffer = self._stream(), 0, bytearray()
+        if self._chunks is None or offset < self._start:
+            self._chunks = self._stream()
+            self._start = 0
+            self._buffer = bytearray()
         while True:
             passed = min(offset - self._start, len(self._buffer))
             del self._buffer[:passed]
             self._start += passed
-            if len(self._buffer) >= size or (part := next(self._parts, None)) is None:
+            if len(self._buffer) >= size or (chunk := next(self._chunks, None)) is None:
                 return bytes(self._buffer[:size])
-            self._buffer += part
+            self._buffer += chunk
 
     def _stream(self) -> Iterator[bytes]:
-        """Yield the text in parts, up to the first damage."""
+        """Yield the text in chunks, up to the first damage."""
         stored = _Stored(self._file)
         encoding = self._encoding
         used = 0
         try:
             stream = _decompressed(io.BufferedReader(stored, PART), suffixes(self._file.path)[1])
-            part = stream.read(PART)
-            decoder, encoding = _decoder(part, encoding), bom_encoding(part) or encoding
-            while part:
-                yield decoder.decode(part).encode() if decoder else part
-                used, part = stored.offset, stream.read(PART)
+            chunk = stream.read(PART)
+            decoder = _decoder(chunk, encoding)
+            encoding = bom_encoding(chunk) or encoding
+            while chunk:
+                yield decoder.decode(chunk).encode() if decoder else chunk
+                used = stored.offset
+                chunk = stream.read(PART)
             if decoder:
                 yield decoder.decode(b"", final=True).encode()
             return

@@ -30,7 +30,7 @@ MAX_BROKEN_SHARE = 0.1
 MIN_DOCUMENTS = 1000
 
 MAX_WARNINGS = 64
-"""Different warnings about the rows of a source that are reported."""
+"""The maximum number of distinct warnings that are reported about the rows of a source."""
 
 LONGEST_DOCUMENT = 2**28
 """Bytes of a line of JSON, or characters in a row of a table, above which a document is unusable."""
@@ -188,7 +188,10 @@ def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | 
 
 
 def _answer_field(row: Mapping[str, Any], options: ReadOptions) -> str | None:
-    """Prefer the fields that have a value. A table gives each row the fields of all shapes in it."""
+    """Return the field with a chat's answers, preferring fields that have a value.
+
+    In a table that mixes shapes of chats, each row also has the empty fields of the other shapes.
+    """
     filled = [name for name, value in row.items() if (is_message_list(value) if name in MESSAGE_LISTS else value)]
     return options.chat_field(filled) or options.chat_field(row)
 

@@ -20,7 +20,11 @@ from monarch_titan.data.manifest import Layout
 from monarch_titan.data.text_files import Cursor
 
 FIELDS = tuple(field.name for field in dataclasses.fields(Cursor))
-EPOCH, DOCUMENT, TOKEN, SAMPLES = *map(FIELDS.index, ("epoch", "document", "token")), len(FIELDS)
+# Indices into a row of a layout, which has a cursor's fields and then the count of samples.
+EPOCH = FIELDS.index("epoch")
+DOCUMENT = FIELDS.index("document")
+TOKEN = FIELDS.index("token")
+SAMPLES = len(FIELDS)
 
 
 def layout_of(readers: Sequence[Mapping[str, Any]], source: int) -> Layout:

@@ -102,7 +102,10 @@ def is_json_lines(path: str, field: str) -> bool:
 
 
 def fingerprint(files: Sequence[File]) -> str:
-    """Identify files as far as a position in them depends on them. Checkpoints hold this text."""
+    """Return a text that identifies files by what data positions depend on: their number and sizes.
+
+    The size of a file that is a single document does not count. Checkpoints hold this text.
+    """
     sizes = hashlib.sha256(str([0 if file.is_whole_text else file.size for file in files]).encode())
     return f"{len(files)} files, checksum of sizes {sizes.hexdigest()[:8]}"
 

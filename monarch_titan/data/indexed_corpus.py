@@ -66,7 +66,8 @@ class IndexedCorpus:
         ranges = iter(lambda: file.lines(next(indices)), None)
         for line, content in enumerate(itertools.chain.from_iterable(ranges), start=1):
             end += len(content)
-            count += not content.isspace()
+            if not content.isspace():
+                count += 1
             if count == BLOCK_LINES:
                 yield _Entry(listed, count, start, end - start, first)
                 start = end

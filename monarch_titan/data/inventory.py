@@ -48,7 +48,7 @@ def take_inventory(
 
     Args:
         before: the manifest of the checkpoint to resume from.
-        fingerprints: those of its sources, if it has no manifest. That of a source that was not read is empty.
+        fingerprints: one for each source of that checkpoint, if it has no manifest; empty for an unread source.
     """
     listings = _Listings(sources)
     before = list(before) or _without_manifest(fingerprints, listings)
@@ -120,8 +120,8 @@ def _other_data(source: Configured, listing: Listing, saved: str | int) -> Excep
 def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | None]:
     """Return the index in the configuration of each earlier source: by its path, or else by its first file.
 
-    If a source has gone and an unknown one has come, they count as the same. Its files then say what differs, whereas a
-    new source would silently read moved data from its beginning again.
+    If a source has gone and an unknown one has come, they count as the same. The comparison of their files then
+    reports what differs, whereas a new source would silently read moved data from its beginning again.
     """
     free = dict.fromkeys(range(len(listings.sources)))
     numbers: list[int | None] = [None] * len(before)
@@ -147,11 +147,14 @@ def _match(before: Sequence[ListedSource], listings: _Listings) -> list[int | No
 
 
 def _refuse_known(source: Configured, new: list[Entry], others: Iterable[ListedSource]) -> None:
-    """Refuse new files that are mostly those of another source, or most of them. They would be trained again."""
-    marks = {entry.mark for entry in new}
+    """Raise ConfigError if a source's new files largely duplicate another source, and so would be trained again.
+
+    The limit is half of the new files' bytes or half of the other source's, whichever is smaller.
+    """
+    identities = {entry.mark for entry in new}
     total = sum(entry.size for entry in new)
     for other in others if new else ():
-        shared = sum(entry.size for entry in other.entries if entry.mark in marks)
+        shared = sum(entry.size for entry in other.entries if entry.mark in identities)
         if 2 * shared > min(total, sum(entry.size for entry in other.entries)):
             value = f"{source.path!r} with files of {other.path!r} (keep them a source of their own; {TO_CHANGE_DATA})"
             raise source.options.error("gain no files that the run has read in another source", value)

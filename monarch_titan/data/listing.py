@@ -90,7 +90,7 @@ def list_files(path: str | None, options: ReadOptions, *, tokens: bool | None = 
         _add(listing, each, options)
     if listing.found.kind in ("file", "standard library"):
         return listing
-    _ignore_copies(listing)
+    _ignore_duplicates(listing)
     listing.splits = find_splits(listing.found, listing.files)
     has_card = any(reason is Reason.CARD for reason, _ in listing.ignored.values())
     listing.is_dataset = any(file.format != "text" for file in listing.files) and (has_card or bool(listing.splits))
@@ -125,15 +125,15 @@ def _reason_by_name(name: str) -> Reason | None:
 
 
 def without_compression(path: str) -> str:
-    """Return the name that all compressed copies of a file share."""
+    """Return the name that all compressed forms of a file share."""
     return os.path.splitext(path)[0] if suffixes(path)[1] else path
 
 
-def _ignore_copies(listing: Listing) -> None:
+def _ignore_duplicates(listing: Listing) -> None:
     """Keep one of the links to a file, and one of its compressed forms. Plain files come first."""
     found = listing.found
     seen = set()
-    copies = set()
+    duplicates = set()
     root = os.path.realpath(found.root)
 
     def real(path: str) -> str:
@@ -142,9 +142,9 @@ def _ignore_copies(listing: Listing) -> None:
     for file in sorted(listing.files, key=lambda file: (file.compressed, file.path in found.links)):
         names = {real(file.path), without_compression(file.path)}
         if names & seen:
-            copies.add(file.path)
+            duplicates.add(file.path)
         seen |= names
-    listing.ignore(Reason.COPY, lambda file: file.path in copies)
+    listing.ignore(Reason.COPY, lambda file: file.path in duplicates)
     targets = set(found.links.values())
     for path, (_, size) in listing.ignored.items():
         if path not in found.links and real(path) in targets:  # as the blobs in a cache of the Hugging Face Hub

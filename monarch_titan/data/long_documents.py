@@ -32,8 +32,8 @@ def tokenize(encode: Encode, text: str) -> numpy.ndarray:
     empty = encode("")
     closing = len(empty) - sum(itertools.takewhile(bool, (a == b for a, b in zip(empty, encode("a"), strict=False))))
 
-    def unclosed(part: str) -> list[int]:
-        ids = encode(part)
+    def unclosed(piece: str) -> list[int]:
+        ids = encode(piece)
         return ids[: len(ids) - closing]
 
     pieces = []

@@ -36,9 +36,9 @@ class Entry(NamedTuple):
     format: Format
     start: int
     probe: int
-    """The result of ``probe`` for its end."""
+    """The checksum that the function ``probe`` returns for the file up to ``end``."""
     modified: int
-    """Nanoseconds. A file whose time and size are the same at a later start is not probed again."""
+    """Modification time in ns. A file whose time and size are the same at a later start is not probed again."""
 
     @property
     def end(self) -> int:
@@ -46,7 +46,7 @@ class Entry(NamedTuple):
 
     @property
     def mark(self) -> tuple[int, int]:
-        """What its file has in common with a copy, and with hardly any other file."""
+        """The size and the checksum, which a duplicate of the file shares, and hardly any other file."""
         return self.end, self.probe
 
     @classmethod
@@ -88,9 +88,9 @@ class ListedSource:
     chats: bool = False
     """Whether its rows with messages are read, as in all sources that version 0.3.0 or a later one has begun."""
     skips_incomplete: bool = False
-    """That of ``ReadOptions``: true in all sources that version 0.4.0 or a later one has begun."""
+    """See ``ReadOptions``. True in all sources that version 0.4.0 or a later one has begun."""
     reads_separator: bool = False
-    """That of ``ReadOptions`` when the source was begun. Positions depend on it."""
+    """The value of ``ReadOptions.reads_separator`` when the source was begun. Positions depend on it."""
 
     def files(self) -> list[File]:
         return [File(os.path.join(self.root, each.name), each.size, each.format, each.start) for each in self.entries]

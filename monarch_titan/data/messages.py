@@ -40,7 +40,10 @@ class NotForTraining(ValueError):
 
 
 def parsed(value: Any) -> Any:
-    """Return the content of a text of JSON, as which datasets store what has no fixed schema. Other values stay."""
+    """Parse a string of JSON, and return any other value unchanged.
+
+    Datasets store values that have no fixed schema as such strings.
+    """
     if isinstance(value, str):
         with contextlib.suppress(ValueError, RecursionError):
             return json.loads(value)

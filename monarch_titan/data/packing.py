@@ -126,7 +126,7 @@ class PackedSource:
         return dataclasses.asdict(self.cursor) | {"samples": self._samples, key: self.corpus.fingerprint}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
+        """Resume at a position, or at the beginning if it is empty. Raises ConfigError if the data has changed."""
         if not state:
             self.cursor = Cursor()
             self._samples = 0
@@ -253,7 +253,8 @@ class PackedSource:
             logger.warning(f"Skipped: {document}")
         elif self._has_chats:  # the check before the start has accepted them, and a small source has many epochs
             return
-        self._broken += document.broken
+        if document.broken:
+            self._broken += 1
         read = self._usable + self._broken
         if self._broken > MAX_BROKEN_SHARE * max(read, MIN_DOCUMENTS):
             rule = "hold documents of which at most a tenth are broken"
@@ -264,7 +265,10 @@ class PackedSource:
         return f"document {self.cursor.document} of {self.corpus.options.option}"
 
     def _unless_fatal(self, reader: Reader, key: int, work: Callable[[], T]) -> T | Unusable:
-        """Tokenize a document, with a record that survives a crash."""
+        """Tokenize a document by calling ``work``, unless the document has crashed its process twice.
+
+        During the call, the document's key is recorded on disk, so that the next process knows about a crash.
+        """
         if (marker := reader.crash_marker) is None:
             return work()
         if key in marker.fatal_rows:

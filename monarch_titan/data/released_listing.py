@@ -1,4 +1,7 @@
-"""The files that version 0.1.0 read for a path. A run that it began keeps them, because its positions count them."""
+"""The files that version 0.1.0 read for a path.
+
+A run that was started with 0.1.0 keeps these files, because its data positions refer to them.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,10 @@ def released_paths(path: str | None) -> list[str]:
 
 
 def released_files(path: str | None, dtype: str | None) -> list[File]:
-    """Return the non-empty files that were read: text or else token files, and no compressed copy. Raises OSError."""
+    """Return the non-empty files that were read: text or else token files, without compressed duplicates.
+
+    Raises OSError.
+    """
     known: list[tuple[str, Format]] = [(each, kind) for each in released_paths(path) if (kind := _format(each))]
     texts, tokens = ([each for each in known if (each[1] == "tokens") == wanted] for wanted in (False, True))
     only_readme = all(Path(each).stem.lower() == "readme" for each, _ in texts)

@@ -1,6 +1,6 @@
 """The dataset ``local_text``: a weighted mixture of packed samples from local files, for training and validation.
 
-Every shard reads its part of every source, and each sample comes from one source. Samples have equal length, so the
+Every shard reads its slice of every source, and each sample comes from one source. Samples have equal length, so the
 weights are shares of tokens.
 
 The weights divide the interval [0, 1). Draw ``k`` of shard ``s`` takes the source at the fractional part of
@@ -74,7 +74,7 @@ class LocalTextDataset(IterableDataset):
         self.layout = max(map(len, layouts))
         """How often the data has been resharded. Positions from before that do not fit."""
         self._unread: list[Mapping[str, Any]] = [{}] * len(corpora)
-        """The loaded positions, which stay those of the sources that are not read. Empty is the beginning."""
+        """The loaded position of each source, saved again unchanged if it is not read. Empty means its beginning."""
         self._shard = shard
         self.num_shards = num_shards
         self._draws = 0
@@ -102,7 +102,7 @@ class LocalTextDataset(IterableDataset):
         return {"draws": self._draws, "sources": states}
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Continue with the sample that would have come next. Newly appended sources start at their beginning.
+        """Resume with the sample that would have come next. Newly appended sources start at their beginning.
 
         Raises:
             ConfigError: a ValueError, if the data does not match the checkpoint.
@@ -126,7 +126,7 @@ class LocalTextDataset(IterableDataset):
         return self._shard_samples()
 
     def _shard_samples(self) -> Iterator[Sample]:
-        """Yield the samples of this shard or, in a worker process, this worker's part of them."""
+        """Yield the samples of this shard or, in a worker process, this worker's share of them."""
         shard = self._shard
         num_shards = self.num_shards
         worker = 0

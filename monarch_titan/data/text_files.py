@@ -38,8 +38,10 @@ CHECKED = 100
 MAX_LOST_SHARE = 0.1
 """Share of a source's bytes that may be lost behind the damage in compressed files, and of its files with damage."""
 
-MIN_LOST_BYTES, MIN_LOST_FILES = 2**20, 3
-"""Bytes and files that may be lost in a source of any size."""
+MIN_LOST_BYTES = 2**20
+"""Bytes that may be lost in a source of any size."""
+MIN_LOST_FILES = 3
+"""Files that may be damaged in a source of any size."""
 
 
 @dataclass(kw_only=True, slots=True, order=True)
@@ -55,7 +57,7 @@ class Cursor:
     """Lines of the file before the block."""
     document: int = 0
     token: int = 0
-    """Tokens of the document that were used as input. For a chat: its last messages that are trained."""
+    """Tokens of the document that were used as input. For a chat: how many of its last messages are done."""
 
     @classmethod
     def of(cls, state: Mapping[str, Any]) -> Cursor:
@@ -168,7 +170,8 @@ class Corpus:
         Isolated unusable rows are not an error.
 
         Args:
-            known: the number of files that the run has already. A guess about their ids must not stop it.
+            known: the number of files that an earlier start has listed. The type of their token ids is not checked,
+                because that check is a guess, which must not stop a resumed run.
         """
         if self.ambiguity is not None:
             raise self.ambiguity
@@ -305,7 +308,10 @@ class Corpus:
             cursor.line = 0
 
     def _lose(self, number: int, size: int) -> None:
-        """Count the rest of a damaged file, which is only one unusable document. Raises ConfigError at the limit."""
+        """Record the unreadable bytes of a damaged file. Raises ConfigError if the source has lost too much.
+
+        These bytes need their own limit, because they count as only one unusable document.
+        """
         self._lost[number] = size
         lost = sum(self._lost.values())
         total = sum(file.size for file in self.files)

@@ -181,7 +181,7 @@ class JsonLines:
             where = f"{self.where} line {(line or 0) + rows[row] + 1}{origin}"
             return parse_json_line(lines[rows[row]], where, self._options)
 
-        return Block(len(rows) + bool(damage), read, len(lines))
+        return Block(len(rows) + 1 if damage else len(rows), read, len(lines))
 
     def check(self) -> None:
         require_usable_row(self, self._options, self._content)
@@ -191,10 +191,10 @@ def require_usable_row(file: DataFile, options: ReadOptions, content: Content) -
     """Sample the rows of a JSON file, and raise ConfigError if all of these are unusable."""
     first = None
     blocks = file.blocks or 3
-    for index in sorted({blocks * part // 3 for part in range(3)}):
+    for index in sorted({blocks * third // 3 for third in range(3)}):
         if (block := file.block(index)) is None:
             break
-        for start in (block.documents * part // 3 for part in range(3)):
+        for start in (block.documents * third // 3 for third in range(3)):
             for document in map(block.read, range(start, block.documents)[:CHECKED_LINES]):
                 if not isinstance(document, Unusable) or document.is_unwanted:
                     return

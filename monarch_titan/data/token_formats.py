@@ -27,8 +27,10 @@ WHOLE_ARRAY = 2**20
 
 CHECKED_DOCUMENTS = 8
 
-MIN_CHECKED_IDS, CHECKED_IDS = 16, 2**16
-"""The ids from which the check of a file's type can tell, and those that it reads."""
+MIN_CHECKED_IDS = 16
+"""The number of ids that the check of a file's dtype needs for a verdict."""
+CHECKED_IDS = 2**16
+"""The maximum number of ids that this check reads."""
 
 MEGATRON_HEADER = struct.Struct("<9sQBQQ")
 MEGATRON_MAGIC = b"MMIDIDX\0\0"
@@ -196,7 +198,7 @@ class TokenArray:
             start = self._first_end(ids[:PIECE]) if number else 0
             ids = ids[start : PIECE + self._first_end(ids[PIECE:]) + 1]
         ends = numpy.flatnonzero(ids == self._options.eos_id) + 1
-        starts = [0, *(ends - self._separator_precedes)]
+        starts = [0, *(ends - 1 if self._separator_precedes else ends)]
         documents = [ids[start:end] for start, end in zip(starts, [*ends, None], strict=True)]
         return _defect(ids, self._options, f"{self._path!r} after token {offset}") or documents
 

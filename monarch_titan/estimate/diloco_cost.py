@@ -1,7 +1,8 @@
 """DiLoCo's cost in GPU hours, from the losses in "Scaling Laws for DiLoCo" (https://arxiv.org/abs/2503.09799v1).
 
-The *worth* of a GPU hour is the share of it in which tuned synchronous training reaches the same loss. The paper trains
-on 20 tokens per parameter, so compute grows with the square of the parameters, and 1% of loss is 19% of the hours.
+The *worth* of a GPU hour with DiLoCo is the fraction of an hour that tuned synchronous training needs for the same
+loss. The paper trains on 20 tokens per parameter, so compute grows with the square of the parameters, and a loss that
+is 1% higher wastes 19% of the hours.
 """
 
 from __future__ import annotations

@@ -153,9 +153,9 @@ def measure(config: MonarchTrainer.Config) -> Estimate:
     groups = []
     notes = []
     for rank in model.first_ranks():
-        with model.on_rank(rank) as part:
-            groups.append(_rank_group(model, part))
-            notes += _padding_notes(part)
+        with model.on_rank(rank) as rank_model:
+            groups.append(_rank_group(model, rank_model))
+            notes += _padding_notes(rank_model)
     dims = model.dims
     recovery = config.monarch.recovery
     parameters, active = titan.parameter_counts(model.whole)
@@ -206,21 +206,21 @@ def check_memory(config: MonarchTrainer.Config) -> None:
         )
 
 
-def _rank_group(model: BaseMetaModel, part: titan.RankModel) -> RankGroup:
+def _rank_group(model: BaseMetaModel, rank_model: titan.RankModel) -> RankGroup:
     from monarch_titan.estimate.memory import bucket_sizes, exchanged_numel, rank_memory
 
     return RankGroup(
-        rank=part.rank,
-        coordinates=part.coordinates,
+        rank=rank_model.rank,
+        coordinates=rank_model.coordinates,
         ranks=model.world_size // model.dims.pp,
-        parameters=sum(shard.numel() for shard in part.shards()),
+        parameters=sum(shard.numel() for shard in rank_model.shards()),
         exchanged=exchanged_numel(
-            model.config, (each for module in part.modules for each in module.named_parameters())
+            model.config, (each for module in rank_model.modules for each in module.named_parameters())
         ),
-        buckets=bucket_sizes(model.config, part),
-        tensors=len(part.shards()),
-        stages=len(part.modules),
-        memory=rank_memory(model.config, part),
+        buckets=bucket_sizes(model.config, rank_model),
+        tensors=len(rank_model.shards()),
+        stages=len(rank_model.modules),
+        memory=rank_memory(model.config, rank_model),
     )
 
 
@@ -245,12 +245,12 @@ def _attention_notes(model: Any) -> list[str]:
     )
 
 
-def _padding_notes(part: titan.RankModel) -> list[str]:
+def _padding_notes(rank_model: titan.RankModel) -> list[str]:
 
-    short = part.short_parameters()
+    short = rank_model.short_parameters()
     if not short:
         return []
-    return [f"On rank {part.rank} {len(short)} parameters have fewer rows than shards, such as {short[0]}."]
+    return [f"On rank {rank_model.rank} {len(short)} parameters have fewer rows than shards, such as {short[0]}."]
 
 
 # Advice --------------------------------------------------------------------------------------------------------------

@@ -48,7 +48,7 @@ class Memory:
     derived: int = 0
     """The bytes of parameters that equal the global parameters after an outer step, so that a state can omit them."""
     residual: int = 0
-    """The part of the outer state that is FP8's error feedback, which no other replica needs."""
+    """The bytes of the outer state that are FP8's error feedback, which no other replica needs."""
 
     def lasting(self, item: str) -> int:
         """Return the bytes of an item of the state, wherever it is."""
@@ -66,7 +66,7 @@ class Memory:
 
     @property
     def copied(self) -> int:
-        """Bytes of a copy."""
+        """Bytes of a copy in host memory."""
         return self.changing + self.lasting("outer state")
 
     @property
@@ -86,30 +86,30 @@ class Memory:
         return sum(self.state.values()) + max(moments)
 
 
-def rank_memory(config: MonarchTrainer.Config, part: titan.RankModel) -> Memory:
+def rank_memory(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> Memory:
     """Count the bytes of one rank."""
-    parameters = list(_parameters(part))
-    buffers = [buffer for module in part.modules for buffer in module.buffers()]
+    parameters = list(_parameters(rank_model))
+    buffers = [buffer for module in rank_model.modules for buffer in module.buffers()]
     lasting = state_memory(config, parameters)
     _, exchange = _between_replicas(config, parameters)
     sharded = lasting.state
     options = installed.titan_options(config)
     sizes = installed.model_size()
-    saved, recomputed = sizes.activation_bytes(config, part)
+    saved, recomputed = sizes.activation_bytes(config, rank_model)
     training = {
-        **_fsdp_buffers(config, part),
+        **_fsdp_buffers(config, rank_model),
         "activations": saved + recomputed,
-        "logits": sizes.logit_bytes(config, part),
+        "logits": sizes.logit_bytes(config, rank_model),
     }
     kept = {"buffers": sum(_nbytes(buffer) for buffer in buffers)}
-    if options.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := sizes.saving_bytes(part)):
+    if options.checkpoints and config.monarch.ranks_per_replica > 1 and (gathered := sizes.saving_bytes(rank_model)):
         lasting = replace(lasting, saving={"gathered for a checkpoint": gathered})
     if options.pp == 1:
         accumulates = (
             options.step_batch > options.local_batch * options.dp_ranks or config.monarch.global_batch == "fixed"
         )
         late = 0 if accumulates or options.cuda_graphs or options.offloads else sharded["gradients"]
-        ahead = FP32 * sum(bucket_sizes(config, part)[:-1])
+        ahead = FP32 * sum(bucket_sizes(config, rank_model)[:-1])
         if ahead and config.monarch.num_replicas > 1 and not options.offloads:
             training["gradients sent ahead"] = ahead
             late += ahead
@@ -152,12 +152,12 @@ def exchanged_numel(config: MonarchTrainer.Config, parameters: Iterable[tuple[st
     return sum(local(parameter).numel() for _, parameter in parameters if _is_exchanged(config, parameter))
 
 
-def bucket_sizes(config: MonarchTrainer.Config, part: titan.RankModel) -> list[int]:
+def bucket_sizes(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> list[int]:
     """Return the elements of each bucket in which replicas sum a rank's gradients, if they do."""
     if not config.fault_tolerance.enable or config.fault_tolerance.semi_sync_method != "none":
         return []
-    trained = [parameter for _, parameter in _parameters(part) if parameter.requires_grad]
-    return [bucket.numel for bucket in buckets.divide(part.modules, trained)]
+    trained = [parameter for _, parameter in _parameters(rank_model) if parameter.requires_grad]
+    return [bucket.numel for bucket in buckets.divide(rank_model.modules, trained)]
 
 
 def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
@@ -168,8 +168,8 @@ def _has_residual(config: MonarchTrainer.Config, numel: int) -> bool:
     return quantized and float8.error_feedback and fragment >= float8.min_numel
 
 
-def _parameters(part: titan.RankModel) -> Iterator[tuple[str, torch.Tensor]]:
-    for module in part.modules:
+def _parameters(rank_model: titan.RankModel) -> Iterator[tuple[str, torch.Tensor]]:
+    for module in rank_model.modules:
         yield from module.named_parameters()
 
 
@@ -190,22 +190,22 @@ def _between_replicas(config: MonarchTrainer.Config, parameters: list[tuple[str,
         case "none":
             return 0, FP32 * (numel + sum_check.size(numel))
         case "local_sgd":
-            copies = 1
+            outer_tensors = 1
             fragment = numel
         case "diloco":
-            copies = 2 if section.outer_optimizer.momentum else 1
+            outer_tensors = 2 if section.outer_optimizer.momentum else 1
             fragment = -(-numel // section.num_fragments)
         case method:
             raise AssertionError(f"unknown method: {method}")
     exchange = FP32 * (fragment + sum_check.size(fragment))
     if _has_residual(config, numel):
         # Add the residual and the quantized sum. The other communication buffers are small.
-        return (copies + 1) * FP32 * numel, exchange + fragment * 33 // 32
-    return copies * FP32 * numel, exchange
+        return (outer_tensors + 1) * FP32 * numel, exchange + fragment * 33 // 32
+    return outer_tensors * FP32 * numel, exchange
 
 
-def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.RankModel) -> dict[str, int]:
-    """Return the bytes of gathered parameters, unreduced gradients and FP8 copies.
+def _fsdp_buffers(config: MonarchTrainer.Config, rank_model: titan.RankModel) -> dict[str, int]:
+    """Return the bytes of gathered parameters, unreduced gradients and FP8 buffers.
 
     FSDP prefetches one unit, so two are gathered at a time, in addition to units that are not resharded. The backward
     pass holds one unit's gradients in both the compute dtype and the reduce dtype. A pipeline neither reshards nor
@@ -213,7 +213,7 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.RankModel) -> dict[
     accumulation with a deferred reduction.
     """
     options = installed.titan_options(config)
-    units = part.gathered_units()
+    units = rank_model.gathered_units()
     holds_all = options.pp > 1 or (
         options.defers_reduction and options.step_batch > options.local_batch * options.dp_ranks
     )
@@ -232,11 +232,14 @@ def _fsdp_buffers(config: MonarchTrainer.Config, part: titan.RankModel) -> dict[
     return {
         "gathered parameters": gathered * size,
         "unreduced gradients": accumulated + largest * (size + reduced),
-        "float8": largest * _float8_copies(config),
+        "float8": largest * _float8_bytes(config),
     }
 
 
-def _float8_copies(config: MonarchTrainer.Config) -> int:
+def _float8_bytes(config: MonarchTrainer.Config) -> int:
     """Return FP8's extra bytes per parameter of a unit: cast weights, all-gather output and reduce-scatter buffers."""
     comm = config.float8_comm
-    return installed.titan_options(config).quantized + comm.all_gather + 2 * comm.reduce_scatter
+    cast = 1 if installed.titan_options(config).quantized else 0
+    gathered = 1 if comm.all_gather else 0
+    scattered = 2 if comm.reduce_scatter else 0
+    return cast + gathered + scattered

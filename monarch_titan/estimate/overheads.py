@@ -35,8 +35,10 @@ FLOAT8_BYTES = 54
 LAUNCH_SECONDS = 250e-6
 """Assumed time in which Python and TorchFT start one collective."""
 
-COPY_SECONDS, CHECKPOINT_SECONDS = 350e-6, 3e-3
-"""Time per parameter tensor in which the host lists the state of a copy or of a checkpoint, as in the rehearsal."""
+COPY_SECONDS = 350e-6
+"""Time per parameter tensor in which the host lists the state for a copy, as in ``tests/rehearsal``."""
+CHECKPOINT_SECONDS = 3e-3
+"""The same for a checkpoint."""
 
 OVERLAP = 0.9
 """The share of a step before its optimizer, during which a snapshot is written."""

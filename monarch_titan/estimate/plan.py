@@ -66,9 +66,9 @@ class Plan:
     waiting: float
     """Seconds that an outer step adds to the steps before it."""
     copying: float
-    """Seconds that a restarted replica needs to copy a peer's state, or a single one to load its own."""
+    """Seconds that a restarted replica needs to receive a peer's state, or a replica without peers to load its own."""
     heals_at_once: bool
-    """Whether it does so within the window. Otherwise it waits for an outer step, and all replicas wait for it."""
+    """Whether a replica heals within the window. Otherwise it waits for an outer step, and all replicas wait for it."""
     copies: Pause
     """The copies in host memory."""
     checkpoints: Pause
@@ -189,7 +189,7 @@ class Plan:
     def lost(self, sync_steps: int) -> tuple[float, float]:
         """Return the shares of work lost to synchronization and to failures, for a value of ``sync_steps``.
 
-        A failure costs the failed replica its lost steps, its recovery time and the time of the state copy.
+        A failure costs the failed replica its lost steps, its recovery time and the time of the state transfer.
         """
         window = sync_steps * self.step + self.waiting
         replicas = self.estimate.num_replicas
@@ -229,7 +229,7 @@ def alternatives(config: MonarchTrainer.Config, job: Plan) -> list[Plan]:
     current = job.estimate.hosts_per_replica
     plans = []
     hosts = current * job.estimate.num_replicas
-    for each in (2 * current, current, *(current // parts for parts in (2, 4) if current % parts == 0)):
+    for each in (2 * current, current, *(current // divisor for divisor in (2, 4) if current % divisor == 0)):
         if each == current:
             plans.append(job)
         elif hosts % each == 0:
@@ -264,23 +264,23 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
 
     def times(hardware: Gpu) -> tuple[dict[str, float], float]:
         """Return the seconds of a step by purpose, and the seconds of waiting per outer step."""
-        parts = step(model, hardware, replica_layout)
-        overlap = 0.0 if installed.titan_options(config).offloads else overlap_share(parts, replica_layout)
+        step_times = step(model, hardware, replica_layout)
+        overlap = 0.0 if installed.titan_options(config).offloads else overlap_share(step_times, replica_layout)
         if assumed.speed is not None:
-            parts = {"as measured": replica_layout.tokens / replica_layout.ranks / assumed.speed}
+            step_times = {"as measured": replica_layout.tokens / replica_layout.ranks / assumed.speed}
         if replicas == 1:
-            return parts, 0.0
+            return step_times, 0.0
         sending = rate(hardware, rates.gloo if exchange.backend == "gloo" else None)
-        waiting = exchange.seconds(hardware, sending, rates, backward=overlap * sum(parts.values()))
-        return parts, _exposed_seconds(waiting, section, sum(parts.values()))
+        waiting = exchange.seconds(hardware, sending, rates, backward=overlap * sum(step_times.values()))
+        return step_times, _exposed_seconds(waiting, section, sum(step_times.values()))
 
     def seconds(hardware: Gpu) -> float:
-        parts, waiting = times(hardware)
-        return sum(parts.values()) + waiting / sync_steps
+        step_times, waiting = times(hardware)
+        return sum(step_times.values()) + waiting / sync_steps
 
-    parts, waiting = times(gpu)
-    copies = overheads.copies(config, estimate, rates, sum(parts.values()))
-    checkpoints, writing = overheads.checkpoints(config, estimate, rates, sum(parts.values()))
+    step_times, waiting = times(gpu)
+    copies = overheads.copies(config, estimate, rates, sum(step_times.values()))
+    checkpoints, writing = overheads.checkpoints(config, estimate, rates, sum(step_times.values()))
     mirrored = bool(copies.interval) and 0 < monarch.recovery.copies < monarch.hosts_per_replica
     healing = overheads.healing_seconds(estimate, rate(gpu, rates.healing), rates)
     loading = overheads.loading_seconds(config, estimate, rates) if checkpoints.interval else 0.0
@@ -290,7 +290,7 @@ def _build_plan(config: MonarchTrainer.Config, gpu: Gpu, assumed: Assumptions) -
         costs=model,
         layout=replica_layout,
         gpu=gpu,
-        times=parts,
+        times=step_times,
         sync_steps=sync_steps,
         exchange=exchange,
         waiting=waiting,

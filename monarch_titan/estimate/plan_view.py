@@ -44,7 +44,7 @@ def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
     estimate = job.estimate
     replicas = job.estimate.num_replicas
     total_speed = job.speed * replicas * job.layout.ranks
-    parts = [
+    sections = [
         *map(Text, estimate.layout.split("; ")),
         Text(f"{estimate.gpu}, {job.network * 8 / 1e9:,.0f} Gbit/s from each to other replicas"),
         Text(_rates_line(job)),
@@ -54,24 +54,24 @@ def render(job: Plan, alternatives: Sequence[Plan] = ()) -> RenderableType:
     ]
     if job.assumed.speed is None:
         if job.costs.experts and job.gpu.kernels is ROCM:
-            parts.append(Text(ROUGH))
-        parts += [Text(), _step_table(job)]
-    parts += [Text(), *map(Text, _overhead_lines(job))]
+            sections.append(Text(ROUGH))
+        sections += [Text(), _step_table(job)]
+    sections += [Text(), *map(Text, _overhead_lines(job))]
     if job.checkpoints.interval:
-        parts += [Text(), *map(Text, _storage_lines(job))]
-    parts += [Text(), *map(Text, _failure_lines(job))]
-    parts += [Text(), *map(Text, _repair_lines(job)), Text(), _extra_hosts_table(job)]
+        sections += [Text(), *map(Text, _storage_lines(job))]
+    sections += [Text(), *map(Text, _failure_lines(job))]
+    sections += [Text(), *map(Text, _repair_lines(job)), Text(), _extra_hosts_table(job)]
     if job.uses_diloco:
-        parts += [Text(), *map(Text, _diloco_lines(job))]
+        sections += [Text(), *map(Text, _diloco_lines(job))]
         if replicas > diloco_cost.CHEAP_REPLICAS:
-            parts.append(Text(MANY_REPLICAS, style="yellow"))
+            sections.append(Text(MANY_REPLICAS, style="yellow"))
     if job.waiting and job.sync_steps > 1:
-        parts += [Text(), _sync_steps_table(job), Text(ONLY_TIME)]
+        sections += [Text(), _sync_steps_table(job), Text(ONLY_TIME)]
     if len(alternatives) > 1:
-        parts += [Text(), _alternatives_table(alternatives, job)]
+        sections += [Text(), _alternatives_table(alternatives, job)]
     if job.assumed.speed is None:
-        parts += [Text(), _sensitivity_table(job)]
-    return Group(*parts)
+        sections += [Text(), _sensitivity_table(job)]
+    return Group(*sections)
 
 
 def _table(*heads: str) -> Table:

@@ -32,9 +32,9 @@ class Rates:
     products: float | None = None
     """Matrix products in bfloat16. This rate and the next two default to those of the GPU's model."""
     memory: float | None = None
-    """Read plus written by a copy in a GPU's memory."""
+    """Read plus written when a tensor is copied within a GPU's memory."""
     link: float | None = None
-    """A copy between two GPUs of a host."""
+    """Transferred between two GPUs of a host."""
     measured: frozenset[str] = field(default_factory=frozenset)
     """The names of the rates that come from a report."""
 
@@ -53,7 +53,7 @@ class Rates:
         )
 
     def with_measured(self, rates: dict[str, float]) -> Rates:
-        """Return a copy with these rates. Names that ``plan`` has no use for are ignored."""
+        """Return new ``Rates`` with these measured values. Names that ``plan`` has no use for are ignored."""
         used = {name: rate for name, rate in rates.items() if name in NAMES}
         return replace(self, **used, measured=self.measured | used.keys())  # type: ignore[arg-type]
 
@@ -67,7 +67,8 @@ def read_rates(reports: Iterable[Path]) -> Rates:
     rule = "--rates must be a report of monarch-titan check with measured rates"
     for path in reports:
         try:
-            found = (report := json.loads(path.read_bytes()))["rates"]
+            report = json.loads(path.read_bytes())
+            found = report["rates"]
             valid = NAMES & found.keys() and all(type(n) in (int, float) and 1 <= n < 1e20 for n in found.values())
             gpus = [each["figures"] for each in report.get("findings", []) if each["subject"].startswith("GPU ")]
             gpu = next((gpu_model(each["name"], each["memory"]) for each in gpus if "name" in each), None)

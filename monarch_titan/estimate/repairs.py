@@ -59,17 +59,17 @@ def staffed_share(
     repairs = (-np.log(_midpoints(1000))) ** (1 / REPAIR_SHAPE)
     repairs /= repairs.mean()
     means = []
-    for part in _midpoints(16):
+    for elapsed in _midpoints(16):
         # No repair has lasted longer than the run so far.
-        days_away = repair_days * float(np.minimum(repairs, part * (days / repair_days)).mean())
+        days_away = repair_days * float(np.minimum(repairs, elapsed * (days / repair_days)).mean())
         chances = _chances_in_repair(counted, odds=REPAIRED * days_away / mtbf_days)
         means.append((chances * staffed).sum())
     return float(np.mean(means)) / replicas
 
 
-def _midpoints(parts: int) -> np.ndarray:
-    """Return the middles of equal parts of the range from 0 to 1."""
-    return (np.arange(parts) + 0.5) / parts
+def _midpoints(intervals: int) -> np.ndarray:
+    """Return the middles of equal intervals of the range from 0 to 1."""
+    return (np.arange(intervals) + 0.5) / intervals
 
 
 def _chances_in_repair(pool: int, odds: float) -> np.ndarray:

@@ -25,18 +25,22 @@ NETWORK_EFFICIENCY = 0.9
 """The share of the network's bandwidth that large messages reach."""
 
 COPY_EFFICIENCY = 0.8
-"""The share of the data sheet's bandwidth that copies and collectives reach."""
+"""The share of the data sheet's bandwidth that memory transfers and collectives reach."""
 
 OVERLAP_SLOWDOWN = 0.15
 """The delay that a collective adds to overlapping computation, as a share of the collective's time."""
 
-BACKWARD, FLOAT8, EAGER = 1.2, 3.0, 2.2
-"""Elementwise memory traffic of the backward pass and of FP8 casts, relative to the forward pass, and the factor on all
-of it without a compiler that fuses operations.
-"""
+BACKWARD = 1.2
+"""Elementwise memory traffic of the backward pass, relative to the forward pass."""
+FLOAT8 = 3.0
+"""Elementwise memory traffic of FP8 casts, relative to the forward pass."""
+EAGER = 2.2
+"""The factor on all elementwise memory traffic without a compiler that fuses operations."""
 
-LOGIT_BYTES, EAGER_LOGIT_BYTES = 16, 30
-"""Memory traffic per logit in the loss."""
+LOGIT_BYTES = 16
+"""Memory traffic per logit in a compiled loss."""
+EAGER_LOGIT_BYTES = 30
+"""The same without a compiler."""
 
 OPTIMIZER_BYTES = 30
 """Memory traffic per parameter in AdamW with fp32 states."""
@@ -211,7 +215,7 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
         "attention": share
         * layout.seq_len
         * model.attention
-        * (3.5 + full_recompute)
+        * (4.5 if full_recompute else 3.5)
         / (gpu.kernels.attention * gpu.bf16),
         "memory traffic": share * _traffic(model, layout) / (COPY_EFFICIENCY * gpu.bandwidth),
         "tensor parallelism": _tensor_parallel_seconds(model, gpu, layout, tokens),
@@ -230,7 +234,7 @@ def step(model: Costs, gpu: Gpu, layout: Layout) -> dict[str, float]:
     times["FSDP"] = times.get("FSDP", 0.0) + once
     times["pipeline bubble"] = sum(per_pass.values()) * (layout.pipeline - 1) / layout.stages
     times["optimizer"] = OPTIMIZER_BYTES * model.parameters / layout.ranks / (COPY_EFFICIENCY * gpu.bandwidth)
-    times["Muon"] = layout.muon * model.muon / layout.ranks / rate
+    times["Muon"] = model.muon / layout.ranks / rate if layout.muon else 0.0
     return {name: seconds for name, seconds in times.items() if seconds}
 
 
@@ -272,11 +276,11 @@ def _fsdp(model: Costs, gpu: Gpu, layout: Layout) -> tuple[float, float, float]:
     experts = model.experts if layout.expert > 1 else 0.0
     link = COPY_EFFICIENCY * gpu.link
     card = NETWORK_EFFICIENCY * gpu.network
-    for parameters, parts in ((model.parameters - experts, layout.tensor), (experts, layout.expert)):
-        whole = parameters / parts / layout.pipeline
-        shards = layout.ranks / parts / layout.pipeline
+    for parameters, degree in ((model.parameters - experts, layout.tensor), (experts, layout.expert)):
+        whole = parameters / degree / layout.pipeline
+        shards = layout.ranks / degree / layout.pipeline
         gathered = whole * max(0.0, 1 - 1 / shards)
-        on_host = max(1, gpu.per_host // parts)
+        on_host = max(1, gpu.per_host // degree)
         elements += gathered
         ring += gathered / (min(link, card * on_host) if layout.ranks > gpu.per_host else link)
         all_to_all += max(gathered / link, whole * (1 - on_host / shards) / card)
@@ -303,7 +307,11 @@ def sensitivity(seconds: Callable[[Gpu], float], gpu: Gpu) -> dict[str, float]:
 
 def _traffic(model: Costs, layout: Layout) -> float:
     """Return the bytes per token that elementwise operations read and write."""
-    passes = 1 + BACKWARD + (layout.recomputed > 0) + FLOAT8 * layout.float8
+    passes = 1 + BACKWARD
+    if layout.recomputed > 0:
+        passes += 1
+    if layout.float8:
+        passes += FLOAT8
     logits = model.vocabulary * (LOGIT_BYTES if layout.compiled else EAGER_LOGIT_BYTES)
     return 2 * model.between * passes * (1 if layout.compiled else EAGER) + logits
 
@@ -311,7 +319,8 @@ def _traffic(model: Costs, layout: Layout) -> float:
 def _tensor_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, tokens: float) -> float:
     others = (layout.tensor - 1) / layout.tensor
     sent = TENSOR_MESSAGES * 2 * model.layers * model.hidden * tokens * others
-    return sent / (COPY_EFFICIENCY * gpu.link) * (1 - ASYNC_TP_OVERLAP * layout.async_tp)
+    exposed = 1 - ASYNC_TP_OVERLAP if layout.async_tp else 1.0
+    return sent / (COPY_EFFICIENCY * gpu.link) * exposed
 
 
 def _expert_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, share: float) -> float:
@@ -322,5 +331,5 @@ def _expert_parallel_seconds(model: Costs, gpu: Gpu, layout: Layout, share: floa
     if layout.expert <= gpu.per_host:
         return sent * (1 - 1 / layout.expert) / (0.7 * gpu.link)
     hosts = layout.expert / gpu.per_host
-    copies = hosts * (1 - (1 - 1 / hosts) ** model.top_k) / model.top_k if layout.dispatches_per_host else 1.0
-    return sent * copies * (1 - 1 / hosts) / (NETWORK_EFFICIENCY * gpu.network)
+    sends_per_expert = hosts * (1 - (1 - 1 / hosts) ** model.top_k) / model.top_k if layout.dispatches_per_host else 1.0
+    return sent * sends_per_expert * (1 - 1 / hosts) / (NETWORK_EFFICIENCY * gpu.network)

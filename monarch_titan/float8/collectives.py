@@ -114,7 +114,7 @@ class GroupWire:
     Args:
         group: a TorchFT process group.
         rank: this process's rank in the group.
-        more: further groups of the same ranks. The collectives take all in turns.
+        more: further groups of the same ranks. Successive collectives rotate through all groups.
     """
 
     def __init__(self, group: Any, rank: int, size: int, more: Sequence[Any] = ()) -> None:
@@ -158,19 +158,19 @@ class Sum:
 
     def read(self, out: torch.Tensor) -> None:
         """Dequantize the sum into ``out``: flat, float32 or bfloat16, of the input's size, on any device."""
-        for wire, part in self._parts(out):
-            ops.unpack_out(wire, part, self.format.element)
+        for wire, chunk in self._paired_chunks(out):
+            ops.unpack_out(wire, chunk, self.format.element)
 
     def pieces(self, like: torch.Tensor) -> Iterator[torch.Tensor]:
         """Yield what ``read`` would write into a tensor, one chunk at a time, and leave that tensor unchanged."""
-        for wire, part in self._parts(like):
-            piece = torch.empty_like(part)
+        for wire, chunk in self._paired_chunks(like):
+            piece = torch.empty_like(chunk)
             ops.unpack_out(wire, piece, self.format.element)
             yield piece
 
-    def _parts(self, out: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        parts = _chunks(out, on_gpu=any(not wire.is_cpu for wire in self.chunks))
-        return ((wire.to(out.device), part) for wire, part in zip(self.chunks, parts, strict=True))
+    def _paired_chunks(self, out: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        chunks = _chunks(out, on_gpu=any(not wire.is_cpu for wire in self.chunks))
+        return ((wire.to(out.device), chunk) for wire, chunk in zip(self.chunks, chunks, strict=True))
 
 
 def all_reduce(values: torch.Tensor, wire: Wire, format: Format) -> int:

@@ -1,6 +1,6 @@
 """The FP8 wire format, which is identical on every device.
 
-A tensor is sent as segments, one per receiver. Each holds whole blocks of 128 elements, in three parts::
+A tensor is sent as segments, one per receiver. Each holds whole blocks of 128 elements, in three sections::
 
     codes:  128 bytes per block, OCP e4m3 or int8; never NaN, negative zero or -128
     scales: one little-endian fp32 per block; value = code * scale

@@ -87,7 +87,7 @@ def _exact(group: FsdpGroup, names: dict[int, str], skip: Sequence[str], aliases
     """Return, for each parameter of a group, whether it is sent unquantized."""
     named = [(f"{names[id(module)]}.{name}", parameter) for module, name, parameter in group.parameters()]
     return [
-        parameter.ndim < 2 or any(part in each for each in (name, *aliases(name)) for part in skip)
+        parameter.ndim < 2 or any(pattern in each for each in (name, *aliases(name)) for pattern in skip)
         for name, parameter in named
     ]
 
@@ -169,17 +169,17 @@ class _GroupLayouts:
                 dtype,
             )
             return None
-        parts = []
+        exact_ranges = []
         start = 0
         for index in self._group.gradient_order() if self._gradients else range(len(numels)):
             count = numels[index]
             exact = self._exact[index]
-            if exact and parts and sum(parts[-1]) == start:
-                parts[-1] = (parts[-1][0], parts[-1][1] + count)
+            if exact and exact_ranges and sum(exact_ranges[-1]) == start:
+                exact_ranges[-1] = (exact_ranges[-1][0], exact_ranges[-1][1] + count)
             elif exact and count:
-                parts.append((start, count))
+                exact_ranges.append((start, count))
             start += count
-        return Message(numel, dtype, self._format, parts)
+        return Message(numel, dtype, self._format, exact_ranges)
 
 
 class _Allocator:

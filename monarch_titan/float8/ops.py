@@ -233,7 +233,7 @@ def _(*args: object, **kwargs: object) -> None:
 
 
 def write(out: torch.Tensor, operation: Callable[..., torch.Tensor], *args: object) -> None:
-    """Run an operation into ``out``, through a copy only if it cannot write there directly."""
+    """Run an operation into ``out``, through a temporary tensor only if it cannot write there directly."""
     if operation.__module__ == reference.__name__ or not is_direct(out):
         out.copy_(operation(*args).view(out.shape))
     else:

@@ -60,9 +60,9 @@ def write_segments(codes: torch.Tensor, scales: torch.Tensor, segments: int, for
     """Lay out the blocks of all segments as a wire buffer, uint8 (segments, stride)."""
     blocks = len(codes) // segments
     stored = scales.to(torch.float8_e8m0fnu) if format.scale == "ue8m0" else scales
-    parts = [codes.view(segments, -1), stored.view(torch.uint8).reshape(segments, -1)]
+    sections = [codes.view(segments, -1), stored.view(torch.uint8).reshape(segments, -1)]
     used = blocks * format.block_bytes
-    return F.pad(torch.cat(parts, dim=1), (0, format.stride(blocks) - used))
+    return F.pad(torch.cat(sections, dim=1), (0, format.stride(blocks) - used))
 
 
 def read_segments(wire: torch.Tensor, format: Format) -> tuple[torch.Tensor, torch.Tensor]:
@@ -133,8 +133,8 @@ def quantize_rows(x: torch.Tensor, format: Format) -> torch.Tensor:
     """Quantize a matrix into uint8 (rows, columns + columns / 32): each row's codes, then its fp32 scales."""
     rows, columns = x.shape
     codes, scales = quantize_blocks(x.float().reshape(-1, BLOCK), format)
-    parts = [codes.view(rows, columns), scales.view(torch.uint8).reshape(rows, columns // 32)]
-    return torch.cat(parts, dim=1)
+    sections = [codes.view(rows, columns), scales.view(torch.uint8).reshape(rows, columns // 32)]
+    return torch.cat(sections, dim=1)
 
 
 def dequantize_rows(raw: torch.Tensor, dtype: torch.dtype, format: Format) -> torch.Tensor:

@@ -94,12 +94,12 @@ class RegionalSum:
         for segments, bucket in zip(self.buckets, out.split(BUCKET), strict=True):
             size = -(-bucket.numel() // len(segments))
             for index, segment in enumerate(segments):
-                part = bucket[index * size : (index + 1) * size]
-                if len(part) == size:
-                    segment.read(part)
+                chunk = bucket[index * size : (index + 1) * size]
+                if len(chunk) == size:
+                    segment.read(chunk)
                 else:  # the last segments may be shorter
-                    segment.read(padded := part.new_empty(size))
-                    part.copy_(padded[: len(part)])
+                    segment.read(padded := chunk.new_empty(size))
+                    chunk.copy_(padded[: len(chunk)])
 
     def pieces(self, like: torch.Tensor) -> Iterator[torch.Tensor]:
         """Yield what ``read`` would write into a tensor, one bucket at a time, and leave that tensor unchanged."""
@@ -117,9 +117,9 @@ def all_reduce(values: torch.Tensor, residual: torch.Tensor | None, wire: Region
             ``residual`` is given.
         residual: the rounding error of earlier rounds, like ``values``; zeros at first. Not modified.
     """
-    parts = values.split(BUCKET)
-    residuals = [None] * len(parts) if residual is None else residual.split(BUCKET)
-    results = [_all_reduce(part, old, wire, format) for part, old in zip(parts, residuals, strict=True)]
+    buckets = values.split(BUCKET)
+    residuals = [None] * len(buckets) if residual is None else residual.split(BUCKET)
+    results = [_all_reduce(bucket, old, wire, format) for bucket, old in zip(buckets, residuals, strict=True)]
     return RegionalSum(buckets=[segments for segments, _ in results], sent=sum(sent for _, sent in results))
 
 
@@ -135,7 +135,8 @@ def _all_reduce(
         # The kernel overwrites its second argument with the new residual, so the values go there.
         ops.quantize_pack_ef_out(residual, values, codes, wire.segments, format.element)
     received = wire.to_owners(codes)
-    sent = codes[0].numel() * (wire.segments - (wire.between_regions is not None))
+    other_owners = wire.segments if wire.between_regions is None else wire.segments - 1
+    sent = codes[0].numel() * other_owners
     packed = codes.new_empty(0)
     if wire.between_regions is not None:
         total = ops.reduce_segments(received, layout.segment, format.element)
@@ -151,5 +152,5 @@ def _all_reduce(
 
 
 def _sum(row: torch.Tensor, shapes: list[tuple[int, int]], format: Format) -> Sum:
-    chunks = [part.view(shape) for part, shape in zip(row.split(list(map(math.prod, shapes))), shapes, strict=True)]
+    chunks = [chunk.view(shape) for chunk, shape in zip(row.split(list(map(math.prod, shapes))), shapes, strict=True)]
     return Sum(format=format, chunks=chunks, sent=0)
