@@ -25,8 +25,8 @@ from monarch_titan.config.resume import (
     adapt,
     changed_options,
     keep_shards,
-    require_continuable,
     require_no_experiment,
+    require_resumable,
 )
 from monarch_titan.config.run_checkpoints import resumed_event
 from monarch_titan.config.vocabulary import require_same_vocabulary, use_trained_tokenizer
@@ -51,7 +51,7 @@ from monarch_titan.runtime.timeouts import LOCK_SECONDS
 from monarch_titan.saved.run import SavedRun
 from monarch_titan.titan import installed
 from monarch_titan.titan.changed_defaults import with_version
-from monarch_titan.titan.hf.assets import use_copy
+from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.export import is_exportable
 from monarch_titan.titan.tokenizer import is_stock
 from monarch_titan.titan.user_code.packing import require_packable
@@ -116,14 +116,14 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             require_packable(config)
             changed = changed_options(checkpoint, text)
             require_no_experiment(saved, changed)
-            require_continuable(config, saved, checkpoint)
+            require_resumable(config, saved, checkpoint)
             start_notes = resolved.notes + use_trained_tokenizer(config, checkpoint)
             data = _check_and_download(config, checkpoint)
             exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
             resume_notes = resolved.kept + keep_shards(config, checkpoint)
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
             require_same_code(checkpoint, text)
-            use_copy(config, folder)
+            copy_assets_to_run(config, folder)
             # Check the files that were just copied. The user's may have changed during a long download.
             require_same_vocabulary(config, checkpoint)
             data.store(folder.path, checkpoint.readers)
@@ -190,7 +190,7 @@ def _adapt_to_checkpoint(
             return adapt(config, saved, checkpoint), data
         except CheckpointCorrupt:
             checkpoint = choose(config, saved)
-            require_continuable(config, saved, checkpoint)
+            require_resumable(config, saved, checkpoint)
             data = list_data(config, checkpoint)
 
 

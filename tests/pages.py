@@ -32,7 +32,10 @@ The options of this package's sections, with their defaults. Each is a key of a 
 command line of `monarch-titan`, and `--section.option value` on that of TorchTitan 0.3. TorchTitan's sections keep
 their options. [Configuration](configuration.md) has `extends` and `activation_checkpoint.mode`, and [Data](data.md) has
 the options of `[dataloader]`. `checkpoint.folder` may be the URL of a [bucket](buckets.md).
+
+A run that an older version has started may [keep an older default](upgrading.md#defaults-that-a-run-keeps).
 """
+FOR_OLD_RUNS = [each.option for each in CHANGED if each.for_old_runs]
 
 
 def _sentences(text: str) -> str:
@@ -57,7 +60,7 @@ def _rows(path: str, section: Any) -> Iterator[str]:
         value = getattr(section, field.name)
         if dataclasses.is_dataclass(value):
             below.append((f"{path}.{field.name}", value))
-        else:
+        elif f"{path}.{field.name}" not in FOR_OLD_RUNS:
             default = "" if value is None else f"`{json.dumps(value)}`"
             yield f"| `{field.name}` | {default} | {documented.get(field.name, '')} |"
     for name, value in below:
@@ -108,6 +111,16 @@ def upgrading() -> str:
     for each in CHANGED:
         values = f"`{json.dumps(each.old)}` | `{json.dumps(each.new)}`"
         lines.append(f"| `{each.option}` | {each.version.split('+')[-1]} | {values} | {each.scope or 'always'} |")
+    lines += [
+        "",
+        "These options exist only to keep the behaviour of such a run:",
+        "",
+        "| option | description |",
+        "|---|---|",
+    ]
+    for option in FOR_OLD_RUNS:
+        section, name = option.split(".")
+        lines.append(f"| `{option}` | {_documented(SECTIONS[section])[name]} |")
     return _with_table("upgrading.md", "\n".join(lines))
 
 

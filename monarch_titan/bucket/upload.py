@@ -105,7 +105,7 @@ class _LocalSteps:
 
         point = newest(self._folders, step, manifests_of=own_manifests)
         parts = {}
-        for replica, checkpoint in point.parts.items():
+        for replica, checkpoint in point.step_dirs.items():
             with contextlib.suppress(CheckpointCorrupt, FileNotFoundError):  # it is being deleted
                 parts[replica] = _files(checkpoint)
         if not parts or (is_new and step == self._in_progress and len(parts) < point.saved_members):
@@ -160,7 +160,7 @@ def _missing_contents(remote: RunBucket, step: _Step) -> list[Content]:
     for replica, checkpoint in step.index.parts.items():
         for name, file in checkpoint.items():
             if present.get(file.sha256) != file.size and file.sha256 not in contents:
-                path = remote.folder.part(replica, step.number) / name
+                path = remote.folder.step_dir(replica, step.number) / name
                 contents[file.sha256] = Content(size=file.size, sha256=file.sha256, paths=[str(path)])
     return list(contents.values())
 

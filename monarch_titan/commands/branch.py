@@ -54,11 +54,11 @@ def branch(options: argparse.Namespace) -> int:
 
 
 def _print_command(folder: RunFolder, step: int) -> None:
-    from monarch_titan.monitor.report import continue_command
+    from monarch_titan.monitor.report import resume_command
     from monarch_titan.titan.stored_options import target_step
 
     steps = target_step(read_config(folder.config))
-    command = None if steps is None else continue_command(folder, step, steps=steps, resumed=0)
+    command = None if steps is None else resume_command(folder, step, steps=steps, resumed=0)
     if command is None:
         _say(f"{folder.path} has step {step}. Start your program or file with this dump_folder, and not the run's URL")
     else:

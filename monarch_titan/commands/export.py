@@ -58,16 +58,16 @@ def export(options: argparse.Namespace) -> int:
 
 def _export_run(run: Path, options: argparse.Namespace) -> None:
     """Export the newest whole checkpoint in a run's folder, or that of ``--step``."""
-    from monarch_titan.control.folder.checkpoints import newest_part
+    from monarch_titan.control.folder.checkpoints import newest_step_dir
     from monarch_titan.saved.look import find_run, own_step
 
     found = find_run(run)
     point = own_step(found, options.step)
     if (file := point.config_file or _first_config(run)) is None:
         raise ConfigError(f"{run} must be the dump_folder of a run, or the folder of one of its steps.")
-    config = _exportable(file, point.part) if point.step else None  # refuse before the large files are read
+    config = _exportable(file, point.step_dir) if point.step else None  # refuse before the large files are read
     with _console().status(COMPARING):
-        checkpoint, ignored = newest_part(found.all_checkpoints(), options.step)
+        checkpoint, ignored = newest_step_dir(found.all_checkpoints(), options.step)
     for line in ignored:
         _say(f"not exported: {line}")
     if checkpoint is None:
@@ -79,7 +79,7 @@ def _export_run(run: Path, options: argparse.Namespace) -> None:
     folder = options.output or run / checkpoint.relative_to(run).parts[0] / MODELS / checkpoint.name
     if any(folder.glob("*.safetensors")):
         raise ConfigError(f"--output must be given for another export, because there is one in {folder}.")
-    if checkpoint != point.part:
+    if checkpoint != point.step_dir:
         config = _exportable(file, checkpoint)
     name = str(checkpoint.relative_to(run))
     _carry_out(_planned(config, checkpoint, name, folder, options), name)
@@ -122,7 +122,7 @@ def _require_whole(checkpoint: Path, name: str) -> None:
 
 def _planned_step(checkpoint: Path, name: str, options: argparse.Namespace) -> Export:
     """Plan the export of a step's folder with its own ``config.toml``, or else with its run's."""
-    runs = [] if (run := RunFolder.of_part(checkpoint)) is None else [run.path]
+    runs = [] if (run := RunFolder.of_step_dir(checkpoint)) is None else [run.path]
     if (file := _first_config(checkpoint, *runs)) is None:
         remedy = "copy the run's config.toml into the step's folder, or export the run's dump_folder"
         raise ConfigError(f"{name} must have a config.toml, which the steps of older versions lack: {remedy}.")

@@ -115,7 +115,7 @@ def validate_options(given: SourcedValue) -> Validation:
     with located(rows, given.source), resolving(loaded.config) as resolved:
         config = resolved.config
         previous = resolved.previous
-        lost = titan.replace_lost_files(config, previous.part)
+        lost = titan.replace_lost_files(config, previous.step_dir)
         notes = [*loaded.notes, *lost, *previous.notes, *resolved.kept]
         estimate, failure = _check_and_measure(config, previous, rows, given.source, data, notes)
         host_error = "" if errors or failure else _host_error(config, previous)

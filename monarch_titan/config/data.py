@@ -144,7 +144,7 @@ def _manifest(run: RunFolder, point: ResumePoint) -> list[ListedSource]:
     then identify the files, which is enough unless the data was resharded.
     """
     if MANIFEST in point.options:
-        in_checkpoints = (folder / DATA_FILES for folder in point.parts.values())
+        in_checkpoints = (folder / DATA_FILES for folder in point.step_dirs.values())
         for path in (run.data_manifests / point.options[MANIFEST], *in_checkpoints):
             with contextlib.suppress(KeyError, OSError, ValueError):
                 return read_manifest(str(path.absolute()))

@@ -66,7 +66,7 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
     saved_layout = RankLayout.recorded(point.options) or _earlier_layout(saved, point) or layout
     # Replicas with peers save data positions by rank. TorchTitan saves them by reader (data-parallel rank), no matter
     # which ranks share that reader.
-    by_rank = config.fault_tolerance.enable and read_manifest(point.parts[point.replicas[0]], 0).state
+    by_rank = config.fault_tolerance.enable and read_manifest(point.step_dirs[point.replicas[0]], 0).state
     now = _Processes(
         shards=config.monarch.data_shards,
         ranks=config.monarch.ranks_per_replica,
@@ -98,7 +98,7 @@ def with_data_layout(point: ResumePoint, config: MonarchTrainer.Config, saved: S
 
 def _earlier_layout(saved: SavedRun, point: ResumePoint) -> RankLayout | None:
     """Return the readers and the pipeline stages of a step from before format 4, if its files tell them."""
-    checkpoint = point.parts[point.replicas[0]]
+    checkpoint = point.step_dirs[point.replicas[0]]
     ranks = point.saved_ranks
     if ranks == 1:
         return RankLayout()
@@ -148,7 +148,7 @@ def _readers(saved: SavedRun, point: ResumePoint) -> list[dict[str, Any]]:
 
 def _loader_states(saved: SavedRun, point: ResumePoint) -> dict[str, Any]:
     """Return the merged states of the dataloaders of all shards that were read. Raises KeyError if one is unknown."""
-    checkpoints = [point.parts[replica] for replica in point.replicas]
+    checkpoints = [point.step_dirs[replica] for replica in point.replicas]
     if not (counts := _values(saved, checkpoints[0], COMMITTED).get(COMMITTED)):  # the replica had no peers
         own = {key.removeprefix(LOADER): value for key, value in _values(saved, checkpoints[0], LOADER).items()}
         return _whole_shard([own], point)

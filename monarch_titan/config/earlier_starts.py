@@ -141,7 +141,7 @@ def _first_model(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
 
 def recorded_model(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
     """Return the ``first_model.json`` of a checkpoint or of its run; empty if there is none."""
-    for folder in (*previous.parts.values(), run.path):
+    for folder in (*previous.step_dirs.values(), run.path):
         with contextlib.suppress(OSError, ValueError):
             return json.loads((folder / FIRST_MODEL).read_text(encoding="utf-8"))
     return {}

@@ -89,7 +89,7 @@ def _follow_run(base: Base, given: SourcedValue) -> None:
     path = str(Path(base.model).resolve())
     with previous_in(str(folder), given) as point:
         previous = point.config().get("torchtitan", {})
-        if previous.get("model") == path and (saved := saved_assets(point.part, MODEL)) is not None:
+        if previous.get("model") == path and (saved := saved_assets(point.step_dir, MODEL)) is not None:
             base.model = path
             hub.add_stand_in(path, saved)
         elif previous.get("model") == base.model:

@@ -10,7 +10,7 @@ from monarch_titan import titan
 from monarch_titan.config.data_layout import with_data_layout
 from monarch_titan.config.earlier_starts import keep_first_model, keep_special_inputs
 from monarch_titan.control.folder.checkpoint_files import CONFIG, SKIP_DATA, read_manifest
-from monarch_titan.control.folder.checkpoints import ResumePoint, parts_to_load, read_config
+from monarch_titan.control.folder.checkpoints import ResumePoint, read_config, replicas_to_load
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import is_within, leaves, with_source
 from monarch_titan.saved.run import SavedRun
@@ -29,7 +29,7 @@ OF_ONE_START = ("load_step", "exclude_from_loading", "skip_data")
 """The exceptions within ``OF_THE_CLUSTER``: setting one of these changes the training, but removing it does not."""
 
 
-def require_continuable(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> None:
+def require_resumable(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) -> None:
     """Raise ConfigError if the options name a checkpoint that is missing, or if the start would harm a saved one."""
     options = installed.titan_options(config)
     if not options.checkpoints:
@@ -68,9 +68,9 @@ def changed_options(point: ResumePoint, resolved: str) -> list[str]:
     Args:
         resolved: the text of this start's ``config.toml``.
     """
-    if point.part is None:
+    if point.step_dir is None:
         return []
-    before = _by_name(read_config(point.part / CONFIG) or point.config())
+    before = _by_name(read_config(point.step_dir / CONFIG) or point.config())
     now = _by_name(tomllib.loads(resolved))
     changed = []
     for name in sorted(before | now):
@@ -96,7 +96,7 @@ def adapt(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePoint) ->
     """
     if point.step:
         point = with_changes(config, saved, point)
-        checkpoint = point.parts[point.replicas[0]]
+        checkpoint = point.step_dirs[point.replicas[0]]
         titan.check_resumed(config, checkpoint)
         point = dataclasses.replace(point, notes=[*point.notes, *titan.model_notes(config, checkpoint)])
     keep_first_model(config, saved.folder, point)
@@ -108,7 +108,7 @@ def with_changes(config: MonarchTrainer.Config, saved: SavedRun, point: ResumePo
     """Adapt a checkpoint to the options that have changed, and to the replicas that start. Raises as ``adapt``."""
     previous = titan.checkpoint_options(saved.folder, point)
     titan.check_changes(previous, config)
-    replicas = parts_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
+    replicas = replicas_to_load(saved.folder.all_checkpoints(), point, range(config.monarch.num_replicas))
     if config.fault_tolerance.semi_sync_method == "none" != previous.get("fault_tolerance.semi_sync_method", "none"):
         del replicas[1:]  # averaging gradients requires equal optimizer states, so the other replicas heal
     notes = [*point.notes, *titan.change_notes(previous, config, point)]
@@ -123,7 +123,9 @@ def keep_shards(config: MonarchTrainer.Config, point: ResumePoint) -> list[str]:
     monarch = config.monarch
     shards = point.saved_replicas
     notes = []
-    if one_shard := shards > 1 and not read_manifest(point.parts[point.replicas[0]], 0).state:  # written before 0.3.0
+    if (
+        one_shard := shards > 1 and not read_manifest(point.step_dirs[point.replicas[0]], 0).state
+    ):  # written before 0.3.0
         notes.append(
             f"step {point.step} was saved without fault tolerance, and has the position of 1 of {shards} data shards: "
             "the others are not read without it, and from their beginning with it or on other ranks"

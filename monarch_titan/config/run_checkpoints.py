@@ -87,7 +87,7 @@ class RunCheckpoints:
     async def confirm_damage(self, replica: int, step: int, file: str) -> Damage | None:
         folder = self._saved.folder
         files = self._saved.files
-        checkpoint = folder.part(replica, step)
+        checkpoint = folder.step_dir(replica, step)
         fault = None
         with contextlib.suppress(OSError):
             fault = await run_in_thread(lambda: files.examine(checkpoint, file))
@@ -95,7 +95,7 @@ class RunCheckpoints:
             return None
         self._has_damage = True
         replicas = range(self._config.monarch.data_shards)
-        sharers = [each for each in replicas if folder.part(each, step) / file in files.damaged]
+        sharers = [each for each in replicas if folder.step_dir(each, step) / file in files.damaged]
         return Damage(reason=f"{checkpoint.relative_to(folder.path)}: {fault}", replicas=sharers)
 
     async def newest(self, replicas: Sequence[int]) -> Checkpoint:

@@ -45,13 +45,13 @@ class _Trained:
 
 def use_trained_tokenizer(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
     """Combine ``replace_lost_files`` and ``require_same_vocabulary``. Returns notes. Raises ConfigError."""
-    notes = replace_lost_files(config, previous.part)
+    notes = replace_lost_files(config, previous.step_dir)
     return notes + require_same_vocabulary(config, previous) + template_notes(config, previous)
 
 
 def template_notes(config: MonarchTrainer.Config, previous: ResumePoint) -> list[str]:
     """Return a note if the chat template is not that of the checkpoint. Raises ConfigError."""
-    saved = saved_assets(previous.part, TOKENIZER)
+    saved = saved_assets(previous.step_dir, TOKENIZER)
     if saved is None or not (before := _template(saved)):
         return []
     if before == (configured_template(config) or _template(Path(vocabulary_source(config)))):
@@ -93,13 +93,13 @@ def require_same_vocabulary(config: MonarchTrainer.Config, previous: ResumePoint
 
 def _of_checkpoint(config: MonarchTrainer.Config, previous: ResumePoint) -> _Trained:
     run = run_folder(config)
-    checkpoint = previous.part
+    checkpoint = previous.step_dir
     bucket = installed.titan_options(config).bucket
     weights = f"step {previous.step} of the run in {bucket or run.path}"
     new_run = f"use another dump_folder{' and URL' if bucket else ''} for a new run"
     if (saved := saved_assets(checkpoint, TOKENIZER)) is not None:
         # A start fetches these files from the bucket, and takes them for any folder that is missing.
-        folder = run.part(previous.replicas[0], previous.step) / ASSETS / TOKENIZER
+        folder = run.step_dir(previous.replicas[0], previous.step) / ASSETS / TOKENIZER
         return _Trained(weights=weights, source=str(saved), remedy=f"set it to '{folder}', or {new_run}")
     file = checkpoint / CONFIG if checkpoint is not None and (checkpoint / CONFIG).is_file() else previous.config_file
     source = named_tokenizer(file) if file else previous.options.get("torchtitan", {}).get("model", "")

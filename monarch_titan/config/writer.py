@@ -48,7 +48,7 @@ def require_same_code(previous: ResumePoint, resolved: str) -> None:
     if any(before.get(name) != now.get(name) for name in ("module", "config")):  # the code may have moved there
         return
     if lost := {"trainer", "loss"} & replaced_in(previous) - _replaced(resolved):
-        is_in_checkpoint = any(previous.config_file == folder / CONFIG for folder in previous.parts.values())
+        is_in_checkpoint = any(previous.config_file == folder / CONFIG for folder in previous.step_dirs.values())
         file = f"the {CONFIG} that monarch-titan branch writes" if is_in_checkpoint else previous.config_file
         remedy = f"resume with that program, or delete the comment on it in {file}"
         rule = "be the one that a program has given this run, got that of [torchtitan]"

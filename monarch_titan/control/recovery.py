@@ -70,11 +70,11 @@ class RecoveryPolicy(Watched, metaclass=OldNames):
 
     max_window_factor: float | None = None
     """A replica that would train this many times as long as most others, and 5 s longer, ends its window early. After
-    5 such windows in a row it is replaced. 0 makes the others wait. Default: 1.25, or that of the resumed run."""
+    5 such windows in a row it is replaced. 0 makes the others wait. Default: 1.25."""
 
     outliers: Literal["leave_out", "skip", "report", "off"] | None = None
     """What to do about a replica whose loss, gradients, weights or optimizer are finite but far from its peers' and
-    from the run's baseline. Only ``skip`` drops data. Default: ``leave_out``, or that of the resumed run."""
+    from the run's baseline. Only ``skip`` drops data. Default: ``leave_out``."""
 
     max_spike_steps: int = 100
     """With ``outliers = "skip"``: steps for which windows with a spike are repeated on the next data. If it lasts

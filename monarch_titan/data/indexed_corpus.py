@@ -84,7 +84,7 @@ class IndexedCorpus:
         rows = [(content, f"{file.where} line {line}") for line, content in lines if not content.isspace()]
         return Block(len(rows), lambda row: parse_json_line(*rows[row], self.options))
 
-    def continue_from(self, saved: object) -> None:
+    def resume_from(self, saved: object) -> None:
         if saved != self.fingerprint:
             rule = f"hold the {saved} documents of the checkpoint"
             raise self.options.error(rule, f"{self.fingerprint} ({TO_CHANGE_DATA})")

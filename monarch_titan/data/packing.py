@@ -133,7 +133,7 @@ class PackedSource:
             return
         if "documents" in state and not isinstance(self.corpus, IndexedCorpus):
             self.corpus = IndexedCorpus(self.corpus.path, self.corpus.options.encoding)
-        self.corpus.continue_from(state.get("documents", state.get("files")))
+        self.corpus.resume_from(state.get("documents", state.get("files")))
         self.cursor = Cursor.of(state)
         self._samples = state["samples"]
 

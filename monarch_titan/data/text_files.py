@@ -150,7 +150,7 @@ class Corpus:
         """Whether a later start of the run has added files."""
         return len(self._counts) > 1
 
-    def continue_from(self, saved: object) -> None:
+    def resume_from(self, saved: object) -> None:
         """Check that a checkpoint's fingerprint is that of these files, or of their first ones. Raises ConfigError."""
         self.ambiguity = None
         count = str(saved).partition(" ")[0]

@@ -21,7 +21,7 @@ from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
-from monarch_titan.runtime.files import COLOURS, Log, older_part
+from monarch_titan.runtime.files import COLOURS, Log, rotated_path
 
 POLL_SECONDS = 0.25
 
@@ -37,15 +37,18 @@ def follow(run_dir: Path, console: Console, lives: Callable[[], bool]) -> None:
     """
     view = TerminalView(console)
     with contextlib.closing(EventFile(RunFolder(run_dir).events)) as file:
+        # Ask before each read. A run writes its last events before it ends, so none of them is missed.
+        is_alive = lives()
         view.catch_up(file.new())
-        if lives():
+        if is_alive:
             with view:
                 while view.summary.finished is None:
+                    is_alive = lives()
                     for event in (new := list(file.new())):
                         view(event)
                     if new:
                         continue
-                    if not lives():
+                    if not is_alive:
                         break  # its controller was killed
                     time.sleep(POLL_SECONDS)
     print_report(console, view.summary, run_dir)
@@ -126,7 +129,7 @@ class _Log:
 
 def _rotated_files(log: Path) -> list[Path]:
     """Return the files of a rotated log, oldest first."""
-    older = [older_part(log, age) for age in range(Log.OLDER, 0, -1)]
+    older = [rotated_path(log, age) for age in range(Log.OLDER, 0, -1)]
     return [file for file in (*older, log) if file.exists()]
 
 

@@ -23,7 +23,7 @@ from monarch_titan.monitor.summary import RunSummary
 from monarch_titan.monitor.terminal import STATE_STYLES, clock_text, headline, note_line
 from monarch_titan.saved.look import find_run
 from monarch_titan.titan.changed_defaults import without_version
-from monarch_titan.titan.stored_options import overrides_to_continue
+from monarch_titan.titan.stored_options import overrides_to_resume
 
 FILES = {
     "config.toml": "the configuration it ran with",
@@ -247,7 +247,7 @@ def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path) 
     elif saved:
         unfinished = point.within_window  # the outer step of that window remains, even after the last step
         completed = saved - 1 if unfinished else saved
-        if (command := continue_command(run, completed, steps=summary.steps, resumed=summary.resumed)) is None:
+        if (command := resume_command(run, completed, steps=summary.steps, resumed=summary.resumed)) is None:
             more = ", with more training.steps" if completed >= summary.steps else ""
             console.print(f"Saved at step {saved}. To resume, start the same Python program again{more}")
         else:
@@ -277,7 +277,7 @@ def _print_way_back(console: Console, summary: RunSummary, run_dir: Path) -> Non
     if outlier.checkpoint not in run.steps():
         return
     option = skip_option(outlier.checkpoint, outlier.step)
-    command = continue_command(run, outlier.checkpoint, steps=summary.steps, resumed=summary.resumed)
+    command = resume_command(run, outlier.checkpoint, steps=summary.steps, resumed=summary.resumed)
     advice = f"If the loss has not returned since step {outlier.step}, go back to step {outlier.checkpoint}"
     console.print(f"{advice}:" if command else f"{advice} with this option in your Python program:")
     console.print(Text(f"{command} {option}" if command else option, style="bold"), soft_wrap=True)
@@ -303,7 +303,7 @@ def print_failures(console: Console, summary: RunSummary) -> None:
         console.print(Padding(Text("\n".join(event.last_lines), style="dim"), (0, 0, 1, 4)))
 
 
-def continue_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> str | None:
+def resume_command(run: RunFolder, saved: int, *, steps: int, resumed: int) -> str | None:
     """Return the command that resumes a run, or None if only the Python program that started it can.
 
     ``config.toml`` holds all options of the last start. The command overrides options that would skip the newest
@@ -322,7 +322,7 @@ def continue_command(run: RunFolder, saved: int, *, steps: int, resumed: int) ->
         config = {}
     if without_version(text).startswith("#"):  # a leading comment lists Python objects that the file cannot express
         return None
-    overrides = overrides_to_continue(config, saved=saved, steps=steps, resumed=resumed)
+    overrides = overrides_to_resume(config, saved=saved, steps=steps, resumed=resumed)
     folder = config.get("dump_folder")
     if folder is not None and Path(folder).resolve() != run.path.resolve():  # moved, or relative to another folder
         overrides.append('dump_folder="{}"'.format(str(run.path.resolve()).replace('"', '\\"')))

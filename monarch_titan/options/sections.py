@@ -214,7 +214,8 @@ class FaultTolerance(Watched):
     micro-batches, which differs if labels are masked, as in chats. Default: true."""
 
     seed_per_replica: bool | None = None
-    """Give each replica its own random numbers, as for dropout, once all have the same initial weights. Default: true."""
+    """Give each replica its own random numbers, as for dropout, once all have the same initial weights.
+    Default: true."""
 
     sync_frozen_parameters: bool | None = None
     """Include parameters without a gradient or an optimizer in outer steps. Set it if your code changes them, or trains

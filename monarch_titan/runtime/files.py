@@ -121,14 +121,14 @@ class Log:
         with contextlib.suppress(OSError):
             if os.fstat(1).st_size < self._max_bytes:
                 return
-            paths = [self._path, *(older_part(self._path, age) for age in range(1, self.OLDER + 1))]
+            paths = [self._path, *(rotated_path(self._path, age) for age in range(1, self.OLDER + 1))]
             for newer, older in zip(reversed(paths[:-1]), reversed(paths), strict=False):
                 if newer.exists():
                     newer.replace(older)
             self._open()
 
 
-def older_part(log: Path, age: int) -> Path:
+def rotated_path(log: Path, age: int) -> Path:
     """Return the path of a log after ``age`` rotations."""
     return log.with_name(f"{log.name}.{age}")
 

@@ -43,7 +43,7 @@ def branch(source: Path | str, step: int | None, target: Path, say: Callable[[st
         step = _from_step_folder(source, step, new)
     else:
         step = _from_run(find_run(source), step, new, say)
-    config = new.part(new.replicas()[0], step) / CONFIG
+    config = new.step_dir(new.replicas()[0], step) / CONFIG
     if config.is_file():
         shutil.copyfile(config, new.config)
     return step
@@ -72,7 +72,7 @@ def _from_bucket(url: str, step: int | None, new: RunFolder, say: Callable[[str]
     step = step_of(Path(stored.name).with_suffix(""))
     for replica, step_dir in parts.items():
         new.checkpoints(replica).mkdir(parents=True)
-        step_dir.rename(new.part(replica, step))
+        step_dir.rename(new.step_dir(replica, step))
     shutil.rmtree(new.transfers)
     return step
 
@@ -84,8 +84,8 @@ def _from_step_folder(step_dir: Path, step: int | None, new: RunFolder) -> int:
         verified(step_dir, read=False)
     except CheckpointCorrupt as error:
         raise ConfigError(f"{step_dir} must be a whole checkpoint: {error}.") from error
-    _copy_checkpoint(step_dir, new.part(0, step_of(step_dir)), {})
-    if (run := RunFolder.of_part(step_dir)) is not None:
+    _copy_checkpoint(step_dir, new.step_dir(0, step_of(step_dir)), {})
+    if (run := RunFolder.of_step_dir(step_dir)) is not None:
         _copy_run_files(run, new)
     return step_of(step_dir)
 
@@ -99,8 +99,8 @@ def _from_run(run: RunFolder, step: int | None, new: RunFolder, say: Callable[[s
         steps = ", ".join(map(str, run.steps())) or "none"
         raise ConfigError(f"RUN_DIR must have a whole checkpoint{wanted}, got '{run.path}': its steps are {steps}.")
     copied: dict[str, Path] = {}
-    for replica, step_dir in point.parts.items():
-        _copy_checkpoint(step_dir, new.part(replica, point.step), copied)
+    for replica, step_dir in point.step_dirs.items():
+        _copy_checkpoint(step_dir, new.step_dir(replica, point.step), copied)
     _copy_run_files(run, new)
     return point.step
 

@@ -76,7 +76,7 @@ class SavedFiles:
         usable = {}
         for replica in self._folder.replicas():
             with contextlib.suppress(CheckpointCorrupt):
-                usable[replica] = check(self._folder.part(replica, step))
+                usable[replica] = check(self._folder.step_dir(replica, step))
         return usable
 
     def forget_after(self, step: int) -> None:
@@ -110,7 +110,7 @@ class SavedFiles:
         links = [step_dir / name]
         for replica in self._folder.replicas():
             with contextlib.suppress(OSError):
-                if (path := self._folder.part(replica, step_of(step_dir)) / name).samefile(step_dir / name):
+                if (path := self._folder.step_dir(replica, step_of(step_dir)) / name).samefile(step_dir / name):
                     links.append(path)
         return links
 
@@ -142,7 +142,7 @@ class SavedFiles:
             return []
         contents: dict[str, Content] = {}
         for replica, manifests in self.usable_replicas(step).items():
-            step_dir = self._folder.part(replica, step)
+            step_dir = self._folder.step_dir(replica, step)
             for manifest in manifests:
                 for name, (size, sha256) in manifest.files.items():
                     if is_large(name) and self._fault(step_dir, manifest, name):

@@ -137,7 +137,7 @@ class SavedRun:
         is_ours = bool(stored) and stored_options.saved_checkpoints(stored)
         is_ours = is_ours and local_name(stored_options.checkpoint_location(stored)) == self.folder.checkpoint_name
         files = [self.folder.config] if is_ours else []
-        own = point.parts[point.replicas[0]]
+        own = point.step_dirs[point.replicas[0]]
         files.insert(0 if (point.step, own) in self._fetched else len(files), own / CONFIG)
         return next((file for file in files if file.is_file()), None)
 
@@ -156,7 +156,7 @@ class SavedRun:
             elif step < point.step and index.outer_step <= point.outer_step:
                 if not index.within_window:  # else peers may have ended the window at an earlier step
                     break
-            elif step != point.step or index.parts.keys() - point.parts.keys():
+            elif step != point.step or index.parts.keys() - point.step_dirs.keys():
                 ignored += self._fetch(step, StoredStep(bucket, name, index))
                 point = self.choose_here(wanted)
         return dataclasses.replace(point, ignored=[*ignored, *point.ignored])
@@ -171,7 +171,7 @@ class SavedRun:
         lines = stored.problems(parts)
         self.folder.store_history(self.history)  # a step without it would be another run
         for replica, folder in folders.items():
-            target = self.folder.part(replica, step)
+            target = self.folder.step_dir(replica, step)
             target.parent.mkdir(parents=True, exist_ok=True)
             if target.exists():
                 aside = move_aside([target]).name
@@ -199,7 +199,7 @@ class SavedRun:
             if self.remote is None and all(map(self._is_foreign, earlier)):
                 self.history = History()  # its starts have left nothing here
                 return
-            checkpoint = point.parts[point.replicas[0]].relative_to(self.folder.path)
+            checkpoint = point.step_dirs[point.replicas[0]].relative_to(self.folder.path)
             remedy = "move it away, and resume it in a folder of its own with monarch-titan branch"
             raise self._refusal("hold the checkpoints of one run", f"another run has saved {checkpoint}: {remedy}.")
 

@@ -53,6 +53,8 @@ class ChangedDefault:
     """The value which means that the user has not chosen one, such as None or ``"auto"``."""
     scope: str = ""
     """The runs that it applies to, for the manual; empty for all."""
+    for_old_runs: bool = False
+    """Whether a new run has no use for the option. The manual then describes it only on the page about upgrading."""
 
 
 RAMP = ChangedDefault(
@@ -86,19 +88,28 @@ ROUTING = ChangedDefault(
     scope="with `auto`, as in the recipes with experts",
 )
 MUON = (
-    ChangedDefault(option="torchtitan.muon_dtype", version="0.3.0", old="bfloat16", new="auto", scope="with Muon"),
-    ChangedDefault(option="torchtitan.muon_split_qkv", version="0.3.0", old=False, new=True, scope="with Muon"),
+    ChangedDefault(
+        option="torchtitan.muon_dtype",
+        version="0.3.0",
+        old="bfloat16",
+        new="auto",
+        scope="with Muon",
+        for_old_runs=True,
+    ),
+    ChangedDefault(
+        option="torchtitan.muon_split_qkv", version="0.3.0", old=False, new=True, scope="with Muon", for_old_runs=True
+    ),
 )
 CHANGED = (
     *MUON,
     ROUTING,
-    ChangedDefault(option="torchtitan.find_boundaries", version="0.3.0", old=False, new=True),
+    ChangedDefault(option="torchtitan.find_boundaries", version="0.3.0", old=False, new=True, for_old_runs=True),
     ChangedDefault(option="monarch.recovery.outliers", version="0.3.0", old="report", new="leave_out"),
-    ChangedDefault(option="fault_tolerance.align_windows", version="0.3.0", old=False, new=True),
-    ChangedDefault(option="fault_tolerance.weigh_by_tokens", version="0.3.0", old=False, new=True),
-    ChangedDefault(option="fault_tolerance.seed_per_replica", version="0.3.0", old=False, new=True),
+    ChangedDefault(option="fault_tolerance.align_windows", version="0.3.0", old=False, new=True, for_old_runs=True),
+    ChangedDefault(option="fault_tolerance.weigh_by_tokens", version="0.3.0", old=False, new=True, for_old_runs=True),
+    ChangedDefault(option="fault_tolerance.seed_per_replica", version="0.3.0", old=False, new=True, for_old_runs=True),
     ChangedDefault(option="fault_tolerance.sync_frozen_parameters", version="0.3.0", old=True, new=False),
-    ChangedDefault(option="monarch.filter_validation_files", version="0.2.0", old=False, new=True),
+    ChangedDefault(option="monarch.filter_validation_files", version="0.2.0", old=False, new=True, for_old_runs=True),
     ChangedDefault(option="torchtitan.tokenization", version="0.2.0", old="torchtitan", new="transformers"),
     ChangedDefault(
         option="monarch.recovery.max_window_factor", version="0.2.0", old=0.0, new=RecoveryPolicy().window_factor

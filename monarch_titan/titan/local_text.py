@@ -169,7 +169,7 @@ def saved_fingerprints(previous: Mapping[str, Any]) -> list[str | int]:
     return previous.get(FINGERPRINTS, [previous.get(DOCUMENTS) or 0])
 
 
-def continue_data(previous: Mapping[str, Any], config: Any) -> None:
+def keep_document_order(previous: Mapping[str, Any], config: Any) -> None:
     """Give a dataloader's configuration the document order of a checkpoint that has no data manifest.
 
     Raises ConfigError if the checkpoint holds a count of documents, and another path has another count.
@@ -183,4 +183,4 @@ def continue_data(previous: Mapping[str, Any], config: Any) -> None:
     # Counting takes a pass over the data, and the trainers do it anyway.
     moved = first.path != previous.get("dataloader.dataset_path")
     if MANIFEST not in previous and config.indexed and saved and first.weight and moved:
-        IndexedCorpus(first.path, first.options.encoding).continue_from(saved)
+        IndexedCorpus(first.path, first.options.encoding).resume_from(saved)

@@ -8,7 +8,7 @@ from monarch_titan.control.folder.run_folder import CHECKPOINTS
 from monarch_titan.options.given import lookup
 
 
-def overrides_to_continue(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
+def overrides_to_resume(stored: dict[str, Any], *, saved: int, steps: int, resumed: int) -> list[str]:
     """Return ``key=value`` for each option that would skip the newest checkpoint, end before it or save none.
 
     The keys are those of 0.3, which work on both versions.

@@ -55,7 +55,7 @@ class BaseAdapter:
             meant to override one of ``MonarchTrainer``.
     """
 
-    counted_by_loop: ClassVar[int]
+    loop_step_increment: ClassVar[int]
     """The number that TorchTitan's loop adds to the step before it calls ``train_step``."""
 
     config = forwarded("trainer.config")

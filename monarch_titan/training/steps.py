@@ -117,7 +117,7 @@ class Steps:
     def _follow_own_loop(self) -> None:
         rank = self._rank
         self.has_own_loop = True
-        self._count = OwnCount(rank.clock, rank.checks, rank.counted_by_loop, rank.context.sources.load_step or 0)
+        self._count = OwnCount(rank.clock, rank.checks, rank.loop_step_increment, rank.context.sources.load_step or 0)
 
     def _should_continue(self, method: Callable[[], bool]) -> bool:
         if self._thread is None or self._in_step:
@@ -171,13 +171,13 @@ class Steps:
         clock.request(ends=True)
         if self._is_synchronous:  # the outer step needs gradients
             self._count = None
-            clock.move_to(self._finished + rank.counted_by_loop)
+            clock.move_to(self._finished + rank.loop_step_increment)
             with contextlib.suppress(titan.Trainer.DataExhausted):
                 rank.trainer.train_step(self.feed.generator(rank.dataloader))
         clock.move_to(self._finished)
         while not clock.at_end:
             needs_step = rank.loop.sync.window and not rank.loop.sync.has_local_steps
-            clock.move_to(clock.step + rank.counted_by_loop)
+            clock.move_to(clock.step + rank.loop_step_increment)
             with rank.counting_step():
                 rank.loop.step(
                     count_idle_step if needs_step else end_the_data, self.feed.own, must_save_now=lambda: True

@@ -50,7 +50,7 @@ def shard_like(tensor: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     return DTensor.from_local(shard, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride())
 
 
-def copies_of(tensor: torch.Tensor) -> int:
+def ranks_per_shard(tensor: torch.Tensor) -> int:
     """Return the number of the replica's ranks that hold the same shard of a tensor."""
     if not isinstance(tensor, DTensor):
         return 1

@@ -50,7 +50,7 @@ def url(server, request):
 
 def save(run, step, *, replicas=(0, 1), shares=1, size=1000, **seal):
     """Seal a step of two replicas: a file for each, and shares with hard links."""
-    parts = [RunFolder(run).part(replica, step) for replica in replicas]
+    parts = [RunFolder(run).step_dir(replica, step) for replica in replicas]
     names = [f"__0_share{share}.distcp" for share in range(shares)]
     for part in parts:
         part.mkdir(parents=True)

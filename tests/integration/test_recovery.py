@@ -17,7 +17,7 @@ from monarch_titan.control.events import (
     RunFinished,
     Step,
 )
-from monarch_titan.control.folder.checkpoints import newest_part
+from monarch_titan.control.folder.checkpoints import newest_step_dir
 from tests.support.in_trainers.cues import cues
 from tests.support.runs.harness import TrainingRun
 
@@ -121,7 +121,7 @@ def test_run_that_must_fail_saves_its_survivors_without_an_outer_step(tmp_path):
         (tmp_path / "said_lost").touch()
         assert run.finish() == 1
         assert run.events(RunFinished)[0].reason.endswith("the others have saved step 20")
-    assert newest_part(sorted(run.folder.glob("replica_*/checkpoint")))[0] is None, "there is no model to export"
+    assert newest_step_dir(sorted(run.folder.glob("replica_*/checkpoint")))[0] is None, "there is no model to export"
     assert "To continue" in run.terminal() and "To export" not in run.terminal()
     before, since = run.samples(1)[0], time.time()
     with TrainingRun(tmp_path, *three) as run:

@@ -176,8 +176,8 @@ class Folder:
             self.save(step, **fields)
             self.upload(ended=True)
 
-    def part(self, step, replica=0):
-        return self.run.part(replica, step)
+    def step_dir(self, step, replica=0):
+        return self.run.step_dir(replica, step)
 
     def files(self, step, replica=0):
-        return {path.name: path.read_bytes() for path in self.part(step, replica).iterdir()}
+        return {path.name: path.read_bytes() for path in self.step_dir(step, replica).iterdir()}

@@ -4,7 +4,7 @@ import dataclasses
 import pickle
 
 from monarch_titan.config.previous import choose, saved_run
-from monarch_titan.config.resume import keep_shards, require_continuable, with_changes
+from monarch_titan.config.resume import keep_shards, require_resumable, with_changes
 from monarch_titan.control.data_positions import KnownPositions
 from monarch_titan.control.folder.checkpoint_files import RankManifest
 from monarch_titan.training.checkpoints.files import Activity, Item, write_file
@@ -44,7 +44,7 @@ def resume_point(config, saved=None):
     """Return that checkpoint as a start adapts it to the options, without the checks of the model."""
     saved = saved or saved_run(config)
     point = choose(config, saved)
-    require_continuable(config, saved, point)
+    require_resumable(config, saved, point)
     if not point.step:
         return point
     return with_changes(config, saved, dataclasses.replace(point, notes=keep_shards(config, point)))

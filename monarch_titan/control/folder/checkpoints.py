@@ -45,7 +45,7 @@ class ResumePoint:
     outer_step: int = 0
     replicas: list[int] = field(default_factory=list)
     """Replicas whose checkpoint is intact. The others heal from them."""
-    parts: dict[int, Path] = field(default_factory=dict, compare=False)
+    step_dirs: dict[int, Path] = field(default_factory=dict, compare=False)
     """Replica -> its folder of the step, for each replica whose checkpoint is intact."""
     start: str = ""
     """The id of the start that saved it; empty before format 4."""
@@ -69,9 +69,9 @@ class ResumePoint:
     """Effects of options changed since the checkpoint was written, one line each."""
 
     @property
-    def part(self) -> Path | None:
-        """Any one folder of ``parts``, for reading the files that all replicas have; None for a new run."""
-        return next(iter(self.parts.values()), None)
+    def step_dir(self) -> Path | None:
+        """Any one folder of ``step_dirs``, for reading the files that all replicas have; None for a new run."""
+        return next(iter(self.step_dirs.values()), None)
 
     def config_text(self) -> str:
         """Return the content of ``config_file``; empty if there is none."""
@@ -136,7 +136,7 @@ def _outer_step(folders: Sequence[Path], step: int) -> int:
     return highest
 
 
-def newest_part(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
+def newest_step_dir(folders: Sequence[Path], step: int | None = None) -> tuple[Path | None, list[str]]:
     """Return one replica's folder of the step that ``newest`` selects, and the reasons for skipping newer steps.
 
     Only that replica's files are read, because all replicas hold the same weights. Steps within a window, where
@@ -189,13 +189,13 @@ def _intact_checkpoint(
         folder = folders[replica]
         ignored.append(f"{folder.parent.name}/{folder.name}/step-{step}: from {reason} than the other replicas")
     manifest = next(iter(groups[state].values()))
-    parts = {replica: step_folder(folders[replica], step) for replica in groups[state]}
-    options = next(filter(None, map(read_options, parts.values())), {})
+    step_dirs = {replica: step_folder(folders[replica], step) for replica in groups[state]}
+    options = next(filter(None, map(read_options, step_dirs.values())), {})
     return ResumePoint(
         step=step,
         outer_step=manifest.outer_step,
-        replicas=list(parts),
-        parts=parts,
+        replicas=list(step_dirs),
+        step_dirs=step_dirs,
         start=manifest.start,
         options=options,
         saved_replicas=manifest.replicas,
@@ -234,19 +234,19 @@ def set_aside(folders: Sequence[Path], step: int) -> list[str]:
     return messages
 
 
-def move_aside(parts: Sequence[Path]) -> Path:
+def move_aside(step_dirs: Sequence[Path]) -> Path:
     """Move steps of one replica into a new folder beside theirs, and return that."""
-    folder = parts[0].parent
+    folder = step_dirs[0].parent
     names = (folder.with_name(f"{folder.name}_aside_{number}") for number in itertools.count(1))
     aside = next(path for path in names if not path.exists())
     aside.mkdir()
-    for step_dir in parts:
+    for step_dir in step_dirs:
         step_dir.rename(aside / step_dir.name)
     sync_paths(folder)
     return aside
 
 
-def parts_to_load(folders: Sequence[Path], point: ResumePoint, replicas: Collection[int]) -> list[int]:
+def replicas_to_load(folders: Sequence[Path], point: ResumePoint, replicas: Collection[int]) -> list[int]:
     """Return the ids of the replicas whose checkpoints ``replicas`` load.
 
     These are the members of ``replicas`` that wrote their own checkpoint, or else any one replica that has the step.
@@ -263,17 +263,19 @@ def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collecti
     """
     if not (point.step and replicas):
         return point
-    if (parts := parts_to_load(folders, point, replicas))[0] in replicas:
-        return dataclasses.replace(point, replicas=parts)
+    if (step_dirs := replicas_to_load(folders, point, replicas))[0] in replicas:
+        return dataclasses.replace(point, replicas=step_dirs)
     heir = min(replicas)
-    holder = parts[0]
+    holder = step_dirs[0]
     source, target = (step_folder(folders[replica], point.step) for replica in (holder, heir))
     note = f"replica {heir} loads the checkpoint of replica {holder}"
     if target.exists() and not is_half_written(target):
         note += f"; its own {target.name} is now in {move_aside([target]).name}"
     _name_writer(source, holder)
     link_folder(source, target)
-    return dataclasses.replace(point, replicas=[heir], parts=point.parts | {heir: target}, notes=[*point.notes, note])
+    return dataclasses.replace(
+        point, replicas=[heir], step_dirs=point.step_dirs | {heir: target}, notes=[*point.notes, note]
+    )
 
 
 def writer(folders: Sequence[Path], replica: int, step: int) -> int:

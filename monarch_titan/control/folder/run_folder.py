@@ -46,7 +46,7 @@ class RunFolder:
         return cls(Path(folder).parent)
 
     @classmethod
-    def of_part(cls, step_dir: Path) -> Self | None:
+    def of_step_dir(cls, step_dir: Path) -> Self | None:
         """Return the run's folder that contains a step's folder, if there is one."""
         replicas = (each for each in step_dir.absolute().parents if REPLICA.fullmatch(each.name))
         return next(map(cls.of_replica, replicas), None)
@@ -117,7 +117,7 @@ class RunFolder:
     def checkpoints(self, replica: int) -> Path:
         return self.replica(replica) / self.checkpoint_name
 
-    def part(self, replica: int, step: int) -> Path:
+    def step_dir(self, replica: int, step: int) -> Path:
         """Return a replica's folder of a checkpoint."""
         return step_folder(self.checkpoints(replica), step)
 

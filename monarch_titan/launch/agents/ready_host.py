@@ -87,7 +87,7 @@ class Host:
         exited = self.exits.get(pid) or self.watch(pid)
         with contextlib.suppress(TimeoutError):
             code = await asyncio.wait_for(asyncio.shield(exited), EXIT_CODE_SECONDS)
-            del self.exits[pid]  # process ids are reused
+            self.exits.pop(pid, None)  # process ids are reused
             return code
         return None
 

@@ -28,7 +28,7 @@ from monarch_titan.titan.changed_defaults import RunDefaults, last_start
 from monarch_titan.titan.checkpoint_reader import CONFIG_OF_0_3, require_version
 from monarch_titan.titan.contract import TrainerConfig
 from monarch_titan.titan.installed import option_name
-from monarch_titan.titan.local_text import continue_data
+from monarch_titan.titan.local_text import keep_document_order
 
 if TYPE_CHECKING:
     from monarch_titan.control.folder.checkpoints import ResumePoint
@@ -104,7 +104,7 @@ def checkpoint_options(run: RunFolder, previous: ResumePoint) -> dict[str, Any]:
     if previous.options or not (config := previous.config()):
         return previous.options
     options = recorded(config) | last_start(previous).record()
-    for step in previous.parts.values():
+    for step in previous.step_dirs.values():
         with contextlib.suppress(OSError):  # only later restarts need this file
             write_options(step, options)
     return options
@@ -137,7 +137,7 @@ def check_changes(previous: Mapping[str, Any], config: TrainerConfig) -> None:
         dataset = "dataloader.dataset"
         _require_same(dataset, previous.get(dataset), current[dataset], _from_beginning())
         if isinstance(config.dataloader, titan.LocalTextDataLoader.Config):
-            continue_data(previous, config.dataloader)
+            keep_document_order(previous, config.dataloader)
     if "optimizer" not in excluded:
         remedy = f"to reset the optimizer's state, set {option_name(EXCLUDED)} = {list(view.OPTIMIZER_PARTS)}"
         before = previous.get("torchtitan", {}).get("optimizer", "adamw")

@@ -70,7 +70,7 @@ def replace_lost_files(config: TrainerConfig, checkpoint: Path | None) -> list[s
     return [f"{each}, so the run resumes with the files in its checkpoint" for each in lost]
 
 
-def use_copy(config: TrainerConfig, run: RunFolder) -> None:
+def copy_assets_to_run(config: TrainerConfig, run: RunFolder) -> None:
     """Copy the files to the run's folder, from which the tokenizer is then built. Raises ConfigError.
 
     ``hf_assets_path`` still names the user's folder, in which their code and TorchTitan may look for other files.

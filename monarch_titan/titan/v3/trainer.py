@@ -92,7 +92,7 @@ class Trainer(torchtitan.trainer.Trainer):
 class Adapter(BaseAdapter):
     """The contract of ``BaseAdapter`` on TorchTitan 0.3. Its methods appear in call order."""
 
-    counted_by_loop = 1
+    loop_step_increment = 1
 
     checkpointer = forwarded("trainer.checkpointer")
     device = forwarded("trainer.device")

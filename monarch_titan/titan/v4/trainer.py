@@ -129,7 +129,7 @@ class Trainer(torchtitan.trainer.Trainer):
 class Adapter(BaseAdapter):
     """The contract of ``BaseAdapter`` on TorchTitan 0.4."""
 
-    counted_by_loop = 0
+    loop_step_increment = 0
 
     engine = forwarded("trainer.engine")
     device = forwarded("engine.device")

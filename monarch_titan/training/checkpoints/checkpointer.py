@@ -52,7 +52,7 @@ from monarch_titan.training.checkpoints.files import discard
 from monarch_titan.training.checkpoints.final_model import save_once
 from monarch_titan.training.checkpoints.rank_values import DATALOADER, RankValues
 from monarch_titan.training.checkpoints.save import CapturedState, Tensors
-from monarch_titan.training.checkpoints.verification import verify_part
+from monarch_titan.training.checkpoints.verification import verify_checkpoint
 from monarch_titan.training.clock import Clock
 from monarch_titan.training.context import ReplicaContext
 from monarch_titan.training.parts import StateTable, Use
@@ -223,7 +223,7 @@ class ReplicaCheckpoints(titan.Checkpointer):
         if not chosen:
             return super()._load()
         folder = step_folder(Path(self.folder), chosen)
-        verify_part(folder, self.__context.progress)
+        verify_checkpoint(folder, self.__context.progress)
         self.__changed_options.stored = read_options(folder).get("optimizer", {})
         # exclude_from_loading applies to the checkpoint that this start resumed from, not to those that it wrote.
         if read_manifest(folder, 0).start == self.__context.start:

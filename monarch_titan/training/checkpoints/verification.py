@@ -21,7 +21,7 @@ THREADS = 4
 """Threads with which each rank verifies files. Hashing releases the GIL."""
 
 
-def verify_part(folder: Path, progress: Progress) -> None:
+def verify_checkpoint(folder: Path, progress: Progress) -> None:
     """Verify all files of a step's folder, with all ranks. Raises FileDamaged on all."""
     faults: list[FileDamaged | None] = [None] * dist.get_world_size()
     with progress.waiting(Phase.PAUSE):

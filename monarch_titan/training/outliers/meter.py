@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from monarch_titan.store.snapshot import is_plain
 from monarch_titan.training.outliers.rule import WindowStats
-from monarch_titan.training.tensors import copies_of, largest_distance, largest_magnitude, local, rank_count
+from monarch_titan.training.tensors import largest_distance, largest_magnitude, local, rank_count, ranks_per_shard
 
 MOMENTA = ("exp_avg", "momentum_buffer")
 """Keys of the momentum in the state of Adam, Muon and SGD."""
@@ -62,7 +62,7 @@ class Meter:
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer], device: torch.device, sync_steps: int) -> None:
         self._optimizers = optimizers
         self._device = device
-        self._ranks_per_shard = min(map(copies_of, self._parameters()), default=1)
+        self._ranks_per_shard = min(map(ranks_per_shard, self._parameters()), default=1)
         self._steps: list[tuple[StepLoss, torch.Tensor]] = []
         """The loss of each step, and the norm of this rank's gradients."""
         self._update_bounds: deque[torch.Tensor] = deque(maxlen=sync_steps)

@@ -13,7 +13,6 @@ import torch.distributed as dist
 from monarch_titan.store.snapshot import VERSION, is_plain
 from monarch_titan.training.tensors import (
     all_equal,
-    copies_of,
     digest,
     has_finite_norm,
     host_copy,
@@ -21,6 +20,7 @@ from monarch_titan.training.tensors import (
     quick_checksum,
     quick_checksums,
     rank_count,
+    ranks_per_shard,
     shard_like,
 )
 
@@ -124,7 +124,7 @@ class Fragment:
         """Return the norm of all ranks' pseudo-gradient, without its weight. They must call this together."""
         norms: dict[int, list[torch.Tensor]] = {}
         for view, parameter in zip(self._views(buffer), self._parameters, strict=True):
-            norms.setdefault(copies_of(parameter), []).append(torch.linalg.vector_norm(view))
+            norms.setdefault(ranks_per_shard(parameter), []).append(torch.linalg.vector_norm(view))
         terms = (torch.stack(each).square().sum() / copies for copies, each in norms.items())
         squares = sum(terms, buffer.new_zeros(()))
         if rank_count() > 1:

@@ -134,7 +134,7 @@ def test_download_outlasts_a_short_outage_but_not_a_long_one(here, store, monkey
     answers = iter([unreachable] * 2)
     here.download()
     assert list(map(type, here.events[1:])) == [DownloadStarted, DownloadFailed, CheckpointDownloaded]
-    assert verified(here.part(5))
+    assert verified(here.step_dir(5))
 
 
 @pytest.mark.parametrize(

@@ -91,7 +91,7 @@ def test_step_that_a_start_continues_waits_for_no_member(here, bucket):
 
 def test_unfinished_upload_of_a_kept_step_is_continued(here, bucket):
     here.save(5)
-    (here.part(5) / "KEEP").touch()
+    (here.step_dir(5) / "KEEP").touch()
     bucket.write(f"{name_of(bucket, 5)}/{hashlib.sha256(b'train_state').hexdigest()}", "train_state")
     here.save(10)
     contents = {*here.files(5, 0).values(), *here.files(5, 1).values()}
@@ -101,7 +101,7 @@ def test_unfinished_upload_of_a_kept_step_is_continued(here, bucket):
 def test_part_that_was_damaged_on_disk_is_reported_and_left_out(here, bucket):
     here.save(5, replicas=[0])
     here.save(5, replicas=[1], options={"a": 1})
-    (here.part(5, 1) / "options.json").write_text('{"a": 2}')
+    (here.step_dir(5, 1) / "options.json").write_text('{"a": 2}')
     with pytest.raises(BucketError, match=r"replica_1/checkpoint/step-5/options\.json has changed"):
         here.upload()
     assert replicas_in(bucket, 5) == [0]
@@ -110,7 +110,7 @@ def test_part_that_was_damaged_on_disk_is_reported_and_left_out(here, bucket):
 
 def test_step_that_retention_deletes_during_its_upload_still_arrives(here, bucket):
     here.save(5, replicas=[0])
-    here.upload(report=lambda event: shutil.rmtree(here.part(5), ignore_errors=True), ended=True)
+    here.upload(report=lambda event: shutil.rmtree(here.step_dir(5), ignore_errors=True), ended=True)
     assert steps_in(bucket) == [5]
 
 
@@ -129,9 +129,9 @@ def test_old_steps_lose_their_index_first_and_older_unfinished_uploads_go_too(he
 def test_kept_step_is_uploaded_and_stays_also_without_its_folder(here, bucket):
     here.start(keep=1)
     here.save(5)
-    (here.part(5) / "KEEP").touch()
+    (here.step_dir(5) / "KEEP").touch()
     here.train(10)
-    shutil.rmtree(here.part(5))
+    shutil.rmtree(here.step_dir(5))
     here.train(15)
     assert steps_in(bucket) == [15, 5]
 
@@ -191,7 +191,7 @@ def test_steps_of_another_folder_are_neither_deleted_nor_replaced(here, elsewher
     index = Index.read(bucket, name_of(bucket, 5))
     assert f"that were saved in {here.path} stay there" in elsewhere.start(keep=1).notes[0]
     for replica in (0, 1):
-        shutil.rmtree(elsewhere.part(5, replica))
+        shutil.rmtree(elsewhere.step_dir(5, replica))
     elsewhere.train(5, 10, 15, state="other")
     assert steps_in(bucket) == [15, 5]
     assert Index.read(bucket, name_of(bucket, 5)) == index
@@ -214,10 +214,10 @@ def test_deleted_mark_leaves_the_bucket_too_but_not_one_that_a_user_has_put_ther
     bucket.write(f"{name_of(bucket, 10)}/KEEP", "")
     for step in (5, 10):
         here.save(step)
-        (here.part(step) / "KEEP").touch()
+        (here.step_dir(step) / "KEEP").touch()
     here.upload()
     for step in (5, 10):
-        (here.part(step) / "KEEP").unlink()
+        (here.step_dir(step) / "KEEP").unlink()
     assert retired_here() == ["step-10.deleted"], "the bucket would never learn of it"
     here.train(15)
     assert steps_in(bucket) == [15, 10]
@@ -235,7 +235,7 @@ def test_deletion_that_frees_nothing_is_reported(here, store, monkeypatch, call,
 
 def test_slow_upload_skips_to_the_newest_step(here, bucket):
     def train_on(event):
-        if not here.part(20).exists():
+        if not here.step_dir(20).exists():
             here.save(20)
             here.save(30)
 

@@ -21,7 +21,7 @@ from monarch_titan.control.folder.checkpoint_files import read_manifest
 from monarch_titan.control.folder.checkpoints import NEW_RUN
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError
-from monarch_titan.titan.hf.assets import use_copy
+from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import byte_library
 from monarch_titan.titan.hf.vocabulary import Vocabulary
 from tests.support.checkpoints import flip, previous, save, seal
@@ -190,10 +190,10 @@ def test_run_of_a_published_model_is_exported_and_continued_without_its_folder(t
     model = save_model(tmp_path / "model", "llama_tied")
     config = configured(model)
     run = RunFolder(tmp_path / "model-run")
-    part = seal(run.part(0, 4))
+    part = seal(run.step_dir(0, 4))
     dcp.save(titan.MetaModel(config).whole.to_empty(device="cpu").state_dict(), checkpoint_id=part, no_dist=True)
     (part / "config.toml").write_text(to_toml(config))
-    use_copy(config, run)
+    copy_assets_to_run(config, run)
     shutil.copytree(run.assets, part / "assets")
     moved = model.rename(tmp_path / "moved")
     for source in (run.path, part):

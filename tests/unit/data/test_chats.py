@@ -25,7 +25,7 @@ from monarch_titan.data.text_dataset import LocalTextDataset
 from monarch_titan.data.text_files import Corpus, Cursor
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
-from monarch_titan.titan.hf.assets import use_copy
+from monarch_titan.titan.hf.assets import copy_assets_to_run
 from monarch_titan.titan.hf.hugging_face import complete
 from monarch_titan.titan.local_text import MANIFEST
 from monarch_titan.titan.tokenizer import TransformersTokenizer
@@ -232,7 +232,7 @@ def test_template_file_reaches_the_export_which_stops_where_answers_end(model, t
     file = tmp_path / "own.jinja"
     file.write_text(template, encoding="utf-8-sig", newline="\r\n")
     config = configured(base, "unused", f"torchtitan.chat_template={file}")
-    use_copy(config, RunFolder(tmp_path))
+    copy_assets_to_run(config, RunFolder(tmp_path))
     file.unlink()
     (export := tmp_path / "export").mkdir()
     built = titan.build_tokenizer(config)
@@ -275,7 +275,7 @@ def test_unwanted_rows_may_be_the_majority(model, tmp_path):
 
 def test_template_that_has_changed_since_the_checkpoint_gets_a_note(model, tmp_path):
     shutil.copytree(model, tmp_path / "assets" / "tokenizer")
-    point = ResumePoint(step=4, parts={0: tmp_path})
+    point = ResumePoint(step=4, step_dirs={0: tmp_path})
     assert template_notes(configured(model, "unused"), point) == []
     (tmp_path / "own.jinja").write_text(PLAIN, encoding="utf-8")
     (note,) = template_notes(configured(model, "unused", f"torchtitan.chat_template={tmp_path / 'own.jinja'}"), point)

@@ -45,6 +45,23 @@ def test_run_whose_controller_was_killed_is_not_waited_for(tmp_path, console):
     assert "Files in" in console.file.getvalue()
 
 
+@pytest.mark.parametrize("times_alive", [0, 1])
+def test_run_that_ends_just_before_it_is_asked_for_has_its_end_in_the_report(tmp_path, console, times_alive):
+    lines = [f"{to_json(event)}\n" for event in run_with_a_fault()]
+    log = tmp_path / "events.jsonl"
+    log.write_text("".join(lines[:-1]))
+    answers = iter([True] * times_alive)
+
+    def lives():
+        if next(answers, False):
+            return True
+        log.write_text("".join(lines))
+        return False
+
+    logs.follow(tmp_path, console, lives)
+    assert "succeeded after" in console.file.getvalue()
+
+
 def test_folder_without_a_run_is_one_line(tmp_path, capsys):
     assert main(["attach", str(tmp_path)]) == 2
     assert capsys.readouterr().err.endswith("must be the dump_folder of a run.\n")

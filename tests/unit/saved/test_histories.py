@@ -154,7 +154,7 @@ class Users:
                 assert owner is not place, "a run keeps its own URL"
             return
         assert not is_taken, "a live run keeps its URL"
-        loaded = self.step_in(place.part(point.step)) if point.step else None
+        loaded = self.step_in(place.step_dir(point.step)) if point.step else None
         if step is None:
             self.judge_start(place, loaded, compared=compared)
         assert {content for path, content in before.items() if "step-" in str(path)} <= set(place.contents().values())
@@ -275,7 +275,7 @@ class Users:
         source = self.dice.choice([place.path, place.url or place.path])
         before = place.contents()
         with contextlib.suppress(ConfigError):  # it has no step
-            new.head = self.step_in(new.part(branch(source, None, new.path, print)))
+            new.head = self.step_in(new.step_dir(branch(source, None, new.path, print)))
         assert new.head == (place.head if source == place.path else self.uploaded.get(source, new.head))
         self.start(new)
         assert place.contents() == before
@@ -289,7 +289,7 @@ class Users:
         reader.stop()
         if point.step:
             part, _ = download_weights(place.url, None, self.new_path(), print)
-            assert self.step_in(part) == self.step_in(reader.part(point.step))
+            assert self.step_in(part) == self.step_in(reader.step_dir(point.step))
         assert self.store.changes == []
 
 

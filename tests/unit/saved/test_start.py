@@ -23,8 +23,8 @@ from tests.support.checkpoints import save
 def test_empty_folder_gets_the_newest_step_with_its_hard_links(here, elsewhere, monkeypatch):
     here.train(5)
     here.save(10)
-    (here.part(10, 1) / "__0_0.distcp").unlink()
-    (here.part(10, 1) / "__0_0.distcp").hardlink_to(here.part(10) / "__0_0.distcp")
+    (here.step_dir(10, 1) / "__0_0.distcp").unlink()
+    (here.step_dir(10, 1) / "__0_0.distcp").hardlink_to(here.step_dir(10) / "__0_0.distcp")
     here.upload()
     monkeypatch.setattr(objects, "BLOCK_BYTES", 150)
     here.stop()
@@ -34,8 +34,8 @@ def test_empty_folder_gets_the_newest_step_with_its_hard_links(here, elsewhere, 
     assert elsewhere.events[0].url.startswith("s3://runs/a/step-10.")
     assert elsewhere.events[0].bytes == elsewhere.hosts[0].bytes == 200
     assert [elsewhere.files(10, replica) for replica in (0, 1)] == [here.files(10, replica) for replica in (0, 1)]
-    assert [path.name for path in elsewhere.part(10).iterdir() if path.stat().st_nlink > 1] == ["__0_0.distcp"]
-    assert not elsewhere.part(5).exists()
+    assert [path.name for path in elsewhere.step_dir(10).iterdir() if path.stat().st_nlink > 1] == ["__0_0.distcp"]
+    assert not elsewhere.step_dir(5).exists()
     elsewhere.start()
     assert elsewhere.upload() == elsewhere.events == elsewhere.resumed.ignored == []
 
@@ -43,14 +43,14 @@ def test_empty_folder_gets_the_newest_step_with_its_hard_links(here, elsewhere, 
 def test_newer_local_step_needs_no_download(here):
     here.train(5)
     here.save(10)
-    shutil.rmtree(here.part(5))
+    shutil.rmtree(here.step_dir(5))
     here.start()
-    assert not here.part(5).exists()
+    assert not here.step_dir(5).exists()
 
 
 def test_damaged_local_part_is_moved_aside_and_replaced(here):
     here.train(5)
-    (here.part(5, 1) / ".metadata").write_text("TRAIN_STATE")
+    (here.step_dir(5, 1) / ".metadata").write_text("TRAIN_STATE")
     assert here.start().ignored == ["replica_1/checkpoint/step-5: damaged, now in checkpoint_aside_1"]
     assert here.resumed.replicas == [0, 1]
 
@@ -183,7 +183,7 @@ def test_step_of_another_run_begins_a_new_run_but_joins_none(here, tmp_path, has
     other.start()
     first = other.saved.history.run
     here.save(10)
-    shutil.copytree(here.part(10), other.part(10))
+    shutil.copytree(here.step_dir(10), other.step_dir(10))
     if has_own:
         other.save(5)
         with pytest.raises(ConfigError, match="another run has saved replica_0/checkpoint/step-10: move it away"):
@@ -222,12 +222,12 @@ def test_torchrun_gets_no_url_of_a_run(here):
 @pytest.mark.parametrize(("outer_step", "chosen"), [(0, 5), (1, 7)])
 def test_step_that_a_replica_has_saved_alone_yields_to_a_later_outer_step(here, elsewhere, outer_step, chosen):
     here.train(5, replicas=[0])
-    shutil.rmtree(here.part(5))
+    shutil.rmtree(here.step_dir(5))
     here.train(6, 7, replicas=[1], outer_step=outer_step, within_window=True)
     here.stop()
     elsewhere.start()
     assert elsewhere.resumed.step == chosen
-    assert elsewhere.part(5).exists() == (chosen == 5)
+    assert elsewhere.step_dir(5).exists() == (chosen == 5)
 
 
 @pytest.mark.parametrize("has_history", [False, True])

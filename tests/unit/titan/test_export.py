@@ -21,7 +21,7 @@ from torchtitan.models.qwen3.config_registry import qwen3_debugmodel, qwen3_moe_
 from monarch_titan import upstream
 from monarch_titan.cli import main
 from monarch_titan.control.folder.checkpoint_files import step_folder
-from monarch_titan.control.folder.checkpoints import newest_part
+from monarch_titan.control.folder.checkpoints import newest_step_dir
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan.byte_tokenizer import ByteTokenizer
 from monarch_titan.titan.hf import export
@@ -193,6 +193,6 @@ def test_damaged_part_is_left_for_another_replicas(run):
     folders = [run / f"replica_{replica}" / "checkpoint" for replica in range(2)]
     path = folders[0] / "step-8" / "__0_0.distcp"
     path.write_bytes(path.read_bytes()[:-1] + b"x")  # as long as before
-    part, ignored = newest_part(folders)
+    part, ignored = newest_step_dir(folders)
     assert part == step_folder(folders[1], 8)
     assert ignored == ["replica_0/checkpoint/step-8: __0_0.distcp has changed since it was written"]

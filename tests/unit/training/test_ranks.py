@@ -53,7 +53,7 @@ def on_two_ranks(monkeypatch):
     monkeypatch.setattr(dist, "get_world_size", lambda: 2)
     monkeypatch.setattr(dist, "get_rank", lambda: thread.wire.rank)
     for module in ("outliers.meter", "sync.fragments"):  # plain tensors stand for shards
-        monkeypatch.setattr(f"monarch_titan.training.{module}.copies_of", lambda tensor: 1)
+        monkeypatch.setattr(f"monarch_titan.training.{module}.ranks_per_shard", lambda tensor: 1)
     return lambda function: together([functools.partial(as_rank, function, rank) for rank in (0, 1)])
 
 
