@@ -85,8 +85,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if hasattr(options, "command_parser"):
         expand_model_options(options.command_parser, options)
     names_a_run = bool(getattr(options, "config", None) or getattr(options, "model", None))
-    if names_a_run and (untried := versions.untried()):
-        print(f"{PROGRAM}: {versions.repair(untried)}", file=sys.stderr)
+    if names_a_run and (untested_packages := versions.untried()):
+        print(f"{PROGRAM}: {versions.repair(untested_packages)}", file=sys.stderr)
     set_gpu_environment()
     sys.path.insert(0, os.getcwd())  # like python -m, to find the user's configuration functions
     # Keep library logs off the terminal until the run has opened its log files.

@@ -120,7 +120,8 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             start_notes = resolved.notes + use_trained_tokenizer(config, checkpoint)
             data = _check_and_download(config, checkpoint)
             exportable = is_exportable(config, notes=start_notes, previous=checkpoint)
-            resume_notes = resolved.kept + keep_shards(config, checkpoint)
+            shard_notes = keep_shards(config, checkpoint)
+            resume_notes = resolved.kept + shard_notes
             checkpoint, data = _adapt_to_checkpoint(config, saved, checkpoint, data)
             require_same_code(checkpoint, text)
             copy_assets_to_run(config, folder)
@@ -137,7 +138,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         resume_notes += keep_checkpoints(config, folder, checkpoint)
         checkpoint = replace(checkpoint, notes=[*checkpoint.notes, *resume_notes])
         _write_config(text, folder.config)
-        if options.bucket:  # trainers know only the run's folder
+        if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
         started = _run_started(config, saved, [*data.lines, *start_notes], exportable=exportable)
         # The run uses a copy of the user's recovery policy. At the end, the original gets that copy's attributes.
@@ -163,7 +164,8 @@ def _adapt_to_host(config: MonarchTrainer.Config) -> None:
         set_gpu_environment()
         installed.cpu().adapt_to_device(config)
     else:
-        discard_server()  # the command could not know the scheduler that a configuration function sets
+        # The command may have started a local fork server before a configuration function chose a cluster.
+        discard_server()
 
 
 def _check_and_download(config: MonarchTrainer.Config, checkpoint: ResumePoint) -> RunData:
@@ -198,7 +200,7 @@ def _adapt_to_checkpoint(
 def _lock_folder(config: MonarchTrainer.Config, folder: RunFolder) -> Generator[None]:
     """Lock the folder against other runs. Commands such as ``stop`` also use the lock to find a live run.
 
-    A Kubernetes pod waits for the lock: it starts while its predecessor still saves, or just after its node has died.
+    A Kubernetes pod waits for the lock: the previous pod may still be saving, or may just have lost its node.
     """
     new = [path for path in (folder.path, *folder.path.parents) if not os.path.lexists(path)]
     check_dump_folder(config.dump_folder)
@@ -249,6 +251,8 @@ def _write_config(text: str, path: Path) -> None:
 def _run_started(config: MonarchTrainer.Config, saved: SavedRun, lines: list[str], *, exportable: bool) -> RunStarted:
     options = installed.titan_options(config)
     ranks = config.monarch.ranks_per_replica
+    start_id = saved.start
+    run_id = saved.history.run if options.checkpoints else ""
     return RunStarted(
         dump_folder=str(saved.folder.path),
         num_replicas=config.monarch.num_replicas,
@@ -263,8 +267,8 @@ def _run_started(config: MonarchTrainer.Config, saved: SavedRun, lines: list[str
         rank_tokens=options.step_batch * options.seq_len // ranks if options.is_language_model else 0,
         notes=[*lines, *notes(config)],
         exportable=exportable,
-        run_id=saved.history.run if options.checkpoints and saved.history.run else saved.start,
-        start_id=saved.start,
+        run_id=run_id or start_id,
+        start_id=start_id,
     )
 
 

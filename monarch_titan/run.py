@@ -129,12 +129,12 @@ async def _run_controller(
     folder = plan.folder
     checkpoint = plan.checkpoint
     monarch = config.monarch
-    checkpoints = installed.titan_options(config).checkpoints
+    checkpoints_enabled = installed.titan_options(config).checkpoints
     async with MonarchCluster(config, folder, hosts, events, preload=monarch.fork_server is not False) as cluster:
         injector = Injector(monarch.faults, events, hosts.signal, resumed=checkpoint.step)
         events.react(injector)
-        saved = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
-        controller = build_controller(cluster, config, saved, events)
+        checkpoints = RunCheckpoints(config, plan.saved, checkpoint, events, cluster.update_config)
+        controller = build_controller(cluster, config, checkpoints, events)
         hosts.be_patient_if(lambda: controller.patience.has_trained)
         stop_command = asyncio.Event()
         time_limit = asyncio.create_task(_end_before_time_limit(plan, controller))
@@ -143,12 +143,14 @@ async def _run_controller(
             asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller, stop_command))),
             asyncio.create_task(injector.inject_at_random()),
         ]
-        training = controller.run() if transfers is None else alongside(controller.run(), saved.download(transfers))
+        training = (
+            controller.run() if transfers is None else alongside(controller.run(), checkpoints.download(transfers))
+        )
         run = asyncio.create_task(alongside(training, cluster.forward_reports(controller.receive)))
 
         def save_and_stop(received: signal.Signals) -> bool:
             """Request a final checkpoint after the first signal. Return False if there can be none."""
-            if not checkpoints:
+            if not checkpoints_enabled:
                 return False
             return controller.end(STOP_COMMAND if stop_command.is_set() else received.name)
 
@@ -163,7 +165,7 @@ async def _run_controller(
                 interrupted.args = (STOP_COMMAND,)
                 if plan.is_kubernetes_job:
                     interrupted.exit_code = 0  # after any other code, the Job would restart the run
-            elif checkpoints and await _is_time_limit(plan, interrupted):
+            elif checkpoints_enabled and await _is_time_limit(plan, interrupted):
                 hosts.keep_jobs()
             raise
         finally:
@@ -178,8 +180,10 @@ def build_controller(
     monarch = config.monarch
     options = installed.titan_options(config)
     first = checkpoints.first
-    # With load_only, nothing is saved, so a restart repeats the whole run. Only a single replica does that.
+    # With load_only, nothing is saved, so a restart repeats the whole run. Only a run with one replica does that.
     restarts = not options.load_only or monarch.num_replicas == 1
+    all_replicas = set(range(monarch.data_shards))  # there is one shard for each possible replica
+    without_checkpoint = all_replicas - set(first.replicas) if first.step else set()
     return Controller(
         cluster,
         num_replicas=monarch.num_replicas,
@@ -193,7 +197,7 @@ def build_controller(
         restarts=restarts,
         downloaded=checkpoints.downloaded,
         start=checkpoints.start,
-        without_state=set(range(monarch.data_shards)) - set(first.replicas) if first.step else (),
+        without_state=without_checkpoint,
         spares=monarch.spares,
         hosted_lighthouse=monarch.scheduler != "local",
         max_replicas=monarch.data_shards,

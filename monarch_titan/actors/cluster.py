@@ -46,9 +46,12 @@ MAX_LOCAL_STARTS = 2 * MAX_LAUNCHES
 """Maximum number of processes that start at once in a local run: MAX_LAUNCHES replicas with one rank each."""
 
 
-def concurrent_launches(monarch: Monarch) -> int:
+def concurrent_launches(options: Monarch) -> int:
     """Return the number of replicas that may start at once."""
-    return max(1, MAX_LOCAL_STARTS // (monarch.procs_per_host + 1)) if monarch.scheduler == "local" else MAX_LAUNCHES
+    if options.scheduler != "local":
+        return MAX_LAUNCHES
+    processes = options.procs_per_host + 1  # the ranks and the ReplicaActor
+    return max(1, MAX_LOCAL_STARTS // processes)
 
 
 class MonarchCluster:
@@ -170,8 +173,9 @@ class MonarchCluster:
             assert hosts is not None and hosts.start is not None
             return bootstrap_command(hosts.start, hosts.environment)
         options = self._config.monarch
+        most_ranks = options.data_shards * options.ranks_per_replica
         start, variables = await self._local.start_command(
-            single_rank=options.data_shards * options.ranks_per_replica + options.spares == 1,
+            single_rank=most_ranks == 1 and options.spares == 0,
             # Fall back to a server without preloaded modules only if preloading has never worked.
             fallback=options.fork_server is None and not self._local.fork_server.was_ready,
         )

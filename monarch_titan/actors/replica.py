@@ -80,7 +80,8 @@ class ReplicaActor(Actor):
         self.reports: list[str] = []
         """Monarch's reports of dead processes."""
         self.memory_kills = MemoryKills()
-        client_tls = None if setup.lighthouse else run_tls(server=False)
+        is_cluster = not setup.lighthouse  # only a local run knows its lighthouse in advance
+        client_tls = run_tls(server=False) if is_cluster else None
         self.lighthouse = Relay(dials=client_tls)
         """On a cluster, forwards the trainers' connections to the current lighthouse."""
         self.lighthouse_attempt = 0
@@ -170,7 +171,7 @@ class ReplicaActor(Actor):
         trains = {asyncio.create_task(self._train(rank)): rank for rank in ranks}
         pending: set[asyncio.Task[Any]] = {died, hung, *trains}
         try:
-            while not pending <= {died, hung}:
+            while any(task in trains for task in pending):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     if task is hung:
@@ -193,6 +194,7 @@ class ReplicaActor(Actor):
     def _leave_quorum(self) -> None:
         """Stop the heartbeats to the lighthouse at once, so that it drops this replica."""
         self.leaving = asyncio.ensure_future(awaited(self.trainers.leave_quorum.call()))
+        # Retrieve any error, so that asyncio does not log it. The call fails if a rank is dead.
         self.leaving.add_done_callback(lambda left: left.cancelled() or left.exception())
 
     async def _diagnose(self, rank: int | None, error: Cause | None) -> RootCause:
@@ -211,7 +213,7 @@ class ReplicaActor(Actor):
                 root = self._root_cause(rank, error.text)
                 return dataclasses.replace(root, state_fault=error.state_fault, damaged_file=error.damaged_file)
         reports = [upstream.read_process_report(report) for report in self.reports]
-        dead_ranks = self.dead_ranks + [reported for reported, _ in reports if reported is not None]
+        dead_ranks = self.dead_ranks + [dead_rank for dead_rank, _ in reports if dead_rank is not None]
         dead = dead_ranks[0] if dead_ranks else None
         code = next((code for _, code in reports if code is not None), None)
         if dead is None and code is None and not has_remote:
@@ -238,10 +240,10 @@ class ReplicaActor(Actor):
         for pid in (self.pids[local] for local in self.local_ranks):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        odd, places = compare(stacks)
-        rank = odd if rank is None else rank
-        root = self._root_cause(rank, f"{cause}; {places}")
-        # The log now ends with the stacks of idle threads.
+        deviating_rank, stack_summary = compare(stacks)
+        rank = deviating_rank if rank is None else rank
+        root = self._root_cause(rank, f"{cause}; {stack_summary}")
+        # Show the hung rank's stack instead of the log's last lines, which are now the stacks of idle threads.
         return dataclasses.replace(root, hung=True, last_lines=innermost(stacks[rank or 0]) or root.last_lines)
 
     def _root_cause(self, rank: int | None, cause: str | DeadProcess) -> RootCause:
@@ -274,7 +276,7 @@ class ReplicaActor(Actor):
         """Relay to this lighthouse once all ranks know its attempt, which is part of their quorum ids."""
         if attempt:
             await self._tell(LighthouseRestarts(attempt))
-        if attempt == self.lighthouse_attempt:
+        if attempt == self.lighthouse_attempt:  # no newer lighthouse has been announced
             self.lighthouse.route(address)
 
     @concurrent_endpoint

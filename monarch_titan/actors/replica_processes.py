@@ -85,7 +85,7 @@ class ReplicaProcesses:
             background.append(asyncio.create_task(self._lighthouse.serve(self._actor.route.call_one)))
         try:
             root: RootCause | None = await self._exits.call(
-                self._actor.run.call_one, self._actor.process.call_one, self._hosts
+                self._actor.run.call_one, process=self._actor.process.call_one, hosts=self._hosts
             )
         except ActorDied as death:
             return Failure(cause=f"its replica actor died: {death}")

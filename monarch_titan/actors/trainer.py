@@ -104,7 +104,7 @@ class TrainerActor(Actor):
         self.context: Any = None  # a ReplicaContext, once the replica is known
         self.positions = KnownPositions({} if launch is None else of_rank(launch.positions, self.rank))
         self.context_lock = threading.Lock()
-        self.variables: contextvars.Context | None = None
+        self.actor_context: contextvars.Context | None = None
         """The context variables of the endpoint that trains."""
         self.log: Log | None = None
         self.backlog = EventBacklog(setup.dump_folder, setup.controller_timeout_seconds + RETRANSMIT_SECONDS)
@@ -121,7 +121,7 @@ class TrainerActor(Actor):
     @concurrent_endpoint
     async def train(self) -> Cause | None:
         """Train until released. Return the cause of a failure, or None on success."""
-        self.variables = contextvars.copy_context()
+        self.actor_context = contextvars.copy_context()
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
         try:
@@ -206,7 +206,7 @@ class TrainerActor(Actor):
                 hostname=os.environ[ADDRESS],
                 dump_folder=str(folder),
                 report=self._report,
-                actor=self.variables,
+                actor=self.actor_context,
                 positions=self.positions,
                 progress=self.assignment.progress,
             )
@@ -243,7 +243,7 @@ class TrainerActor(Actor):
 
     def _wait_until_built(self) -> None:
         self.loaded.wait()
-        self.assignment.awaited.wait()
+        self.assignment.awaited.wait()  # until the trainer needs its assignment
 
     @concurrent_endpoint
     async def assign(self, launch: Launch) -> None:
@@ -270,7 +270,7 @@ class TrainerActor(Actor):
     async def send_heartbeats(self, port: Any, interval: float) -> None:
         """Send a Heartbeat every ``interval`` seconds, and rotate the log if needed. Never returns.
 
-        The first one follows the imports at once, so a rank that hangs just then has still sent its limits.
+        A heartbeat carries the rank's hang timeouts. So the first is sent right after the imports, before any hang.
         """
         port.return_undeliverable = False  # a heartbeat that came back from a closed port would fail this actor
         await asyncio.to_thread(self.loaded.wait)
@@ -285,7 +285,7 @@ class TrainerActor(Actor):
         while True:
             send()
             if self.log is not None:
-                self.log.turn()
+                self.log.rotate_if_large()
             await asyncio.sleep(interval)
 
     @concurrent_endpoint

@@ -91,7 +91,7 @@ class Controller:
         outer_steps: whether replicas take outer steps. If not, reaching a new inner step resets the failure count.
         load_step: step of the checkpoint that the run resumes from, if any.
         checkpoints: the checkpoints to restart from if no replica has a state; None if the run has none.
-        restarts: whether a failure may take the run back to a checkpoint. False if its replicas only load one.
+        restarts: whether a failure may take the run back to a checkpoint. False if the run saves none.
         downloaded: set while the run's folder has the files of the checkpoint to load.
         start: the id of this start.
         without_state: replicas that have saved no checkpoint at ``load_step``.
@@ -125,6 +125,8 @@ class Controller:
         self._hosted_lighthouse = hosted_lighthouse
         self._resumes = bool(load_step)
         self._replicas_needed = replicas_needed
+        self._min_replicas = replicas_needed(1)
+        """``monarch.min_replicas``, or 1 if that is not set."""
         self._policy = policy
         self._log = log
         self._changes = ConditionSignal()
@@ -143,7 +145,7 @@ class Controller:
         ]
         self._barrier = EndBarrier(self._records, self._changes)
         self._scaling = Scaling(self._records, replicas_needed, self._changes, log)
-        self.patience = Patience(self._records, policy, replicas_needed(1), self._changes, log)
+        self.patience = Patience(self._records, policy, self._min_replicas, self._changes, log)
         self._num_spares = spares
         self._spares = Spares(
             cluster,
@@ -163,7 +165,7 @@ class Controller:
             self._spares,
             self._changes,
             starts_spare=hosted_lighthouse and not spares,
-            ending=lambda: self._released or self._barrier.early,
+            ending=lambda: self._run_is_over or self._barrier.ends_early,
             log=log,
         )
         self._lighthouse = Lighthouse(
@@ -197,7 +199,7 @@ class Controller:
         self._failing: str | None = None
         """Why the run fails once its healthy replicas have saved."""
         self._spike: SpikePersisted | None = None
-        self._released = False
+        self._run_is_over = False
         self._fatal: str | None = None
 
     async def run(self) -> None:
@@ -238,18 +240,19 @@ class Controller:
         action = Action.START
         while True:
             has_left = not record.wanted or record.lost
-            if has_left or action is Action.START:
-                await self._launcher.release_hosts(record, replace=not has_left)
             if has_left:
+                await self._launcher.release_hosts(record, replace=False)
                 record.copies.forget("the replica had left the run")
                 self._free_copies(record.replica_id)
-            await self._changes.until(lambda: self._released or (record.wanted and not record.lost))
-            if self._released:
+            elif action is Action.START:
+                await self._launcher.release_hosts(record, replace=True)
+            await self._changes.until(lambda: self._run_is_over or (record.wanted and not record.lost))
+            if self._run_is_over:
                 return
             if action is Action.GIVE_UP:
                 action = Action.RESPAWN  # scaling gives it another chance
             if (delay := self._policy.delay(record.failures)) > 0:
-                await self._changes.until(lambda: not record.wanted or self._barrier.early, within=delay)
+                await self._changes.until(lambda: not record.wanted or self._barrier.ends_early, within=delay)
             if record.wanted:
                 action = await self._attempt(record, action)
 
@@ -270,7 +273,7 @@ class Controller:
                 failure = Failure(cause=message_of(error), hopeless=isinstance(error, LaunchError))
             except Exception as error:
                 failure = Failure(cause=one_line(error))
-            if self._released:
+            if self._run_is_over:
                 return Action.GIVE_UP
             if failure is None:
                 assert training is None or training.cancelled(), "a replica stays until it is released or leaves"
@@ -319,30 +322,32 @@ class Controller:
         kind = Kind.MISTAKE if fault or failure.hopeless else self._kind_of(record, failure)
         fails_alone = self._fails_alone(record)
         excused = self._is_excused(kind, fails_alone=fails_alone)
-        if self._resumes and kind is Kind.NO_HOSTS and record.queued and not self.patience.lacks_hosts():
-            excused = True  # its peers have hosts, but may need a long time for their first outer step
-        is_outage = excused and kind is Kind.OUTAGE and not fails_alone
-        if record.hosts is not None and failure.rank is not None and not is_outage:
+        peers_have_hosts = not self.patience.lacks_hosts()
+        if self._resumes and kind is Kind.NO_HOSTS and record.queued and peers_have_hosts:
+            excused = True  # the peers may need a long time for their first outer step
+        is_outage_for_all = excused and kind is Kind.OUTAGE and not fails_alone
+        if record.hosts is not None and failure.rank is not None and not is_outage_for_all:
             record.hosts.note_failure(failure.rank, record.ranks, kind)
         record.fail(fault, kind, excused=excused, run_step=self.patience.furthest)
         self._agreement.forget(record.replica_id)
         action, cause = self._next_action(record, failure)
-        if action is Action.REALLOCATE and kind is Kind.OUTAGE and self._barrier.early:
+        if action is Action.REALLOCATE and kind is Kind.OUTAGE and self._barrier.ends_early:
             action = Action.GIVE_UP  # a run that is to stop must not queue for hosts
-        if action is Action.REALLOCATE and (is_outage or (kind is Kind.NO_HOSTS and record.hosts is not None)):
+        only_peers_lack_hosts = kind is Kind.NO_HOSTS and record.hosts is not None
+        if action is Action.REALLOCATE and (is_outage_for_all or only_peers_lack_hosts):
             action = Action.RESPAWN  # other hosts would not help
         if action is Action.RESPAWN and record.bad_hosts:
             action = Action.REALLOCATE  # hosts that are known to be bad are always replaced
-        # Without peers that its weights could spoil, a replica may try its copy again: the NaN may not recur.
+        # After a NaN, a lone replica may try its copy again. The NaN may not recur, and can spread to no peer.
         harmless = fault is StateFault.DIVERGED and self._restart.single
         host_lost = record.hosts is None
-        if not is_outage:
+        if not is_outage_for_all:
             record.copies.note_failure(record.step, unusable=bool(fault) and not harmless, host_lost=host_lost)
         if action is not Action.RESPAWN:
             record.copies.forget("its hosts were replaced")  # they may be faulty
         retries = self._policy.respawns if self._may_be_host_fault(kind) else 0
         self._restart.note_failure(
-            fault, host_lost=host_lost, ending=self._barrier.early, excused=excused, retries=retries
+            fault, host_lost=host_lost, ending=self._barrier.ends_early, excused=excused, retries=retries
         )
         cannot_recover = self._restart.needed and (self._failing is not None or not self._restart.possible)
         if cannot_recover:
@@ -361,7 +366,8 @@ class Controller:
         )
         where = f"replica {record.replica_id}" + ("" if failure.rank is None else f" rank {failure.rank}")
         self._last_failure = where, cause
-        stops_all = sum(each.has_state for each in self._records) < self._replicas_needed(1)
+        stops_all = sum(each.has_state for each in self._records) < self._min_replicas
+        # Start the clock of an outage. A lack of hosts has its own time limit.
         if excused and stops_all and not (cannot_recover or self.patience.lacks_hosts()):
             self.patience.wait_out(cause, record.step, announce=kind is Kind.OUTAGE)
         if action is Action.GIVE_UP and record.wanted:
@@ -390,11 +396,12 @@ class Controller:
 
     def _may_be_host_fault(self, kind: Kind) -> bool:
         """Return whether a faulty host may have caused a failure, so that other hosts could help."""
-        return self._hosted_lighthouse and self.patience.has_trained and kind is not Kind.MISTAKE
+        is_cluster = self._hosted_lighthouse
+        return is_cluster and self.patience.has_trained and kind is not Kind.MISTAKE
 
     def _is_excused(self, kind: Kind, *, fails_alone: bool) -> bool:
         """Return whether a failure is excused: it does not count towards ``max_failures``."""
-        if not self.patience.has_trained or self._barrier.early or any(record.held for record in self._records):
+        if not self.patience.has_trained or self._barrier.ends_early or any(record.held for record in self._records):
             return False
         if kind in (Kind.OUTAGE, Kind.NO_HOSTS):
             return True
@@ -415,14 +422,15 @@ class Controller:
         unexcused = record.failures - record.excused
         if action is Action.GIVE_UP and has_reached_limit and unexcused < policy.max_failures:
             # The policy has also counted the excused failures. Keep trying.
-            action = Action.RESPAWN if record.failures % policy.respawns else Action.REALLOCATE
+            needs_new_hosts = record.failures % policy.respawns == 0
+            action = Action.REALLOCATE if needs_new_hosts else Action.RESPAWN
         return action, cause
 
     def _require_replicas(self) -> None:
         """End the run if fewer replicas are left than ``monarch.min_replicas``, or none."""
         joined = [peer for peer in self._records if peer.joined]
         left = sum(not peer.lost for peer in joined)
-        minimum = self._replicas_needed(1)
+        minimum = self._min_replicas
         if left >= minimum:
             return
         count = f"{left} of {len(joined)} replicas left" + (f", monarch.min_replicas is {minimum}" if left else "")
@@ -441,7 +449,7 @@ class Controller:
 
     async def _tell_peers(self, record: ReplicaRecord, attempt: int) -> None:
         """Tell the other replicas that this attempt has ended, so that their collectives with it abort."""
-        if self._released:
+        if self._run_is_over:
             return
         await self._tell_all(PeerGone(record.replica_id, attempt), but=record)
         if positions := self._ledger.left_by(record.replica_id):
@@ -529,7 +537,7 @@ class Controller:
 
     def scale(self, replicas: int, reason: str) -> str:
         """Set the number of replicas. Returns one line for the user. Raises Refused."""
-        if self._released or self._fatal is not None or self._barrier.early:
+        if self._run_is_over or self._fatal is not None or self._barrier.ends_early:
             raise Refused("the run is already ending.")
         return self._scaling.to(replicas, reason)
 
@@ -560,7 +568,7 @@ class Controller:
             self._log(RunEnding(reason=TOO_FEW_REPLICAS))
 
     async def _keep_state(self) -> None:
-        await self._restart.keep()
+        await self._restart.keep()  # returns only if no state is left to restart from
         self._fail_without_state()
 
     async def _keep_spare(self, number: int) -> None:
@@ -594,9 +602,9 @@ class Controller:
             limit = f"monarch.recovery.max_spike_steps = {self._policy.max_spike_steps}"
             saved = f"; step {ends[0].step} has the state before it. {GO_BACK}" if self._writes_checkpoints else ""
             raise RunFailed(f"a spike has outlasted {self._spike.steps} steps of skipped data ({limit}){saved}")
-        if any(end.interrupted for end in ends) and not self._barrier.early:
+        if any(end.interrupted for end in ends) and not self._barrier.ends_early:
             raise RunFailed(f"hosts that could not reach the controller stopped the run at step {ends[0].step}")
-        self._released = True
+        self._run_is_over = True
         self._launcher.over = True
         self._changes.notify()
         await self._barrier.release()
@@ -609,7 +617,7 @@ class Controller:
         An attempt that has ended is no such risk: its processes are dead, or the lighthouse has shut them out.
         So a quorum needs no more members than there are replicas with a state.
         """
-        minimum = 1 if self._failing is not None else self._replicas_needed(1)
+        minimum = 1 if self._failing is not None else self._min_replicas
         majority = self._replicas_needed(sum(record.joined for record in self._records))
         with_state = sum(record.has_state for record in self._records)
         return self._barrier.quorum_size(min(majority, max(minimum, with_state)), minimum)

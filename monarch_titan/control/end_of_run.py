@@ -25,27 +25,27 @@ class EndBarrier:
         self._records = records
         self._changes = changes
         self._align = False
-        self.early = False
+        self.ends_early = False
         """Whether an early end was requested."""
 
     def request_early_end(self) -> bool:
         """Request an end after the current inner step. Returns False if no replica has work to save."""
-        self.early |= any(
+        self.ends_early |= any(
             record.step and (record.replica is not None or record.copies.location is not None)
             for record in self._records
         )
         self._changes.notify()
-        return self.early
+        return self.ends_early
 
     def quorum_size(self, needed: int, minimum: int) -> int:
         """Lower the quorum size ``needed`` towards ``minimum`` if an urgent checkpoint would wait for queued peers."""
-        if not (self.early or any(record.attempt.expiring for record in self._records)):
+        if not (self.ends_early or any(record.attempt.expiring for record in self._records)):
             return needed
         return min(needed, max(minimum, sum(record.present for record in self._records)))
 
     async def announce_early_end(self) -> None:
         """Broadcast an early end once requested, repeatedly: a replica that is starting misses it. Never returns."""
-        await self._changes.until(lambda: self.early)
+        await self._changes.until(lambda: self.ends_early)
         while True:
             await broadcast(record.replica.tell(EndEarly()) for record in self._records if record.replica is not None)
             await asyncio.sleep(ANNOUNCE_AGAIN_SECONDS)

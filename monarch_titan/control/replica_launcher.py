@@ -111,11 +111,11 @@ class ReplicaLauncher:
         """Let a spare become this replica, on the spare's hosts. The replica's old hosts go to the next spare."""
         launch = await self._begin_launch(record, action)
 
-        def settled() -> bool:
+        def takeover_is_over() -> bool:
             attempt = record.attempt
             return bool(attempt.asking) or attempt.has_state or attempt.number != launch.attempt
 
-        spare = None if self._is_downloading else await self._spares.take(launch, settled)
+        spare = None if self._is_downloading else await self._spares.take(launch, takeover_is_over)
         if spare is None:
             record.cancel_launch()
             return None
@@ -136,12 +136,14 @@ class ReplicaLauncher:
         def has_spare() -> bool:
             return record.queued and self._spares.any_ready and not self._is_downloading
 
-        async def unwanted() -> None:
+        async def until_hosts_are_unneeded() -> None:
             await self._changes.until(lambda: self.over or not record.wanted or has_spare())
 
         timer = asyncio.get_running_loop().call_later(QUEUE_SECONDS, record.enter_queue)
         try:
-            hosts = await first_result(self._cluster.allocate(f"replica{record.replica_id}"), unwanted())
+            hosts = await first_result(
+                self._cluster.allocate(f"replica{record.replica_id}"), until_hosts_are_unneeded()
+            )
         except Exception:
             record.enter_queue()  # it will request hosts again
             raise
@@ -216,8 +218,11 @@ class ReplicaLauncher:
 
 def _restart_step(peer: ReplicaRecord) -> int | None:
     """Return the step of a peer's newest copy, if the whole run is about to restart from that copy."""
-    restarts = peer.attempt.origin is not None and peer.attempt.origin.from_copy and not peer.attempt.addresses
-    return peer.copies.step if restarts else None
+    origin = peer.attempt.origin
+    has_started = bool(peer.attempt.addresses)
+    if origin is None or not origin.from_copy or has_started:
+        return None
+    return peer.copies.step
 
 
 async def _abort_launch(starting: asyncio.Future[Replica]) -> None:

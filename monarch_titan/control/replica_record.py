@@ -76,7 +76,7 @@ class Attempt:
     behind: bool = False
     """Whether it has no state yet and has requested a quorum to heal in."""
     missed_commit: bool = False
-    """Whether another replica has committed an outer step since this attempt was last up to date in a quorum."""
+    """Whether a peer has committed an outer step that this attempt may lack."""
     with_state: set[int] = field(default_factory=set)
     """Ranks that left a quorum with a state that peers can heal from."""
     addresses: dict[int, str] = field(default_factory=dict)
@@ -130,8 +130,7 @@ class ReplicaRecord:
     wanted: bool = True
     """Whether it should train. An unwanted replica that still runs leaves after its next outer step."""
     joined: bool = True
-    """Whether it counts towards the total from which the minimum number of live replicas is computed. A replica added
-    by scaling counts from when it has a state until it leaves."""
+    """Whether it counts when a majority is computed. A replica that scaling adds counts once it has a state."""
     lost: bool = False
     probation: int = 0
     """Windows of the usual speed that it must train before it may be replaced, see ``control.slow.replacement``."""
@@ -142,8 +141,8 @@ class ReplicaRecord:
     committed: set[int] = field(default_factory=set)
     """Ranks that have taken an outer step since it was last asked to leave."""
     handed_over: bool = False
-    """Whether it has begun another step after all its ranks took that outer step. By then, it has begun any checkpoint
-    that was due at the outer step."""
+    """Whether its work has reached its peers: all ranks are in ``committed``, and it has begun another step since.
+    By then, it has also begun any checkpoint that was due."""
 
     @property
     def has_state(self) -> bool:
@@ -321,7 +320,7 @@ class ReplicaRecord:
     # Progress --------------------------------------------------------------------------------------------------------
 
     def take_step(self, step: int) -> None:
-        """Record an inner step. Steps are frequent, so only one that may let it leave wakes the waiting tasks."""
+        """Record an inner step. Steps are frequent, so waiting tasks are woken only if the replica wants to leave."""
         self.step = step
         self.handed_over = len(self.committed) == self.ranks
         self.attempt.has_begun = True
@@ -359,7 +358,8 @@ class ReplicaRecord:
                 attempt.behind = attempt.behind or (attempt.number > 0 and not attempt.has_state)
             case QuorumFormed():
                 attempt.asking.discard(report.rank)
-                attempt.missed_commit &= report.is_behind
+                if not report.is_behind:
+                    attempt.missed_commit = False
                 # Two replicas without a state can form a quorum. They then request another.
                 if report.has_state:
                     attempt.with_state.add(report.rank)
@@ -378,8 +378,8 @@ class ReplicaRecord:
                 self.copies.note_copy(report.location, report.step, report.outer_step, report.lineage)
             case SaveStarted():
                 # A leaving replica does not wait for later saves. On a slow disk, one would always be running.
-                is_leaving = self.wants_to_leave and self.handed_over
-                if not is_leaving:
+                is_ready_to_leave = self.wants_to_leave and self.handed_over
+                if not is_ready_to_leave:
                     attempt.saving.add(report.step)
             case TrainerFinished():
                 attempt.has_state = True

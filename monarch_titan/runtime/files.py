@@ -116,7 +116,7 @@ class Log:
             os.dup2(log, stream)
         os.close(log)
 
-    def turn(self) -> None:
+    def rotate_if_large(self) -> None:
         """Rotate the file if it is too large. If renaming fails, the file keeps growing."""
         with contextlib.suppress(OSError):
             if os.fstat(1).st_size < self._max_bytes:

@@ -95,8 +95,10 @@ def build_loop(
             options=built.recorded_options,
         )
         built.checkpoints.join_loop(table, saved, built.exporter)
-    if monarch.skip_data and monarch.skip_data[0] == context.sources.load_step:
-        data.skip(monarch.skip_data[1] * built.step_batches)
+    if monarch.skip_data:
+        from_step, skipped_steps = monarch.skip_data
+        if from_step == context.sources.load_step:
+            data.skip(skipped_steps * built.step_batches)
     may_cut = bool(sync.window and monarch.recovery.window_factor and monarch.global_batch != "fixed")
     return Loop(
         context=context,
@@ -185,6 +187,7 @@ def _guard(config: TrainerConfig, manager: ReplicaManager, clock: Clock, data: S
         Meter(optimizers, built.device, section.sync_steps),
         section,
         config.monarch.recovery,
+        # A resumed run keeps its baseline only if this text is unchanged.
         setting=repr((dataset, options.seq_len, section.interval, config.torchtitan.optimizer)),
         has_user_code=built.has_user_code,
         report_skipped=data.report_skipped,

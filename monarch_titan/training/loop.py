@@ -65,13 +65,15 @@ class Loop:
         """
         sync = self.sync
         self.recovery.load()
-        if not sync.needs_peer_state and self.clock.step > (self.context.sources.load_step or 0):
-            self.context.note_work()
+        is_ahead_of_checkpoint = self.clock.step > (self.context.sources.load_step or 0)
+        if not sync.needs_peer_state and is_ahead_of_checkpoint:
+            self.context.note_work()  # this state is worth saving
         if sync.window:
             with self._until_peers_leave():
                 if sync.needs_peer_state:
                     self._join_quorum()
-                if sync.healed or sync.has_local_steps or self.recovery.following:
+                rejoined_within_window = self.recovery.following
+                if sync.healed or sync.has_local_steps or rejoined_within_window:
                     self._outer_steps()
             self.recovery.publish()
 
@@ -128,8 +130,8 @@ class Loop:
         """Prepare for the optimizer step. ``state_is_unchanged``: only the optimizer changes the state in a step."""
         if not self.context.idle:
             self.sync.measure_step(loss)
-        for failed in self.sync.after_backward(tokens, self._request):
-            self._apply(failed)
+        for failed_attempt in self.sync.after_backward(tokens, self._request):
+            self._apply(failed_attempt)  # only reports it
         self.writer.before_update(overlaps=state_is_unchanged)
 
     def _end_window_now(self) -> None:
@@ -152,8 +154,9 @@ class Loop:
     def _outer_steps(self) -> None:
         """Take the outer steps that are due, and retry those that lose a member."""
         sync = self.sync
+        # On a CPU, the exchange and a snapshot need the memory of the gradients. A user's code may still read them.
         if sync.window and sync.window_is_over and upstream.accelerator() is None and not self.has_user_code:
-            self.optimizers.zero_grad(set_to_none=True)  # the exchange and a snapshot need the memory
+            self.optimizers.zero_grad(set_to_none=True)
             return_free_memory()
         for result in sync.outer_steps(self._request):
             self._apply(result)
@@ -161,9 +164,15 @@ class Loop:
     def _request(self) -> GlobalRequest:
         """Return this replica's request, merged over its ranks so that all of them send the same one."""
         own = self.clock.submit()
-        ordered = self.context.end_requested
-        request = replace(own, ends=own.ends or ordered, saves=own.saves or self.context.save_now, interrupts=ordered)
-        return replace(request, steps_cut=self.sync.steps_cut).on_all_ranks(self.device)
+        controller_ends = self.context.end_requested
+        request = replace(
+            own,
+            ends=own.ends or controller_ends,
+            saves=own.saves or self.context.save_now,
+            interrupts=controller_ends,
+            steps_cut=self.sync.steps_cut,
+        )
+        return request.on_all_ranks(self.device)
 
     def _apply(self, result: SyncResult) -> None:
         """Report an attempt at an outer step. If it committed, apply its request and begin the next window."""

@@ -94,7 +94,7 @@ class Rank(titan.Adapter):
         """Each dataloader that was built from the configuration before training, with its builder."""
         self._reporter: StepReporter | None = None
         self._missed_logs = 0
-        self._joined = False
+        self._has_begun = False
         self.steps = Steps(self)
 
     @functools.cached_property
@@ -110,7 +110,7 @@ class Rank(titan.Adapter):
         """Run the trainer's constructor. For a replica, that calls ``_on_process_group`` and then ``_open_data``."""
         wandb = installed.titan_options(config).wandb
         if self.place is not None:
-            self.replica_checkpointer = for_replica
+            self.replica_checkpointer = for_replica  # extends the trainer's checkpointer class
             upstream.on_compilation(self.progress.note_compilation)
             if config.fault_tolerance.enable:
                 upstream.disable_nccl_monitor()
@@ -123,9 +123,9 @@ class Rank(titan.Adapter):
         options = self.options
         self.replica_checkpoints = self.checkpointer if isinstance(self.checkpointer, ReplicaCheckpoints) else None
         validation_manager = self.manager if config.monarch.shard_validation else None
-        validated = None
+        validation_tokens = None
         if options.validates:
-            validated = divide_validation(self, options, validation_manager, self.context, self.device)
+            validation_tokens = divide_validation(self, options, validation_manager, self.context, self.device)
         self.callbacks = Callbacks(config.monarch, self.clock, self.trainer)
         metrics: Any = self.metrics_processor  # our wrappers are no subclasses of TorchTitan's logger
         if (context := self.context) is not None:
@@ -139,7 +139,7 @@ class Rank(titan.Adapter):
                 self._start_replica_trackers(context, wandb=wandb)
             if self.reports_loss():
                 metrics.logger = self._reporter = StepReporter(
-                    metrics.logger, context, self.logged_window, lambda: self.loss_tokens, validated
+                    metrics.logger, context, self.logged_window, lambda: self.loss_tokens, validation_tokens
                 )
         if self.reports_loss():
             metrics.logger = CallbackLogger(metrics.logger, self.callbacks, self.progress)
@@ -151,7 +151,10 @@ class Rank(titan.Adapter):
         A replica that heals connects once it can train. Until then, its peers take their outer steps without it.
         """
         assert self.place is not None
-        if self.place.given and not self.place.wait().sources.heals:
+        if not self.place.given:  # a spare
+            return
+        context = self.place.wait()  # returns at once
+        if not context.sources.heals:
             self._connect(self.place)
 
     def _connect(self, place: Assignment) -> ReplicaContext:
@@ -181,7 +184,7 @@ class Rank(titan.Adapter):
         context = self._connect(self.place)
         loaders = Loaders(build, self.steps.feed.read, context, self.config.monarch.data_shards)
         dataloader = loaders.open(context.replica)
-        if not self._joined:
+        if not self._has_begun:
             self._opened.append((dataloader, loaders))
         return dataloader
 
@@ -193,7 +196,9 @@ class Rank(titan.Adapter):
         compiles = upstream.accelerator() is not None or self.options.compiled
         if self._has_custom_trainer or not (compiles and self.config.fault_tolerance.enable):
             return
-        if not on_all_ranks(self.context is None, self.device):  # a spare's ranks get their replica at different times
+        # The ranks of a spare get their assignment at different times, but must all take the same decision.
+        no_rank_has_connected = on_all_ranks(self.context is None, self.device)
+        if not no_rank_has_connected:
             return
         random = random_state()
         began = time.monotonic()
@@ -221,9 +226,9 @@ class Rank(titan.Adapter):
 
     def begin_training(self) -> None:
         """Build the loop and recover the state, once. The trainer has loaded its weights by now."""
-        if self._joined:
+        if self._has_begun:
             return
-        self._joined = True
+        self._has_begun = True
         clock = self.clock
         self._check_components()
         self.follow_schedules()
@@ -246,7 +251,8 @@ class Rank(titan.Adapter):
             is_due = self.validator.should_validate
             self.validator.should_validate = lambda step: not clock.went_back and is_due(step)
         loop.recover()
-        if loop.sync.window and (clock.committed or clock.interrupted):  # as its peers do after that outer step
+        # The recovery may have included an outer step. The peers save after it if that is due, so do the same.
+        if loop.sync.window and (clock.committed or clock.interrupted):
             self.save_checkpoint()
         self.callbacks.after("on_begin", loop.sync.outer_step)
         self._restore_late_states(last_chance=False)
@@ -268,10 +274,12 @@ class Rank(titan.Adapter):
         self.replica_checkpoints.load_if_skipped(loop_loads=self.steps.loop_loads)
 
     def _components(self) -> Components:
-        opened, loaders = next((each for each in self._opened if each[0] is self.dataloader), self._opened[0])
+        in_use = [(dataloader, loaders) for dataloader, loaders in self._opened if dataloader is self.dataloader]
+        opened, loaders = in_use[0] if in_use else self._opened[0]
+        moving_averages = Registered(self.other_tensor_states()).part("averages")
         parts = [
             *trainer_parts(self.model_parts, self.optimizers, self.lr_schedulers, self.train_state()),
-            replace(Registered(self.other_tensor_states()).part("averages"), needs_all_ranks=lambda: False),
+            replace(moving_averages, needs_all_ranks=lambda: False),
             self._user_states.part("registered"),
             *self.clock.parts(),
             *self.callbacks.parts(),
@@ -326,11 +334,11 @@ class Rank(titan.Adapter):
             return iter(LockstepBatches(batches, self.device))
         return batches
 
-    def take_step(self, inner_step: TrainStep) -> None:
+    def take_step(self, train_step: TrainStep) -> None:
         """Take one inner step, and the outer step if it completes a window."""
         clock = self.clock
         loop = self.loop
-        inner_step = functools.partial(self._inner_step, inner_step)
+        inner_step = functools.partial(self._inner_step, train_step)
         if loop is not None:
             loop.step(inner_step, self.steps.feed.own, self._overridable("must_save_now"))
         else:
@@ -342,7 +350,8 @@ class Rank(titan.Adapter):
             self.callbacks.after("on_step", loop.sync.outer_step if loop else 0)
         self._restore_late_states(last_chance=True)
         if self.config.monarch.callbacks and not self.has_peers:  # no outer step would apply their request
-            clock.apply(clock.submit().on_all_ranks(self.device))
+            request = clock.submit()
+            clock.apply(request.on_all_ranks(self.device))
         if not self.stepped:
             self.stepped = True
             # TorchTitan recognizes its first step by the number, so it would miss that step after healing.
@@ -369,9 +378,10 @@ class Rank(titan.Adapter):
         """Measure or average the complete gradients of a step."""
         assert self.loop is not None
         # A user's step may have changed the state by now, and so may any hook of a registered object.
-        untouched = not (STEP_METHODS & self.methods.keys() or self.steps.has_own_loop or self._user_states.names())
+        overrides_step = any(name in self.methods for name in STEP_METHODS)
+        may_have_changed = overrides_step or self.steps.has_own_loop or bool(self._user_states.names())
         loss = StepLoss(self.loss_share(), self.loss_tokens)
-        self.loop.after_backward(self._step_tokens(), loss, state_is_unchanged=untouched)
+        self.loop.after_backward(self._step_tokens(), loss, state_is_unchanged=not may_have_changed)
 
     def _step_tokens(self) -> StepTokens:
         if self.context is not None and self.context.idle:

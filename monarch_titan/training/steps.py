@@ -23,7 +23,7 @@ from monarch_titan.training.own_loop import OwnCount
 
 
 class _Ended(BaseException):
-    """Leaves a user's loop that continues after the last step."""
+    """Raised to break out of a user's loop that would train beyond the last step."""
 
 
 class _EpochEnded(Exception):
@@ -47,8 +47,8 @@ class Steps:
         """Whether another step follows. None from the end of a step until that is decided."""
         self._in_step = False
         self._in_passes = False
-        self._taken = 0
-        self._finished = 0
+        self._steps_begun = 0
+        self._last_finished_step = 0
         """The number of the last finished step."""
         self._has_gradients = False
         self._has_drawn = False
@@ -108,11 +108,13 @@ class Steps:
     def loop_loads(self) -> bool:
         """Whether the loop loads a checkpoint as TorchTitan's does, judging by the names that its code uses."""
         rank = self._rank
-        if "load_checkpoint" in rank.methods or {"load", "_load"} & users_methods(type(rank.checkpointer)).keys():
+        overridden = users_methods(type(rank.checkpointer))
+        if "load_checkpoint" in rank.methods or "load" in overridden or "_load" in overridden:
             return False
         loops = (vars(kind).get("train") for kind in type(rank.trainer).__mro__)
         names = {name for loop in loops if is_users_function(loop) for name in names_in(loop)}
-        return not self.has_own_loop or "load_checkpoint" in names or {"checkpointer", "load"} <= names
+        calls_load = "load_checkpoint" in names or ("checkpointer" in names and "load" in names)
+        return calls_load or not self.has_own_loop
 
     def _follow_own_loop(self) -> None:
         rank = self._rank
@@ -126,9 +128,9 @@ class Steps:
             wanted = method()
             # A replica with peers cannot stop alone, so the earlier decision stands.
             return self._step_follows and (wanted or self._rank.has_peers)
-        return self._between_steps(method)
+        return self._prepare_next_step(method)
 
-    def _between_steps(self, is_wanted: Callable[[], bool] | None = None) -> bool:
+    def _prepare_next_step(self, is_wanted: Callable[[], bool] | None = None) -> bool:
         """Return whether another step follows, and prepare it, once."""
         rank = self._rank
         if self._step_follows is None:
@@ -142,10 +144,10 @@ class Steps:
         rank = self._rank
         if self._count is not None:
             self._count.rewind()
-        if rank.context is not None and self._between_steps():
+        if rank.context is not None and self._prepare_next_step():
             if rank.stepped:
                 self._end_early()
-            elif not self._taken:
+            elif not self._steps_begun:
                 rank.checks.refuse("train", code_checks.NO_TRAIN_STEP)
         self._has_finished = True
         rank.wait_for_checkpoint()
@@ -171,11 +173,12 @@ class Steps:
         clock.request(ends=True)
         if self._is_synchronous:  # the outer step needs gradients
             self._count = None
-            clock.move_to(self._finished + rank.loop_step_increment)
+            clock.move_to(self._last_finished_step + rank.loop_step_increment)
             with contextlib.suppress(titan.Trainer.DataExhausted):
                 rank.trainer.train_step(self.feed.generator(rank.dataloader))
-        clock.move_to(self._finished)
+        clock.move_to(self._last_finished_step)
         while not clock.at_end:
+            # An outer step needs at least one inner step in its window.
             needs_step = rank.loop.sync.window and not rank.loop.sync.has_local_steps
             clock.move_to(clock.step + rank.loop_step_increment)
             with rank.counting_step():
@@ -191,21 +194,24 @@ class Steps:
         if self._in_step or not rank.is_built:
             return train_step(*arguments, **keywords)
         is_replica = rank.context is not None and self._thread is not None
-        if is_replica and self._step_follows is None and not (self.has_own_loop or rank.stepped):
-            self._follow_own_loop()  # TorchTitan's loop would have asked whether to continue
-        if is_replica and not self._between_steps():
+        # TorchTitan's loop asks whether to continue before its first step. A loop that has not asked is a user's.
+        has_not_asked = self._step_follows is None and not rank.stepped
+        if is_replica and has_not_asked and not self.has_own_loop:
+            self._follow_own_loop()
+        if is_replica and not self._prepare_next_step():
             if rank.stepped and not rank.clock.interrupted:
                 rank.checks.warn("train", code_checks.OWN_COUNT)
             raise _Ended
         self.feed.open()
-        taken = self._taken
+        taken = self._steps_begun
         self._in_step = True
         try:
             with self._count.step() if self._count else contextlib.nullcontext(), rank.counting_step():
                 result = train_step(*arguments, **keywords)
-                if is_replica and self._taken == taken:  # a subclass has not called ours, so the window must count it
+                if is_replica and self._steps_begun == taken:
+                    # The subclass has not called super().train_step(). The step must still count in the window.
                     self.take(lambda: None)
-                self._finished = rank.step
+                self._last_finished_step = rank.step
         finally:
             self._in_step = False
         self._step_follows = None
@@ -216,7 +222,7 @@ class Steps:
         """Call TorchTitan's or a plain trainer's ``train_step`` as the inner step. Returns its result or None."""
         if self._in_passes or not self._rank.is_built:
             return train_step(*arguments, **keywords)
-        self._taken += 1
+        self._steps_begun += 1
         results = [None]
 
         def inner_step(batches: Iterator[Any]) -> None:
@@ -238,6 +244,7 @@ class Steps:
             result = train_step()
         except titan.Trainer.DataExhausted:
             rank.clock.move_to(step)  # a user's train_step may have decremented the step counter
+            # A user's loop may begin another epoch. Only finite data that replicas share ends the run here.
             if self.has_own_loop and (rank.options.data.infinite or not rank.has_peers):
                 raise _EpochEnded from None
             raise
@@ -286,14 +293,16 @@ class Steps:
     def _generator(self, data_iterable: Any, *arguments: Any, **keywords: Any) -> Iterator[Any]:
         rank = self._rank
         is_training_data = data_iterable is (rank.dataloader if rank.loop is None else rank.followed_dataloader)
-        return (self.feed.generator if is_training_data else self._generate)(data_iterable, *arguments, **keywords)
+        if is_training_data:
+            return self.feed.generator(data_iterable, *arguments, **keywords)
+        return self._generate(data_iterable, *arguments, **keywords)
 
     def _draw(self, next_batch: Callable[[], Any]) -> Any:
         rank = self._rank
         self._draws += 1
         if rank.context is None or threading.current_thread() is not self._thread:
             return next_batch()
-        self._between_steps()
+        self._prepare_next_step()
         if self._is_synchronous and not self._in_passes:
             rank.checks.warn("train_step", code_checks.EARLY_DRAW)
         if self._has_drawn or rank.context.idle or not self._checks_batches:
@@ -318,6 +327,7 @@ class Steps:
         if (shards := rank.loop.data.shared_batches) is None:
             rank.checks.report_batch(batch, 0, rank.step, name, is_users=self._users_data)
         else:
-            rank.checks.report_batch(batch, shards.present.shard, shards.present.drawn, name, is_users=self._users_data)
+            current = shards.present
+            rank.checks.report_batch(batch, current.shard, current.drawn, name, is_users=self._users_data)
         if self._users_data and not rank.stepped and not rank.dataloader.state_dict():
             rank.checks.warn(f"{name}.state_dict", code_checks.NO_POSITION)
