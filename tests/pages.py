@@ -15,7 +15,7 @@ from typing import Any
 
 from monarch_titan.options.data import Source
 from monarch_titan.options.sections import Base, FaultTolerance, Float8Comm, Monarch
-from monarch_titan.titan.changed_defaults import CHANGED
+from monarch_titan.titan.changed_defaults import CHANGED, THIRD
 from tests.support import ROOT, messages
 from tests.support.layers import LAYERS
 
@@ -109,8 +109,9 @@ def upgrading() -> str:
     """``docs/upgrading.md``, with the defaults that a run keeps."""
     lines = ["| option | changed in | old value | new default | applies |", "|---|---|---|---|---|"]
     for each in CHANGED:
+        version = "0.1.0, third release" if each.version == THIRD else each.version
         values = f"`{json.dumps(each.old)}` | `{json.dumps(each.new)}`"
-        lines.append(f"| `{each.option}` | {each.version.split('+')[-1]} | {values} | {each.scope or 'always'} |")
+        lines.append(f"| `{each.option}` | {version} | {values} | {each.scope or 'always'} |")
     lines += [
         "",
         "These options exist only to keep the behaviour of such a run:",
