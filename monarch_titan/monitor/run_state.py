@@ -57,7 +57,7 @@ class RunState:
         self._trained_at_end: dict[int, int] | None = None
         self.resumed = 0
         """The step that the run resumed from; 0 if it started from scratch."""
-        self._resumed: Self | None = None
+        self._resumed_run: Self | None = None
         """The run that this one resumes, if its events are known."""
         self._committed = CommittedTokens()
         self._committed_before = 0
@@ -113,7 +113,7 @@ class RunState:
                 earlier(event)
         earlier.hours.end(earlier._last, next_start=began)
         self._previous = earlier if earlier.started else None
-        self._find_resumed()
+        self._find_resumed_run()
 
     def __str__(self) -> str:
         loss = f", {self.loss_phrase}" if self.loss_phrase else ""
@@ -153,7 +153,7 @@ class RunState:
     def parts(self) -> list[Self]:
         """The recorded runs that this one resumes, oldest first, followed by this run."""
         parts: list[Self] = [self]
-        while (before := parts[0]._resumed) is not None:
+        while (before := parts[0]._resumed_run) is not None:
             parts.insert(0, before)
         return parts
 
@@ -350,7 +350,7 @@ class RunState:
             case events.Resumed() if event.step:
                 self.step = self.resumed = event.step
                 self._outer_steps_before = event.outer_step
-                self._find_resumed()
+                self._find_resumed_run()
             case events.Restarted():
                 self._add_restarted(event)
             case events.RunFinished():
@@ -380,7 +380,7 @@ class RunState:
             if number >= event.to_replicas and replica.state in (State.RESPAWNING, State.REALLOCATING, State.LOST):
                 replica.state = State.LEFT
 
-    def _find_resumed(self) -> None:
+    def _find_resumed_run(self) -> None:
         """Find the run that wrote the checkpoint. A run in between may have started from scratch and saved nothing.
 
         Choose the newest run with that checkpoint among its events. Older files have no such events, and hosts without
@@ -396,8 +396,8 @@ class RunState:
         cut_off = [each for each in runs if each.step > each.resumed and each.status != "succeeded"]
         possible = [each for each in runs if each.step >= self.resumed or each in cut_off]
         if runs:
-            self._resumed = (saved or possible or runs)[0]
-            self._committed_before = self._resumed._committed_up_to(self.resumed)
+            self._resumed_run = (saved or possible or runs)[0]
+            self._committed_before = self._resumed_run._committed_up_to(self.resumed)
             self._seconds_before = self._seconds_of(runs)
 
     def _seconds_of(self, earlier: list[Self]) -> dict[Cause, float]:
@@ -415,8 +415,8 @@ class RunState:
     def _committed_up_to(self, step: int) -> int:
         """Return the tokens of all starts that a checkpoint of ``step`` holds."""
         start = self
-        while step < start.resumed and start._resumed is not None:
-            start = start._resumed
+        while step < start.resumed and start._resumed_run is not None:
+            start = start._resumed_run
         return start._committed_before + start._committed.up_to(step)
 
     def _add_restarted(self, event: events.Restarted) -> None:

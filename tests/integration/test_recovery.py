@@ -122,7 +122,7 @@ def test_run_that_must_fail_saves_its_survivors_without_an_outer_step(tmp_path):
         assert run.finish() == 1
         assert run.events(RunFinished)[0].reason.endswith("the others have saved step 20")
     assert newest_step_dir(sorted(run.folder.glob("replica_*/checkpoint")))[0] is None, "there is no model to export"
-    assert "To continue" in run.terminal() and "To export" not in run.terminal()
+    assert "To resume" in run.terminal() and "To export" not in run.terminal()
     before, since = run.samples(1)[0], time.time()
     with TrainingRun(tmp_path, *three) as run:
         assert run.finish() == 0, run.terminal()

@@ -263,10 +263,10 @@ def for_replicas(folders: Sequence[Path], point: ResumePoint, replicas: Collecti
     """
     if not (point.step and replicas):
         return point
-    if (step_dirs := replicas_to_load(folders, point, replicas))[0] in replicas:
-        return dataclasses.replace(point, replicas=step_dirs)
+    if (holders := replicas_to_load(folders, point, replicas))[0] in replicas:
+        return dataclasses.replace(point, replicas=holders)
     heir = min(replicas)
-    holder = step_dirs[0]
+    holder = holders[0]
     source, target = (step_folder(folders[replica], point.step) for replica in (holder, heir))
     note = f"replica {heir} loads the checkpoint of replica {holder}"
     if target.exists() and not is_half_written(target):

@@ -70,7 +70,9 @@ def recorded(config: Any) -> dict[str, Any]:
     if not isinstance(config, Mapping):
         view = installed.checkpoint_format(config)
         skip = {SKIP_DATA: steps} if (steps := lookup(config, SKIP_DATA)) else {}
-        config, extra = view.to_record(), view.extra_records() | RunDefaults.of(config).record() | skip
+        record = view.to_record()
+        extra = view.extra_records() | RunDefaults.of(config).record() | skip
+        config = record
     sections = {name: _to_json(lookup(config, name)) or {} for name in SECTIONS}
     return sections | {name: _to_json(lookup(config, name)) for name in RECORDED} | extra
 

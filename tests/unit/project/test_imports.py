@@ -115,7 +115,8 @@ def test_no_module_imports_itself_by_way_of_others():
     known = {f"monarch_titan.{module.name.removesuffix('.__init__')}" for module in modules()}
     graph = {}
     for module in modules():
-        homes = ({name, name.rpartition(".")[0]} & known for name in module.imports())
+        for_types = module.name != "titan.__init__"  # it loads its names lazily, and lists them for type checkers
+        homes = ({name, name.rpartition(".")[0]} & known for name in module.imports(for_types=for_types))
         graph[f"monarch_titan.{module.name.removesuffix('.__init__')}"] = {max(home, key=len) for home in homes if home}
     # A version's modules may use the installed version, whose functions import them only when they are called.
     graph["monarch_titan.titan.installed"] -= {name for name in known if re.match(r"monarch_titan\.titan\.v\d", name)}
