@@ -113,7 +113,7 @@ class Steps:
             return False
         loops = (vars(kind).get("train") for kind in type(rank.trainer).__mro__)
         names = {name for loop in loops if is_users_function(loop) for name in names_in(loop)}
-        calls_load = "load_checkpoint" in names or ("checkpointer" in names and "load" in names)
+        calls_load = "load_checkpoint" in names or names.issuperset(["checkpointer", "load"])
         return calls_load or not self.has_own_loop
 
     def _follow_own_loop(self) -> None:
