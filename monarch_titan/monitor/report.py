@@ -251,7 +251,8 @@ def _print_resume_command(console: Console, summary: RunSummary, run_dir: Path) 
             more = ", with more training.steps" if completed >= summary.steps else ""
             console.print(f"Saved at step {saved}. To resume, start the same Python program again{more}")
         else:
-            console.print(f"Saved at step {saved}. To resume:")
+            more = " with more steps (the learning rate may jump)" if completed >= summary.steps else ""
+            console.print(f"Saved at step {saved}. To resume{more}:")
             console.print(Text(command, style="bold"), soft_wrap=True)
             if (run_dir / "hosts").is_dir():
                 options = "put these options in your file and " if "=" in command else ""

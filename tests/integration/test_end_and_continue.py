@@ -25,7 +25,8 @@ PAIR = ("monarch.num_replicas=2", "dataloader.batch_seconds=0.1")
 def test_the_same_command_goes_on_after_the_end_and_after_ctrl_c(tmp_path: Path) -> None:
     with TrainingRun(tmp_path, *PAIR, "training.steps=15") as run:
         assert run.finish() == 0, run.terminal()
-        assert "Saved at step 15. To resume: monarch-titan train " in " ".join(run.terminal().split())
+        hint = "Saved at step 15. To resume with more steps (the learning rate may jump): monarch-titan train "
+        assert hint in " ".join(run.terminal().split())
     with TrainingRun(tmp_path, *PAIR, "training.steps=40") as run:
         run.wait_for(Step, lambda event: event.step == 20)
         os.kill(run.process.pid, signal.SIGINT)

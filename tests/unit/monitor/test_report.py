@@ -222,11 +222,11 @@ def test_report_names_the_files_that_are_there_and_how_to_go_on(tmp_path):
     assert not any("replica_<i>/checkpoint" in line for line in files)
     assert any(line.startswith("No checkpoint was saved") for line in files)
     command = f"monarch-titan train {tmp_path}/config.toml"
-    for step, more in ((20, ""), (40, " training.steps=80")):
+    for step, how, more in ((20, "", ""), (40, " with more steps (the learning rate may jump)", " training.steps=80")):
         part = tmp_path / "replica_1" / "checkpoint" / f"step-{step}"
         part.mkdir(parents=True)
         seal(part)
-        assert f"Saved at step {step}. To resume:\n{command}{more}\n" in "\n".join(lines())
+        assert f"Saved at step {step}. To resume{how}:\n{command}{more}\n" in "\n".join(lines())
 
 
 def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[str]:
@@ -254,7 +254,7 @@ def continuing(folder: Path, saved: int, config: str, *events: Event) -> list[st
 def test_the_suggested_command_changes_what_would_keep_it_from_continuing(tmp_path, config, more):
     lines = continuing(tmp_path, 40, config)
     assert lines[:2] == [
-        "Saved at step 40. To resume:",
+        "Saved at step 40. To resume with more steps (the learning rate may jump):",
         f"monarch-titan train {tmp_path}/config.toml{more}",
     ]
 
@@ -333,7 +333,9 @@ def test_report_of_one_kill_and_ctrl_c_fits_a_screen(tmp_path, monkeypatch):
     saved = {"step": 40, "outer_step": 2, "members": 3, "bytes": 2**30, "seconds": 12.0, "paused_seconds": 1.0}
     events += [RunEnding(reason="SIGINT"), *(CheckpointSaved(replica=each, **saved) for each in range(3))]
     lines = printed(iter([*events, dataclasses.replace(END, status="interrupted", reason="SIGINT")]))
-    assert "To resume:" in " ".join(lines) and len(lines) <= 22, "the last message and the prompt need lines, too"
+    assert "To resume with more steps" in " ".join(lines) and len(lines) <= 22, (
+        "the last message and the prompt need lines, too"
+    )
 
 
 def test_models_are_called_equal_only_after_the_controller_has_compared_them():
