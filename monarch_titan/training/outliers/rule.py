@@ -189,11 +189,15 @@ def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_
     found = {}
     for name, rule in LIMITS.items():
         factor, margin = rule
-        witnesses = peers
+        of_peers = _lowest_value(peers, own, name)
         if name in WEIGHT_STATS and has_user_code:
+            # Only a peer that has run the same steps shows what the user's code does to the weights.
             witnesses = [each for each in peers if each.whole_steps >= max(own.whole_steps, 1)]
-            margin += 0.0 if witnesses else USER_CHANGE
-        of_peers = min(filter(None, (_comparable(each, own, name) for each in witnesses or peers)), default=0.0)
+            if witnesses:
+                # A witness may have healed from this replica, and so share its damage. It excuses at most USER_CHANGE.
+                of_peers = min(_lowest_value(witnesses, own, name), of_peers + USER_CHANGE / factor)
+            else:
+                margin += USER_CHANGE
         reference = max([of_peers, *(_comparable(each, own, name) for each in baseline.periods)])
         if name == "loss":
             reference = max(reference, baseline.losses.get(shard, math.inf))
@@ -205,6 +209,11 @@ def limits(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_
         elif name == "largest_update":
             found[name] = margin + (IMPOSSIBLE_CHANGE if has_user_code else USER_CHANGE)
     return found
+
+
+def _lowest_value(peers: list[WindowStats], own: WindowStats, name: str) -> float:
+    """Return the lowest known value of a statistic among peers, or 0 if none is known."""
+    return min(filter(None, (_comparable(each, own, name) for each in peers)), default=0.0)
 
 
 def _comparable(other: WindowStats, own: WindowStats, name: str) -> float:

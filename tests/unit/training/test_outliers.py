@@ -113,6 +113,14 @@ def test_peer_that_has_missed_the_step_of_a_callback_is_no_evidence(steps):
     assert verdict(pruned, missed, pruned, has_user_code=True) == verdict(pruned, missed, has_user_code=True) == {}
 
 
+@pytest.mark.parametrize("name", ["largest_update", "largest_weight"])
+def test_two_replicas_with_the_same_damage_do_not_excuse_each_other(name):
+    """One of them has healed from the other, and the only healthy replica has rejoined within the window."""
+    rejoined = {"whole_steps": 0}
+    assert verdict({name: 14}, rejoined, {name: 14, "loss": 1.9}, has_user_code=True) == {0: [name], 2: [name]}
+    assert verdict({name: 10}, rejoined, {name: 10, "loss": 1.9}, has_user_code=True) == {}
+
+
 def test_past_forgets_early_figures_but_not_a_hard_shard():
     baseline = Baseline()
     baseline.add(windows({"loss": 9}, {"loss": 9}).values(), 20, 20)
