@@ -86,13 +86,13 @@ def check(outcomes: list[Outcome]) -> None:
 
 
 def main(count: int, seed: int, faults: Sequence[str] = (), *, overlapped: bool = False) -> None:
-    draws, attempts, store = random.Random(seed), itertools.count(), new_store()
+    draws, replicas, store = random.Random(seed), itertools.count(), new_store()
     peers, waits, sums, within = [], [], 0, 0
     try:
         while within < count:
             number, failure = len(waits), Failure.draw(draws, overlapped=overlapped)
             within += failure.moment != CONNECTING
-            peers += [Peer(member_name(0, next(attempts)), faults=faults) for _ in range(failure.size - len(peers))]
+            peers += [Peer(member_name(next(replicas), 0), faults=faults) for _ in range(failure.size - len(peers))]
             draws.shuffle(peers)
             print(number, failure, flush=True)
             peers, waited, compared = play(failure, peers, f"{store.host}:{store.port}/{number}")

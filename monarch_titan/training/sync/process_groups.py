@@ -348,7 +348,9 @@ class QuorumPeers:
         self._lock = threading.Lock()
         self._members: Sequence[str] = ()
         """Member names in rank order."""
-        self._gone: set[str] = set()
+        self._last_ended: dict[int, int] = {}
+        """Replica -> its last attempt that has ended. Earlier attempts have ended too, even without a report: a new
+        process is told only of the last one, but the lighthouse may still have the request of one before."""
         self._watchers: list[Callable[[], None]] = []
         self.abandoned = False
         """Whether all peers count as failed, and this replica joins no further quorum."""
@@ -368,10 +370,11 @@ class QuorumPeers:
         return [ranks[region] for region in sorted(ranks)]
 
     def gone(self, member: str) -> None:
-        """Record that a replica's attempt has ended, and call the watchers if it is in the current quorum."""
+        """Record that a replica's attempt has ended, and call the watchers if the quorum has lost a member."""
+        replica, attempt = member_numbers(member)
         with self._lock:
-            self._gone.add(member)
-            watchers = self._watchers if member in self._members else []
+            self._last_ended[replica] = max(attempt, self._last_ended.get(replica, attempt))
+            watchers = self._watchers if self._any_has_ended(self._members) else []
         for watcher in list(watchers):
             watcher()
 
@@ -387,18 +390,20 @@ class QuorumPeers:
     def lost(self) -> bool:
         """Whether a member of the current quorum has failed."""
         with self._lock:
-            return self.abandoned or not self._gone.isdisjoint(self._members)
+            return self.abandoned or self._any_has_ended(self._members)
 
     def has_ended(self, replica: int, attempt: int) -> bool:
         """Return whether the end of a replica's attempt, or of a later one, has been reported."""
         with self._lock:
-            gone = map(member_numbers, self._gone)
-            return self.abandoned or any(number == replica and ended >= attempt for number, ended in gone)
+            return self.abandoned or self._any_has_ended([member_name(replica, attempt)])
+
+    def _any_has_ended(self, members: Sequence[str]) -> bool:
+        return any(attempt <= self._last_ended.get(replica, -1) for replica, attempt in map(member_numbers, members))
 
     def count_intact(self, quorums: Sequence[Sequence[str]]) -> int:
         """Return the number of these quorums of which no member has failed."""
         with self._lock:
-            return sum(self._gone.isdisjoint(members) for members in quorums)
+            return sum(not self._any_has_ended(members) for members in quorums)
 
     def lost_within(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for a member of the current quorum to fail, and return whether one has."""

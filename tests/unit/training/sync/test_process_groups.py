@@ -47,6 +47,20 @@ def test_one_that_is_gone_is_lost_to_the_quorums_it_is_in():
     assert members.lost, "a quorum that formed with the dead one"
 
 
+def test_end_of_an_attempt_implies_that_of_all_before_it():
+    """A replica that was launched after two quick failures hears only of the second."""
+    members = QuorumPeers()
+    quorum = [A, member_name(1, 2), member_name(1, 4)]
+    members.enter(quorum)
+    told = threading.Event()
+    members.watch(told.set)
+    members.gone(member_name(1, 3))
+    members.gone(member_name(1, 0))  # a late report
+    assert members.lost and told.is_set() and members.count_intact([quorum]) == 0
+    members.enter([A, member_name(1, 4)])
+    assert not members.lost
+
+
 def test_watchers_are_told_once_and_of_their_own_quorum_only():
     members, told = QuorumPeers(), []
     members.enter([A, B])
