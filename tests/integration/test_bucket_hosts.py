@@ -10,10 +10,10 @@ from monarch_titan.control import events
 from monarch_titan.control.folder.checkpoint_files import is_large, verified
 from tests.support import s3
 from tests.support.clusters.gateway import Gateway
-from tests.support.clusters.network import SWITCH, address, network
+from tests.support.clusters.network import SWITCH, address, kill_processes, network
 from tests.support.clusters.openssh import over_ssh
 from tests.support.in_trainers.hold import HOLD
-from tests.support.runs.harness import TrainingRun, kill
+from tests.support.runs.harness import TrainingRun
 
 pytestmark = [
     pytest.mark.integration,
@@ -53,7 +53,7 @@ def test_four_hosts_share_an_upload_and_take_over_from_one_that_is_killed(server
         gateway.limits[victim] = gateway.uploaded[victim] + size // 10
         (tmp_path / "hold-3").unlink()
         run.wait_until(lambda: gateway.uploaded[victim] >= gateway.limits[victim])
-        kill(*[pid for pid in run.processes() if os.path.samefile(f"/proc/{pid}/ns/net", f"/run/netns/{names[3]}")])
+        kill_processes(3)
         run.wait_for(events.CheckpointUploaded, lambda event: event.step == 4)
         assert {os.path.dirname(path) for path in gateway.stored[address()]} == {"/runs/hosts"}, "no file of a step"
         assert run.events(events.UploadFailed) == []

@@ -42,6 +42,11 @@ def ip(*arguments: str) -> None:
 def power_off(number: int) -> None:
     """Cut a host's line and then kill its processes, so that no peer sees a connection close."""
     ip("-n", SWITCH, "link", "set", f"port{number}", "down")
+    kill_processes(number)
+
+
+def kill_processes(number: int) -> None:
+    """Kill all processes of a host. Some may be exiting by themselves."""
     deadline = time.monotonic() + 60
     while pids := subprocess.check_output(["ip", "netns", "pids", f"{PREFIX}{number}"], timeout=60).split():
         assert time.monotonic() < deadline, pids
