@@ -51,9 +51,11 @@ class Gateway:
                     counts[host] += len(data)
                     if data.startswith(b"PUT /"):
                         self.stored[host].append(data.split()[1].decode())
+                    # SeaweedFS 4.18 empties an object if a PUT is cut off before the first byte of its body.
+                    writer.write(data[:1])
                     while counts[host] >= limits.get(host, float("inf")):
                         await asyncio.sleep(0.05)
-                    writer.write(data)
+                    writer.write(data[1:])
                     await writer.drain()
 
         from_server, to_server = await asyncio.open_connection(self._target.hostname, self._target.port)
