@@ -179,7 +179,7 @@ def _hold(content: Content, folder: Path) -> Content:
 
 
 def _complete(remote: RunBucket, step: _Step, damaged: set[str]) -> None:
-    """Write an index of the replicas whose files have all arrived. Raises OSError if any file has not."""
+    """Write the step's index, listing each fully uploaded replica. Raises OSError if the bucket lacks a file."""
     remote.publish()  # another start may have taken over during the upload
     missing = _missing_contents(remote, step)
     absent = {content.sha256 for content in missing}

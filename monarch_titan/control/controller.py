@@ -91,7 +91,7 @@ class Controller:
         outer_steps: whether replicas take outer steps. If not, reaching a new inner step resets the failure count.
         load_step: step of the checkpoint that the run resumes from, if any.
         checkpoints: the checkpoints to restart from if no replica has a state; None if the run has none.
-        restarts: whether a failure may take the run back to a checkpoint. False if the run saves none.
+        restarts: whether a failure may take the run back to a checkpoint.
         downloaded: set while the run's folder has the files of the checkpoint to load.
         start: the id of this start.
         without_state: replicas that have saved no checkpoint at ``load_step``.
