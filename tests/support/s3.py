@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import shutil
-import socket
 import subprocess
 import time
 from collections.abc import Generator
@@ -14,6 +13,8 @@ from pathlib import Path
 
 import fsspec
 import pytest
+
+from monarch_titan.launch.contracts import reserved_port
 
 KEY, SECRET = "test-key", "test-secret-that-no-file-has"
 BUCKET = "runs"
@@ -24,9 +25,8 @@ class Server:
     """SeaweedFS with one bucket. It keeps its objects and its ports when it is killed and started again."""
 
     def __init__(self, program: str, folder: Path) -> None:
-        with contextlib.ExitStack() as stack:
-            sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in PORTS]
-            ports = [each.getsockname()[1] for each in sockets]
+        self._reservations = dict(reserved_port("127.0.0.1") for _ in PORTS)
+        ports = list(self._reservations)
         user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}], "actions": ["Admin"]}
         (folder / "s3.json").write_text(json.dumps({"identities": [user]}))
         self._folder, self.endpoint = folder, f"http://127.0.0.1:{ports[0]}"
@@ -66,6 +66,15 @@ class Server:
         self.process.kill()
         self.process.wait(30)
 
+    def close(self) -> None:
+        """Kill the server, and free its folder and its ports."""
+        self.kill()
+        shutil.rmtree(self._folder)
+        for reservation in self._reservations.values():
+            reservation.close()
+        # A cached client keeps this server's port, and would miss the server of the next test.
+        fsspec.get_filesystem_class("s3").clear_instance_cache()
+
     def indexes(self, url: str) -> list[str]:
         """The folders of all complete steps below a URL, by step."""
         names = (path.rpartition("/")[2] for path in self.files.glob(f"{url}/step-*.json"))
@@ -102,5 +111,4 @@ def serving(folder: Path) -> Generator[Server]:
             server.start()
             yield server
         finally:
-            server.kill()
-            shutil.rmtree(folder)
+            server.close()
