@@ -70,7 +70,9 @@ def test_peer_in_a_quorum(tmp_path):
     assert sources(run) == ["outer step"] and recovered(tmp_path) == [20]
     saved = load_checkpoint(run.folder / "replica_0/checkpoint/step-30")
     trained = sum(each.nbytes for name, each in saved.items() if name.startswith("replica.sync.globals."))
-    assert all(0 < event.bytes - trained < 1000 for event in run.events(OuterStep))
+    (sent,) = {event.bytes for event in run.events(OuterStep)}
+    # Counts, statistics and the check of the sum add 1,808 bytes. The frozen embeddings would add 67,584.
+    assert 0 < sent - trained < 2000
 
 
 def test_trainer_with_torchtitans_constructor_has_peers(tmp_path):
