@@ -136,6 +136,8 @@ def judge(
         return Verdict({})
     # Only the lowest two of each statistic can be a reference. Without this, the work would grow with members squared.
     lowest = {replica for name in LIMITS for replica in _lowest_two(trained, name)}
+    if has_user_code:
+        lowest |= _possible_witnesses(trained)
     alone = {}
     beside_peers = {}
     for replica, window in {**trained, **others}.items():
@@ -156,6 +158,14 @@ def judge(
 def _lowest_two(windows: Mapping[int, Window], name: str) -> list[int]:
     known = sorted((value, replica) for replica, each in windows.items() if (value := getattr(each.stats, name)))
     return [replica for _, replica in known[:2]]
+
+
+def _possible_witnesses(windows: Mapping[int, Window]) -> set[int]:
+    """Return the lowest two replicas in each statistic of the weights, for each number of steps. See ``limits``."""
+    by_steps: dict[float, dict[int, Window]] = {}
+    for replica, window in windows.items():
+        by_steps.setdefault(window.stats.whole_steps, {})[replica] = window
+    return {replica for group in by_steps.values() for name in WEIGHT_STATS for replica in _lowest_two(group, name)}
 
 
 def excess(window: Window, baseline: Baseline, peers: list[WindowStats], *, has_user_code: bool) -> Excess:

@@ -1,6 +1,7 @@
 """The rule for outliers, the figures that it gets, and the swap of a suspect shard."""
 
 import math
+import random
 
 import pytest
 import torch
@@ -8,7 +9,16 @@ import torch
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.outliers.meter import HUGE, Drift, Meter, StepLoss
 from monarch_titan.training.outliers.rows import Role, Row
-from monarch_titan.training.outliers.rule import Baseline, Window, WindowStats, damage, judge
+from monarch_titan.training.outliers.rule import (
+    LIMITS,
+    WEIGHT_STATS,
+    Baseline,
+    Window,
+    WindowStats,
+    damage,
+    excess,
+    judge,
+)
 from monarch_titan.training.outliers.suspects import Suspect, Suspects
 
 USUAL = WindowStats(
@@ -119,6 +129,36 @@ def test_two_replicas_with_the_same_damage_do_not_excuse_each_other(name):
     rejoined = {"whole_steps": 0}
     assert verdict({name: 14}, rejoined, {name: 14, "loss": 1.9}, has_user_code=True) == {0: [name], 2: [name]}
     assert verdict({name: 10}, rejoined, {name: 10, "loss": 1.9}, has_user_code=True) == {}
+
+
+@pytest.mark.parametrize("name", ["largest_update", "largest_weight"])
+@pytest.mark.parametrize("steps", [0, 19], ids=["rejoined", "slow"])
+def test_peers_with_fewer_steps_and_the_lowest_statistics_hide_no_witness(name, steps):
+    missed = {each: 0.9 * getattr(USUAL, each) for each in LIMITS} | {"whole_steps": steps}
+    changed = {name: 5}
+    assert verdict(changed, {}, missed, missed, has_user_code=True) == {0: [name]}
+    assert verdict(changed, changed | {"loss": 1}, {}, missed, missed, has_user_code=True) == {0: [name], 1: [name]}
+    assert verdict(changed, changed, missed, missed, has_user_code=True) == {}
+
+
+@pytest.mark.parametrize("has_user_code", [False, True])
+def test_verdict_is_that_of_a_comparison_with_every_peer(has_user_code):
+    generator = random.Random(0)
+    baseline = Baseline()
+    baseline.add(windows({}).values(), 20, 20)
+
+    def member():
+        stats = {name: generator.uniform(0.9, 1.1) * getattr(USUAL, name) for name in LIMITS}
+        stats["whole_steps"] = generator.choice([0, 10, 19, 20])
+        stats[generator.choice(WEIGHT_STATS)] += generator.choice([0, 0, 5, 14])
+        return stats
+
+    for _ in range(200):
+        trained = windows({"whole_steps": 0}, *(member() for _ in range(generator.randint(1, 12))))
+        found = judge(trained, {}, baseline, has_user_code=has_user_code)
+        for replica, window in trained.items():
+            peers = [each.stats for peer, each in trained.items() if peer != replica]
+            assert found.outliers.get(replica, {}) == excess(window, baseline, peers, has_user_code=has_user_code)
 
 
 def test_past_forgets_early_figures_but_not_a_hard_shard():
