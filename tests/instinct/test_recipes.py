@@ -3,7 +3,6 @@
 import contextlib
 import inspect
 import math
-import socket
 import sys
 import textwrap
 
@@ -20,6 +19,7 @@ from monarch_titan.control.events import (
     SourceUsed,
     Step,
 )
+from monarch_titan.launch.contracts import reserved_port
 from tests.instinct.graphs import read_counts
 from tests.support.runs.harness import PEER_WAITS, TrainingRun
 
@@ -86,8 +86,7 @@ def test_deepseek_671b(deepseek):
 
 def test_deepseek_671b_compiles_no_more_than_torchtitan_alone(deepseek, tmp_path, mi325x):
     """Compare with two ranks of TorchTitan's own trainer, which has neither replicas nor FP8 communication."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port, reservation = reserved_port()
     torchrun = mi325x | {
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
@@ -96,7 +95,7 @@ def test_deepseek_671b_compiles_no_more_than_torchtitan_alone(deepseek, tmp_path
     }
     plain = ("float8_comm.expert_dispatch=false", "checkpoint.enable=false")
     folders = [tmp_path / f"alone_{rank}" for rank in range(2)]
-    with contextlib.ExitStack() as stack:
+    with reservation, contextlib.ExitStack() as stack:
         ranks = [
             stack.enter_context(reduced(own, torchrun | {"RANK": str(rank), "LOCAL_RANK": str(rank)}, DEEPSEEK, *plain))
             for rank, own in enumerate(folders)
