@@ -375,12 +375,13 @@ class Shards:
         self._ahead = {}
         self._needs_seek = {self.own.shard, *self._others} - {self.present.shard}
 
-    def begin_window(self) -> None:
-        """Choose the shard of the next window."""
+    def begin_window(self, shard: int | None = None) -> None:
+        """Choose the shard of the next window: ``shard`` if this replica may read it, or else the least-read one."""
         counts = self._consumed.counts
         own = self.own.shard
         owned = [shard for shard in self._consumed.owners.of(own) if not self._consumed.ended[shard]] or [own]
-        shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
+        if shard is None or shard not in owned:
+            shard = min(owned, key=lambda shard: (counts[shard], shard != own, shard))
         self._positions.learn(
             {other: each.loader_states for other, each in self._others.items() if self._consumed.ended[other]}
         )
@@ -395,17 +396,21 @@ class Shards:
             self._seek(self.present)
         self._needs_seek.discard(shard)
 
-    def resume(self, loader_states: Mapping[int, dict[int, Any]], trained: Sequence[int] = ()) -> None:
+    def resume(
+        self, loader_states: Mapping[int, dict[int, Any]], trained: Sequence[int] = (), shard: int | None = None
+    ) -> None:
         """Return to the window of a checkpoint, whose other state must already be loaded.
 
         Args:
             loader_states: as saved. If ``trained`` was not saved, the last of them gives the position.
             trained: the saved result of ``trained``.
+            shard: the window's shard, if it was saved. After ``rejoin``, it need not be the least-read one.
         """
         if trained:
             self._ahead = dict(enumerate(trained))
             self._needs_seek = {self.own.shard}
-        self.begin_window()
+        has_uncommitted_batches = shard is not None and trained[shard] > self._consumed.counts[shard]
+        self.begin_window(shard if has_uncommitted_batches else None)
         if not trained:
             self.present.seek(max(loader_states.get(self.present.shard, [self.present.drawn])))
         self.present.began = self._consumed.counts[self.present.shard]

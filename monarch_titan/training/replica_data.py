@@ -120,6 +120,8 @@ class SharedData(ReplicaData):
         self.batches = Shards(own, consumed, self._take_over, context.positions)
         self._trained: list[int] = []
         """``Shards.trained`` of the loaded checkpoint. Only those of 0.2.0 and later have it."""
+        self._window_shard: int | None = None
+        """The shard of the loaded checkpoint's window. Only those of 0.4.0 and later have it."""
 
     def _take_over(self, shard: int) -> Batches:
         if self._context.rank == 0:
@@ -130,14 +132,25 @@ class SharedData(ReplicaData):
         return [
             Part("batches", Use.ALL, self.consumed.state_dict, self.consumed.load_state_dict, is_data_position=True),
             Part("trained", Use.CHECKPOINT, self.batches.trained, self._load_trained, is_data_position=True),
+            Part(
+                "window_shard",
+                Use.CHECKPOINT,
+                lambda: self.batches.present.shard,
+                self._load_window_shard,
+                is_data_position=True,
+            ),
             pickled("data", Use.OWN_COPY, self.batches.state_dict, self.batches.load_state_dict),
         ]
 
     def _load_trained(self, trained: list[int]) -> None:
         self._trained = trained
 
+    def _load_window_shard(self, shard: int) -> None:
+        self._window_shard = shard
+
     def take_over_checkpoint(self, *, within_window: bool) -> None:
         self.consumed.owners.give_back(self._context.replica)
+        self._window_shard = None
         if within_window:
             self._trained = self.committed_batches
 
@@ -148,7 +161,7 @@ class SharedData(ReplicaData):
         known = self._context.positions
         for shard, positions in loader_states.items():
             known.learn({shard: {**known.of(shard), **positions}})
-        self.batches.resume(loader_states, self._trained)
+        self.batches.resume(loader_states, self._trained, self._window_shard)
 
     def train(self, train_step: TrainStep, batches: Iterator[Any]) -> None:
         deque(self._skip_ahead(self.batches), maxlen=0)

@@ -5,12 +5,13 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+import torch
 
 from monarch_titan.training.data_position import CommittedBatches
 from monarch_titan.training.parts import StateTable, Use
 from monarch_titan.training.replica_data import ReplicaData, SharedData
 from tests.support.checkpoints import save
-from tests.support.numbers import Numbers
+from tests.support.numbers import Numbers, load
 from tests.support.stores import context_of
 
 
@@ -80,4 +81,36 @@ def test_window_of_another_replicas_checkpoint_does_not_count_as_trained(
     data.take_over_checkpoint(within_window=within_window)
     data.batches.resume = Mock()
     data.resume(save(tmp_path, 5), outer_step=1)
-    data.batches.resume.assert_called_once_with({}, trained)
+    data.batches.resume.assert_called_once_with({}, trained, None)
+
+
+def reader_of_both_shards():
+    """Replica 0 of 2, whose absent peer's shard is the least-read one."""
+    consumed = CommittedBatches(2, 0)
+    consumed.counts = [36, 12]
+    consumed.owners.by_shard = [0, 0]
+    loaders = SimpleNamespace(iterate=lambda _, loader: iter(loader), batches=load)
+    return SharedData(Numbers(), loaders, context_of(), consumed, drawn=0)
+
+
+@pytest.mark.parametrize(
+    ("healed", "batches", "takes_over", "committed"),
+    [(True, 6, False, [43, 12]), (True, 0, False, [36, 13]), (False, 6, False, [36, 19]), (True, 6, True, [36, 13])],
+)
+def test_resumed_window_commits_the_batches_in_the_weights(tmp_path, one_rank, healed, batches, takes_over, committed):
+    saved = reader_of_both_shards()
+    saved.begin_window()
+    if healed:
+        saved.batches.rejoin()
+    list(islice(saved.batches, batches))
+
+    data = reader_of_both_shards()
+    StateTable(data.parts()).load(Use.CHECKPOINT, StateTable(saved.parts()).save(Use.CHECKPOINT))
+    if takes_over:
+        data.take_over_checkpoint(within_window=True)
+    data.resume(save(tmp_path, 5, positions=saved.loader_states()), outer_step=1)
+    next(data.batches)
+    tail = torch.zeros(data.consumed.size)
+    data.consumed.write(tail, data.batches.present.shard, data.batches.present.drawn)
+    data.consumed.read(tail)
+    assert data.committed_batches == committed
