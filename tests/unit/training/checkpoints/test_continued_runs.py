@@ -14,7 +14,9 @@ from monarch_titan.control.events import CheckpointSaved, Resumed, Step, WriteFa
 from monarch_titan.control.folder.checkpoint_files import RankManifest, read_manifest, read_positions, verified
 from monarch_titan.control.reports import OuterStepCommitted, SaveStarted, TrainerFinished
 from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.training import data_position, recovery
 from monarch_titan.training.checkpoints.save import _captured
+from monarch_titan.training.state import peer_status
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
 from tests.support.threads.actions import kill, request, scale_weights, wait_until
@@ -233,3 +235,35 @@ def test_list_is_saved_as_it_was_when_the_save_began():
     saved = _captured(losses)
     losses.append(2.0)
     assert torch.load(io.BytesIO(saved())) == [1.0]
+
+
+def test_window_in_which_a_replica_has_healed_resumes_in_its_shard(run, monkeypatch):
+    """After step 14, replica 1 reads shard 3. It dies, heals, and reads its own shard until the run fails."""
+    monkeypatch.setattr(data_position, "AWAY_STEPS", 1)
+    monkeypatch.setattr(data_position, "AWAY_OUTER_STEPS", 2)
+    monkeypatch.setattr(peer_status, "MIN_REMAINING_SECONDS", 0)
+    monkeypatch.setattr(recovery, "NOTICE_SECONDS", [0])
+    options = CHECKPOINTS, "monarch.max_replicas=4", "fault_tolerance.sync_steps=7", "training.steps=21"
+    cut_off = []
+
+    def lose_controller(replica):
+        replica.tell = AsyncMock()
+        replica.context.members.abandon()
+        cut_off.append(replica)
+
+    def has_snapshot():
+        return run.replicas[0].trainer.manager.server.board.status().snapshot is not None
+
+    run.before(step=16, replica=1, do=kill)
+    run.before(step=17, replica=0, do=wait_until(has_snapshot))
+    run.before(step=18, replica=0, do=wait_until(lambda: cut_off))
+    run.after(step=19, replica=1, do=lose_controller)
+    run.before(step=19, replica=0, do=lose_controller)
+    with pytest.raises(RunFailed):
+        run.train(*options)
+    inputs = list(run.inputs)
+    run.train(*options)
+    inputs += run.inputs
+    trained = [index for index in range(14, 21) if batch(1, index)[0][0].tolist() in inputs]
+    assert trained
+    assert run.commits("seen_batches")[-1] == [14, 14 + len(trained), 7, 0]
