@@ -65,3 +65,8 @@ def scale_gradients(factor=1e5):
 
 def scale_second_moments(factor=1e8):
     return lambda replica: replica.optimizer.state[replica.model.head]["exp_avg_sq"].mul_(factor)
+
+
+def wait_for_snapshot_order(replica):
+    """Wait until a returning peer has ordered a snapshot from this replica."""
+    wait_until(lambda: replica.trainer.manager.server.board.status().snapshot is not None)(replica)

@@ -29,6 +29,7 @@ from tests.support.threads.actions import (
     request,
     scale_gradients,
     scale_weights,
+    wait_for_snapshot_order,
     wait_until,
 )
 from tests.support.threads.reference import Reference
@@ -85,13 +86,10 @@ def test_copy_from_before_the_peers_outer_step_is_passed_over(run):
 
 
 def test_replica_enters_the_window_of_a_running_peer_and_keeps_up_with_it(run, monkeypatch):
-    def snapshot_is_ordered():
-        return run.replicas[0].trainer.manager.server.board.status().snapshot is not None
-
     monkeypatch.setattr(peer_status, "MIN_REMAINING_SECONDS", 0)
     monkeypatch.setattr(recovery, "NOTICE_SECONDS", [0])
     run.before(step=2, replica=1, do=kill)
-    run.before(step=3, replica=0, do=wait_until(snapshot_is_ordered))
+    run.before(step=3, replica=0, do=wait_for_snapshot_order)
     run.before(step=4, replica=0, do=wait_until(lambda: run.events(ReplicaRejoined)))
     run.before(step=5, replica=1, do=fall_behind)
     run.train("fault_tolerance.sync_steps=7", "training.steps=9")

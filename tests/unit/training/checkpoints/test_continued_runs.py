@@ -19,7 +19,7 @@ from monarch_titan.training.checkpoints.save import _captured
 from monarch_titan.training.state import peer_status
 from tests.support.in_trainers.own_callback import HOOKS
 from tests.support.runs.harness import load_checkpoint
-from tests.support.threads.actions import kill, request, scale_weights, wait_until
+from tests.support.threads.actions import kill, request, scale_weights, wait_for_snapshot_order, wait_until
 from tests.support.threads.model import batch
 from tests.support.threads.reference import Reference
 from tests.support.threads.run import ALONE, CHECKPOINTS, COPIES, SYNCHRONOUS, WITHOUT_PEERS
@@ -196,11 +196,12 @@ def test_too_few_replicas_save_at_the_step_of_the_furthest(run):
     assert run.events(CheckpointSaved, "step", "outer_step") == [(7, 1)] * 2
 
 
-def test_replicas_without_a_controller_each_save_alone(run):
-    def cut_off(replica):
-        replica.tell = AsyncMock()
-        replica.context.members.abandon()
+def cut_off(replica):
+    replica.tell = AsyncMock()
+    replica.context.members.abandon()
 
+
+def test_replicas_without_a_controller_each_save_alone(run):
     for replica in (0, 1):
         run.before(step=3, replica=replica, do=cut_off)
     with pytest.raises(RunFailed, match="could not reach the controller stopped the run at step 4"):
@@ -244,19 +245,15 @@ def test_window_in_which_a_replica_has_healed_resumes_in_its_shard(run, monkeypa
     monkeypatch.setattr(peer_status, "MIN_REMAINING_SECONDS", 0)
     monkeypatch.setattr(recovery, "NOTICE_SECONDS", [0])
     options = CHECKPOINTS, "monarch.max_replicas=4", "fault_tolerance.sync_steps=7", "training.steps=21"
-    cut_off = []
+    orphans = []
 
     def lose_controller(replica):
-        replica.tell = AsyncMock()
-        replica.context.members.abandon()
-        cut_off.append(replica)
-
-    def has_snapshot():
-        return run.replicas[0].trainer.manager.server.board.status().snapshot is not None
+        cut_off(replica)
+        orphans.append(replica)
 
     run.before(step=16, replica=1, do=kill)
-    run.before(step=17, replica=0, do=wait_until(has_snapshot))
-    run.before(step=18, replica=0, do=wait_until(lambda: cut_off))
+    run.before(step=17, replica=0, do=wait_for_snapshot_order)
+    run.before(step=18, replica=0, do=wait_until(lambda: orphans))
     run.after(step=19, replica=1, do=lose_controller)
     run.before(step=19, replica=0, do=lose_controller)
     with pytest.raises(RunFailed):
