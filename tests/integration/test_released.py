@@ -20,8 +20,9 @@ RELEASED = ["released_run.tar.xz", "released_run_2.tar.xz", "released_run_3.tar.
 """Written by commits 3c8985f, f89a996 and 84bb2be. The second exchanges FP8 between replicas, with error feedback. The
 third has two ranks per replica, copies in host memory and healing within a window."""
 
-FORMAT_3 = ROOT / "tests" / {"v3": "integration", "v4": "titan4"}[titan.version()] / "released_format_3_jobs.tar.xz"
-"""Written by commit 1baaa91d on the installed version of TorchTitan. The files' times keep their order."""
+ARCHIVES = ROOT / "tests" / {"v3": "integration", "v4": "titan4"}[titan.version()]
+JOBS = {"1baaa91d": ARCHIVES / "released_format_3_jobs.tar.xz", "11c887a7": ARCHIVES / "released_format_4_jobs.tar.xz"}
+"""Commit -> the jobs that it wrote on the installed version of TorchTitan. The files' times keep their order."""
 
 
 @pytest.mark.parametrize("name", RELEASED)
@@ -68,30 +69,36 @@ def test_float8_job_of_d2270ae_is_reported_and_keeps_its_losses(
     assert_continues_with_its_losses(job, 24)
 
 
+@pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.both_versions
 @pytest.mark.ci(4)
-def test_chats_of_1baaa91d_are_reported_and_keep_their_losses(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_chats_are_reported_and_keep_their_losses(
+    commit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Two replicas of two ranks train with LoRA. Some chats have a system message or two answers, or are too long."""
-    job = unpack(FORMAT_3, tmp_path) / "chats"
+    job = unpack(JOBS[commit], tmp_path) / "chats"
     assert main(["report", str(job / "run")]) == 0
     assert "step 8 of 8, loss " in capsys.readouterr().out
     assert_continues_with_its_losses(job, 24)
 
 
+@pytest.mark.parametrize("commit", JOBS)
 @pytest.mark.parametrize("with_folder", [False, True], ids=["alone", "with_folder"])
 @pytest.mark.both_versions
 @pytest.mark.ci(4, case="alone")
-def test_bucket_of_1baaa91d_keeps_its_losses_and_its_step(
-    with_folder: bool, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
+def test_bucket_keeps_its_losses_and_its_step(
+    commit: str,
+    with_folder: bool,
+    tmp_path: Path,
+    tmp_path_factory: pytest.TempPathFactory,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The job's ``objects`` are those of its bucket.
 
     Its ``own_code.py`` has a trainer, a callback and an object in ``checkpointer.states``. The learning rate depends on
     the state of each.
     """
-    job = unpack(FORMAT_3, tmp_path) / "bucket"
+    job = unpack(JOBS[commit], tmp_path) / "bucket"
     objects = job / "objects"
     url = "s3://runs/released"  # as in its run.toml
     if with_folder:

@@ -1,4 +1,4 @@
-"""Programs, files and commands written for commits 3c8985f, f89a996, 84bb2be, d2270ae and 1baaa91d keep working."""
+"""Programs, files and commands of commits 3c8985f, f89a996, 84bb2be, d2270ae, 1baaa91d and 11c887a7 keep working."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ NAMES = {
     "monarch_titan.config.loader": "load",
     "monarch_titan.control.recovery": "Action RecoveryPolicy",
     "monarch_titan.control.requests": "Interrupted",
+    "monarch_titan.control.folder.requests": "Interrupted",
     "monarch_titan.errors": "ConfigError RunFailed",
     "monarch_titan.launch.contracts": "Scheduler CommandFailed",
     "monarch_titan.control.contracts": "LaunchError",
@@ -63,7 +64,8 @@ NAMES = {
 }
 OPTIONS = {
     sections.Base: """module config flavor attn_backend moe_comm_backend converters model revision train_from_scratch
-        optimizer tokenization muon_dtype muon_split_qkv find_boundaries routing lora.rank lora.alpha lora.targets""",
+        optimizer tokenization muon_dtype muon_split_qkv find_boundaries routing lora.rank lora.alpha lora.targets
+        chat_template""",
     sections.FaultTolerance: """enable semi_sync_method sync_steps num_fragments fragment_update_alpha
         fragment_sync_delay outer_optimizer.lr outer_optimizer.momentum outer_optimizer.nesterov
         outer_optimizer.optimizer outer_optimizer.options process_group replicas_per_region process_group_timeout_ms
@@ -87,7 +89,7 @@ OPTIONS = {
         recovery.hang_timeout_factor recovery.stall_timeout_seconds recovery.copy_interval recovery.copies
         state_transport save_inner_optimizer slurm.srun_arguments slurm.prefix slurm.python
         job.factory job.python recovery.max_window_factor skip_data filter_validation_files recovery.outliers
-        recovery.max_spike_steps""",
+        recovery.max_spike_steps extra_hosts recovery.max_outage_seconds recovery.max_host_wait_seconds""",
 }
 METHODS = {
     "Action": "START RESPAWN REALLOCATE GIVE_UP",
@@ -95,7 +97,7 @@ METHODS = {
         load_state_dict log end_all save_all set_lr_factor lr_factor""",
     "MonarchTrainer": """Config.based_on train train_step should_continue_training state_dict load_state_dict log
         batch_generator close has_user_code must_save_now end_here set_last_step state_fault membership
-        end_was_forced""",
+        end_was_forced callbacks context manager place replica_checkpoints reports_loss""",
     "RecoveryPolicy": "next delay own load_policy window_factor",
 }
 METHODS_BY_VERSION = {"v3": "forward_backward_step post_dataloading_process", "v4": "engine_cls.forward_backward"}
@@ -103,10 +105,10 @@ SUMMARY = """all_failures data_ended elapsed failures finished lighthouse_failur
     mean_validation method notes outer_steps participants parts read remaining_seconds replicas resumed rows_left_out
     seconds_at spares started status step steps tokens_per_second training validation all_committed_tokens
     checkpoints committed_tokens copies_off is_back_at_once read_earlier_parts skipped_rows transport_limits outliers
-    readings"""
+    readings all_hours fallbacks hosts hours losses outage skipped_validations sync_steps validations"""
 EVENTS = {
     "RunStarted": """dump_folder num_replicas min_replicas ranks_per_replica steps method sync_steps device versions
-        spares rank_tokens notes exportable""",
+        spares rank_tokens notes exportable run_id start_id""",
     "LighthouseStarted": "address attempt pid host",
     "LighthouseFailed": "cause",
     "Resumed": "step outer_step replicas ignored notes",
@@ -145,8 +147,8 @@ EVENTS = {
     "Quorum": "replica quorum_id participants healing seconds",
     "OuterStep": """replica outer_step step participants committed contributed seconds bytes error first_batch
         training_seconds seen_batches shard weight steps_cut waiting_seconds update_norm skipped_batches""",
-    "OutlierFound": "replica step shard values limits in_all action",
-    "BatchesCleared": "replica shard",
+    "OutlierFound": "replica step shard values limits in_all action checkpoint",
+    "BatchesCleared": "replica shard cause",
     "BatchesSkipped": "replica shard first_batch batches reason places",
     "SpikePersisted": "replica steps shards",
     "ReplicaState": "replica rank outer_step step healed global_parameters outer_optimizer optimizer lr",
@@ -163,6 +165,18 @@ EVENTS = {
     "ObserverFailed": "observer error",
     "RunEnding": "reason",
     "RunFinished": "status seconds reason",
+    "CheckpointDamaged": "replica step reason",
+    "DownloadStarted": "step url bytes",
+    "DownloadFailed": "url error",
+    "CheckpointDownloaded": "step seconds",
+    "BucketNotFreed": "url reason",
+    "HostsChanged": "hosts state owner reason failures paid",
+    "OutageBegan": "reason limit_seconds",
+    "JobsKept": "numbers seconds",
+    "FallbackUsed": "hosts subject reason",
+    "CodeWarning": "reason",
+    "ValidationSkipped": "replica step error is_share",
+    "DataWarning": "reason where",
 }
 GROUPS = {
     "cluster": "kubernetes local skypilot slurm",
@@ -221,6 +235,8 @@ COMMANDS = [
     "export outputs --weights-only",
     "export s3://bucket/run --step 8 -o model",
     "demo --damage",
+    "branch outputs new --step 8",
+    "plan FILE --repair-days 2",
 ]
 RECIPES = """deepseek_v3_16b_float8 deepseek_v3_671b_float8 deepseek_v3_debug deepseek_v3_debug_float8 diloco_case_study
     gpt_oss_120b_diloco gpt_oss_20b_diloco gpt_oss_debug llama3_405b llama3_70b_diloco llama3_8b_diloco
