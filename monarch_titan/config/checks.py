@@ -96,7 +96,7 @@ def check_here(config: MonarchTrainer.Config, previous: ResumePoint = NEW_RUN, *
     if scheduler == "monarch":
         _check_factory(config.monarch.job.factory)
     try:
-        os.close(os.pidfd_open(os.getpid()))
+        os.close(upstream.pidfd_open(os.getpid()))
     except OSError as error:
         raise ConfigError(f"Linux must be 5.3 or newer here, to detect process exits: {error.strerror}.") from error
     if scheduler == "local":

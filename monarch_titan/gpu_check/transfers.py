@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 
 import torch
 
+from monarch_titan import upstream
 from monarch_titan.gpu_check import devices
 from monarch_titan.store.memory import Memory
 
@@ -21,7 +21,7 @@ _transfers: dict[str, Callable[[], object]] = {}
 def prepare(index: int) -> int:
     """Allocate the tensors on a GPU, and return their size in bytes."""
     device = devices.select(index)
-    memory = Memory(os.memfd_create("check"), [])
+    memory = Memory(upstream.memfd_create("check"), [])
     values = torch.zeros(devices.copied_bytes(device), dtype=torch.uint8, device=device)
     (offset,) = memory.allocate([values.nbytes], ())
     plain = torch.zeros(values.nbytes, dtype=torch.uint8)

@@ -141,7 +141,7 @@ class Server:
                 become_proc(request, self)
         finally:
             close_all(request.streams)
-        return Proc(pid=pid, pidfd=FileIO(os.pidfd_open(pid)), client=client)
+        return Proc(pid=pid, pidfd=FileIO(upstream.pidfd_open(pid)), client=client)
 
     def _proc_exited(self, proc: Proc) -> None:
         """Reap a proc and send its exit code to its client and to the owner."""

@@ -52,7 +52,7 @@ class ProbeServer:
         address = ipaddress.ip_address(self._address)
         family = socket.AF_INET if address.version == 4 else socket.AF_INET6
         bind = self._address if address.is_loopback else ""
-        listener = socket.create_server((bind, 0), family=family, backlog=socket.SOMAXCONN)
+        listener = socket.create_server((bind, 0), family=family, backlog=upstream.LISTEN_BACKLOG)
         self._verbs |= {
             "interfaces": _answering(lambda: local_interfaces(self._address)),
             "data address": _answering(lambda: self._interface.address),

@@ -11,6 +11,7 @@ import signal
 from collections.abc import Generator
 from pathlib import Path
 
+from monarch_titan import upstream
 from monarch_titan.launch.contracts import host_name
 from monarch_titan.runtime.files import COLOURS
 from monarch_titan.runtime.timeouts import FROZEN_SECONDS
@@ -65,7 +66,7 @@ def watched(pid: int) -> Generator[asyncio.Event]:
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
     try:
-        descriptor = os.pidfd_open(pid)
+        descriptor = upstream.pidfd_open(pid)
     except ProcessLookupError:
         ended.set()
         yield ended

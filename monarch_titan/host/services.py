@@ -95,7 +95,7 @@ class HostServer:
         self._network: Server | None = None
         self._lock = threading.Lock()
         Path(self.path).unlink(missing_ok=True)  # left by a run of this process that was interrupted as it started
-        listener = socket.create_server(self.path, family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
+        listener = socket.create_server(self.path, family=socket.AF_UNIX, backlog=upstream.LISTEN_BACKLOG)
         self._local = Server(listener, "", self.verbs)
 
     def _listen(self, connection: Connection, host: str, secret: str) -> None:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import xxhash
 
+from monarch_titan import upstream
 from monarch_titan.control.copies import MEMORY_SHARE
 from monarch_titan.store.connection import Connection, Refused
 from monarch_titan.store.host_memory import available_bytes
@@ -59,7 +60,7 @@ class _Entry:
 class _File:
     """The memory of one rank. It is freed when neither the store nor a connection refers to it."""
 
-    descriptor: int = field(default_factory=lambda: os.memfd_create("monarch-titan snapshots"))
+    descriptor: int = field(default_factory=lambda: upstream.memfd_create("monarch-titan snapshots"))
     layout: list[list[int]] = field(default_factory=list)
     slots: dict[int, _Entry] = field(default_factory=dict)
     replaced: list[_Entry] = field(default_factory=list)

@@ -31,6 +31,7 @@ from monarch_titan.upstream.distributed import (
 from monarch_titan.upstream.forks import can_be_forked, fork_computes_on_gpu, gpu_described_as, gpus_counted_in_a_fork
 from monarch_titan.upstream.interpreter import forget_thread_pools, signal_handlers_skipped, variables_read_through
 from monarch_titan.upstream.iteration import MakeIterator, iterating_with, sampling_shard
+from monarch_titan.upstream.linux import LISTEN_BACKLOG, memfd_create, pidfd_open
 from monarch_titan.upstream.loopback import LOOPBACK, LOOPBACK_INTERFACE, bind_to_loopback, hide_manager_server
 from monarch_titan.upstream.monarch import (
     LOCAL_START_TIMEOUTS,
@@ -72,6 +73,7 @@ from monarch_titan.upstream.torchft import (
 
 __all__ = [
     "CONTEXT_PARALLEL_BLOCK",
+    "LISTEN_BACKLOG",
     "LOCAL_START_TIMEOUTS",
     "LOOPBACK",
     "LOOPBACK_INTERFACE",
@@ -120,11 +122,13 @@ __all__ = [
     "keep_top_k",
     "limit_nccl_connecting",
     "listen_with_tls",
+    "memfd_create",
     "monarch_bootstrap_main",
     "monarch_cluster_timeouts",
     "nccl_abort_may_exit",
     "nonfatal_nccl_errors",
     "on_compilation",
+    "pidfd_open",
     "pin_memory",
     "quiet_libraries",
     "reach_managers",

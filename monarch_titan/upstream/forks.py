@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 from monarch_titan.upstream.devices import accelerator
+from monarch_titan.upstream.linux import pidfd_open
 
 _FAILED = 255
 
@@ -118,7 +119,7 @@ def _in_a_fork(call: Callable[[], int], seconds: float) -> int:
         finally:
             os._exit(_FAILED)
     try:
-        with open(os.pidfd_open(child), "rb") as ended:
+        with open(pidfd_open(child), "rb") as ended:
             waiting = select.poll()
             waiting.register(ended)
             waiting.poll(1000 * seconds)

@@ -1,15 +1,18 @@
 """The package as people install it: into an environment of its own, without this clone on the path and without extras.
 
 ``make test-installed`` builds the wheel and runs this file. ``MONARCH_TITAN_SOURCE`` names the wheel, a folder, or
-``git+file://localhost/path/of/a/clone``: pip wants a URL's host.
+``git+file://localhost/path/of/a/clone``: pip wants a URL's host. The environment has conda-forge's Python, which lacks
+some functions of other builds.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import subprocess
-import sys
+import sysconfig
 import zipfile
 from pathlib import Path
 
@@ -50,8 +53,11 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The command ``monarch-titan`` of a fresh environment."""
     if SOURCE is None:
         pytest.skip("make test-installed says what to install")
-    folder = tmp_path_factory.mktemp("environment")
-    run("python3" if sys.prefix == sys.base_prefix else sys.base_prefix + "/bin/python3", "-m", "venv", folder)
+    if not shutil.which("micromamba"):
+        pytest.skip("needs micromamba")
+    folder = tmp_path_factory.mktemp("conda") / "environment"
+    python = f"python={sysconfig.get_python_version()}"
+    run("micromamba", "create", "--quiet", "--yes", "--prefix", folder, "--channel", "conda-forge", python, "pip")
     pip = (folder / "bin" / "python", "-m", "pip", "install", "--no-compile", "--quiet")
     run(*pip, f"torch=={torch.__version__.partition('+')[0]}")
     extras = "[cpu,titan3]" if SOURCE.endswith(".whl") else "[cpu]"  # only a build from source sees the installed torch
@@ -113,6 +119,15 @@ def test_a_job_trains_heals_continues_and_exports(program, job):
 
     run(program, "export", "outputs", "-o", "exported", folder=job)
     check_generation(job / "exported")
+
+
+def test_condas_python_has_every_function_and_constant_of_the_system_that_the_package_names(program):
+    """A run reaches only some of them."""
+    modules = ("errno", "fcntl", "hashlib", "mmap", "os", "resource", "select", "signal", "socket", "ssl", "time")
+    source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "monarch_titan").rglob("*.py"))
+    names = set(re.findall(rf"(?<![\w.])(?:{'|'.join(modules)})\.\w+", source))
+    assert "os.preadv" in names
+    run(program.with_name("python"), "-c", f"import {', '.join(modules)}; {', '.join(names)}")
 
 
 def test_wheel_has_the_code_of_each_operation_for_each_gpu_and_no_leftovers():

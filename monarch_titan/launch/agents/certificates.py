@@ -72,7 +72,7 @@ def _issued(signer: Ed25519PrivateKey, address: str) -> Generator[dict[str, str]
     with contextlib.ExitStack() as files:
         paths = {}
         for variable, content in zip(upstream.TLS, contents, strict=True):
-            files.callback(os.close, descriptor := os.memfd_create(variable))
+            files.callback(os.close, descriptor := upstream.memfd_create(variable))
             os.write(descriptor, content)
             paths[variable] = f"/proc/{os.readlink('/proc/self')}/fd/{descriptor}"
         yield paths
