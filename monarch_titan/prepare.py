@@ -37,6 +37,7 @@ from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
 from monarch_titan.control.folder.checkpoints import NEW_RUN, ResumePoint
 from monarch_titan.control.folder.event_backlog import merge_backlogs
 from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.estimate.job import check_memory
 from monarch_titan.host.forkserver_early import discard_server
@@ -153,7 +154,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             first_events=tuple(first_events),
             observers=(*configured, *observers),
             host_requirements=host_requirements(config, data, checkpoint),
-            environment={} if monarch.scheduler == "local" else monarch_timeouts(monarch.controller_timeout_seconds),
+            environment=monarch_timeouts(monarch.controller_timeout_seconds),
             seconds_left=own_job.seconds_left,
             is_kubernetes_job=own_job.is_kubernetes_job(),
         )
@@ -204,7 +205,7 @@ def _lock_folder(config: MonarchTrainer.Config, folder: RunFolder) -> Generator[
     """
     new = [path for path in (folder.path, *folder.path.parents) if not os.path.lexists(path)]
     check_dump_folder(config.dump_folder)
-    with requests.terminable(), contextlib.ExitStack() as stack:
+    with terminable(is_command=upstream.ends_with_its_run), contextlib.ExitStack() as stack:
         try:
             wait = config.monarch.kubernetes.grace_seconds + LOCK_SECONDS if own_job.is_kubernetes_job() else 0
             stack.enter_context(requests.lock_folder(folder.path, wait))

@@ -41,7 +41,6 @@ MOVED = {
     "monarch_titan.control.files": "monarch_titan.runtime.files",
     "monarch_titan.control.import_path": "monarch_titan.runtime.import_path",
     "monarch_titan.control.requests": "monarch_titan.control.folder.requests",
-    "monarch_titan.control.signals": "monarch_titan.control.folder.requests",
     "monarch_titan.control.stragglers": "monarch_titan.control.slow.stragglers",
     "monarch_titan.control.tasks": "monarch_titan.runtime.tasks",
     "monarch_titan.control.timeouts": "monarch_titan.runtime.timeouts",
@@ -72,6 +71,7 @@ MOVED = {
     "monarch_titan.preflight": "monarch_titan.commands.preflight",
     "monarch_titan.recipe_commands": "monarch_titan.commands.recipes",
     "monarch_titan.run_commands": "monarch_titan.commands.runs",
+    "monarch_titan.runtime.sigterm": "monarch_titan.runtime.stop_signals",
     "monarch_titan.titan.architecture": "monarch_titan.titan.hf.architecture",
     "monarch_titan.titan.checkpoint_checks": "monarch_titan.titan.checks.checkpoint_checks",
     "monarch_titan.titan.common_facts": "monarch_titan.titan.common_options",
@@ -109,6 +109,9 @@ MOVED_NAMES = {
     "monarch_titan.control.events": dict.fromkeys(REPORTS, "monarch_titan.control.reports"),
     "monarch_titan.launch.agents.agent_connection": dict.fromkeys(
         ("Host", "describe_gpus"), "monarch_titan.launch.agents.ready_host"
+    ),
+    "monarch_titan.control.folder.requests": dict.fromkeys(
+        ("Interrupted", "interruptible", "terminable", "uninterrupted"), "monarch_titan.control.signals"
     ),
     "monarch_titan.run": {"train": "monarch_titan.api"},
 }

@@ -21,13 +21,13 @@ from monarch_titan.control.events import Event, RunFinished
 from monarch_titan.control.faults import Injector
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
-from monarch_titan.control.folder.requests import Interrupted, interruptible
+from monarch_titan.control.signals import Interrupted, interruptible, uninterrupted
 from monarch_titan.control.time_limit import time_to_save
 from monarch_titan.errors import ConfigError, RunFailed, one_line
 from monarch_titan.launch.contracts import MeshLauncher
 from monarch_titan.prepare import RunPlan, prepare
 from monarch_titan.released import moved_names
-from monarch_titan.runtime.files import output_to
+from monarch_titan.runtime.files import output_to, raise_open_file_limit
 from monarch_titan.runtime.tasks import alongside, suspend_running_loop
 from monarch_titan.runtime.timeouts import LIMIT_SIGNAL_SECONDS, TELL_SECONDS
 from monarch_titan.titan import installed
@@ -51,6 +51,7 @@ def run(
         observers: called with every event, each on its own thread.
         summary: called with every event at once, on the controller's thread.
     """
+    raise_open_file_limit()
     with (
         prepare(config, observers) as plan,  # holds the folder's lock
         _event_log(plan, summary) as events,
@@ -96,8 +97,8 @@ async def _run_on_hosts(plan: RunPlan, events: EventLog) -> None:
     """Train, and keep the hosts for the last upload. Raises RunFailed or Interrupted."""
     monarch = plan.config.monarch
     os.environ.update(plan.environment)
-    upstream.set_monarch_environment(forks=True, here=monarch.scheduler == "local")
-    with requests.uninterrupted():  # Monarch's Rust code panics if an exception interrupts its import
+    upstream.set_monarch_environment(forks=True)
+    with uninterrupted():  # Monarch's Rust code panics if an exception interrupts its import
         import monarch_titan.actors.cluster  # noqa: F401
         from monarch_titan.launch.launcher import launcher
 
@@ -217,9 +218,9 @@ async def _end_before_time_limit(plan: RunPlan, controller: Controller) -> bool:
 async def _is_time_limit(plan: RunPlan, interrupted: Interrupted) -> bool:
     """Return whether the run stops because the controller's job has reached its time limit.
 
-    A SIGTERM shortly before that limit counts too, because ``sbatch --signal`` sends one.
+    A SIGTERM or SIGUSR1 shortly before that limit counts too, because ``sbatch --signal`` sends one.
     """
-    if str(interrupted) == signal.SIGTERM.name:
+    if str(interrupted) in (signal.SIGTERM.name, signal.SIGUSR1.name):
         with contextlib.suppress(TimeoutError):
             left = await asyncio.wait_for(plan.seconds_left(), TELL_SECONDS)
             return left is not None and left < LIMIT_SIGNAL_SECONDS

@@ -27,7 +27,7 @@ from monarch_titan.host.forkserver import PRELOADED, bootstrap_command
 from monarch_titan.host.forkserver_early import take_server
 from monarch_titan.host.services import HostServices
 from monarch_titan.launch.contracts import MeshAllocation, MeshLauncher, host_name, reserved_port
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.addresses import host_port
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.titan import installed
@@ -39,8 +39,7 @@ if TYPE_CHECKING:
 
 
 MAX_LAUNCHES = 32
-"""Maximum number of replicas that start at once. A hundred would slow each other down, and Monarch gives up on a
-process that is not ready after 30 s."""
+"""Maximum number of replicas that start at once. A hundred would slow each other down."""
 
 MAX_LOCAL_STARTS = 2 * MAX_LAUNCHES
 """Maximum number of processes that start at once in a local run: MAX_LAUNCHES replicas with one rank each."""
@@ -90,7 +89,7 @@ class MonarchCluster:
         self._cleanup = contextlib.AsyncExitStack()
 
     async def __aenter__(self) -> MonarchCluster:
-        self._cleanup.enter_context(sigterm.owning(upstream.socket_folder()))
+        self._cleanup.enter_context(stop_signals.owning(upstream.socket_folder()))
         if self._config.monarch.scheduler == "local":
             fork_server = take_server(self._modules, self._folder / "forkserver.log")
             self._local = HostServices(fork_server, shared=True, warn=self._note_fallback)

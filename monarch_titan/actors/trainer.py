@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import contextvars
 import logging
-import multiprocessing
 import os
+import signal
 import sys
 import threading
 import traceback
@@ -125,7 +125,8 @@ class TrainerActor(Actor):
         if AGENT_SOCKET in os.environ:
             self.following = asyncio.create_task(follow_agent(os.environ[AGENT_SOCKET], self._end_as_orphan))
         try:
-            return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
+            with upstream.signal_handlers_skipped(self._warn_of_handler):
+                return await asyncio.get_running_loop().run_in_executor(self.thread, self._train)
         finally:
             self.will_save = False
 
@@ -146,8 +147,6 @@ class TrainerActor(Actor):
             rank_of(trainer).close()  # a failed replica must not look alive to the lighthouse
             return _cause(error, rank_of(trainer).state_fault(error))
         trainer.close()
-        for worker in multiprocessing.active_children():  # dataloader workers, which nothing else stops
-            worker.kill()
         return None
 
     def _build(self, folder: Path) -> Any:
@@ -186,6 +185,10 @@ class TrainerActor(Actor):
         # Two ranks per host are enough. The second one reveals settings that depend on the rank.
         if int(os.environ["LOCAL_RANK"]) < 2:
             self._report(CodeWarning(reason=reason))
+
+    def _warn_of_handler(self, number: int) -> None:
+        remedy = "the run itself saves on SIGTERM and SIGUSR1, and a callback can call save_all() or end_all()"
+        self._warn(f'ranks do not install your handler of "{signal.strsignal(number)}": {remedy}')
 
     def _deliver_context(self) -> None:
         """Create the context once the libraries are loaded and the replica is known. Called after either event."""

@@ -14,7 +14,7 @@ from monarch_titan.bucket.transfers import Transfers
 from monarch_titan.bucket.uploader import Uploader
 from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.event_log import EventLog
-from monarch_titan.control.folder.requests import Interrupted, interruptible
+from monarch_titan.control.signals import Interrupted, interruptible
 from monarch_titan.errors import RunFailed
 from monarch_titan.runtime.tasks import alongside, cancel, finish_uncancelled
 
@@ -37,14 +37,14 @@ async def train_and_upload(
     events.react(uploader)
     at_once = asyncio.Event()
 
-    async def upload_last(*, stopping: bool) -> str:
+    async def upload_last() -> str:
         """Return a sentence if the bucket may lack the last step, or an empty string."""
         if not (steps := remote.folder.steps()):
             return ""
         error = "the run was stopped"
         if not at_once.is_set():
             with contextlib.suppress(Interrupted):
-                error = await _wait(uploader, remote, release_hosts, stopping=stopping)
+                error = await _wait(uploader, remote, release_hosts)
         if not error:
             return ""
         return f"step {steps[-1]} may not be in {remote.bucket.url} ({error}): the same command uploads it"
@@ -52,24 +52,18 @@ async def train_and_upload(
     try:
         await train(at_once.set)
     except (RunFailed, Interrupted) as end:
-        if missing := await upload_last(stopping=True):
+        if missing := await upload_last():
             end.args = (f"{str(end).rstrip('.')}; {missing}",)
         raise
     else:
-        if missing := await upload_last(stopping=False):
+        if missing := await upload_last():
             raise RunFailed(f"training has ended, but {missing}")
     finally:
         await uploader.close()
 
 
-async def _wait(
-    uploader: Uploader, remote: RunBucket, release_hosts: Callable[[], Awaitable[None]], *, stopping: bool
-) -> str:
-    """Return the result of ``Uploader.finish``. Raises Interrupted if a signal ends it.
-
-    Args:
-        stopping: whether the run has been stopped or has failed. Otherwise a first SIGTERM lets the upload finish.
-    """
+async def _wait(uploader: Uploader, remote: RunBucket, release_hosts: Callable[[], Awaitable[None]]) -> str:
+    """Return the result of ``Uploader.finish``. Raises Interrupted if a signal ends it."""
 
     async def release_idle_hosts() -> None:
         await uploader.until_hosts_are_idle()
@@ -78,7 +72,7 @@ async def _wait(
     releasing = asyncio.create_task(release_idle_hosts())
     finishing = asyncio.create_task(alongside(uploader.finish(), requests.serve(remote.folder.path, _stop)))
     try:
-        await interruptible(finishing, lambda number: number == signal.SIGTERM and not stopping)
+        await interruptible(finishing, lambda _: True)
     except Interrupted:
         if finishing.cancelled():
             raise

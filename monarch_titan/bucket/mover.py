@@ -22,7 +22,7 @@ from setproctitle import setproctitle
 from monarch_titan.bucket.layout import read_history
 from monarch_titan.bucket.objects import Bucket, BucketError, File
 from monarch_titan.errors import ConfigError, reason_of
-from monarch_titan.runtime import tasks
+from monarch_titan.runtime import stop_signals, tasks
 from monarch_titan.runtime.files import link_or_copy, sync_paths, write_atomically
 from monarch_titan.runtime.timeouts import BUCKET_PROBE_SECONDS, EXIT_CODE_SECONDS, MOVER_SILENCE_SECONDS
 
@@ -149,7 +149,8 @@ def _end_with_parent() -> None:
 
 def main(path: str) -> None:
     setproctitle("monarch-titan: transfer")
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a scheduler signals all processes, and the controller decides
+    for number in stop_signals.ALL:
+        signal.signal(number, signal.SIG_IGN)  # a scheduler signals all processes, and the controller decides
     os.nice(NICENESS)
     tasks.start(_end_with_parent)
     outcome = move_share(Path(path), on_block=lambda: os.write(1, b"\n"))

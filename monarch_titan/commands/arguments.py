@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import codecs
+import contextlib
 import itertools
 import locale
 import os
@@ -52,7 +53,8 @@ def guarded(function: Callable[[Any], int], argument: Any) -> int:
             raise
         return fail(message, 2)
     except KeyboardInterrupt as stop:
-        print(f"{PROGRAM}: stopped by {str(stop) or signal.SIGINT.name}", file=sys.stderr)
+        with contextlib.suppress(OSError):  # the terminal may have closed
+            print(f"{PROGRAM}: stopped by {str(stop) or signal.SIGINT.name}", file=sys.stderr)
         return getattr(stop, "exit_code", 128 + signal.SIGINT)
 
 

@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 
 from monarch_titan.commands.arguments import PROGRAM, source_options
-from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import CheckpointCorrupt
 from monarch_titan.control.folder.checkpoints import read_config
 from monarch_titan.control.folder.history import new_id
 from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 
 
@@ -36,7 +36,7 @@ def branch(options: argparse.Namespace) -> int:
             raise ConfigError(
                 f"NEW_FOLDER must be a new or an empty folder, got '{options.new_folder}' with {found[0]}."
             )
-        with requests.terminable():
+        with terminable():
             partial.mkdir(parents=True)
             step = branches.branch(options.run_dir, options.step, partial, _say)
             branches.give_own_address(RunFolder(partial), target)

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 from monarch_titan import upstream
 from monarch_titan.commands.arguments import PROGRAM, source_options
-from monarch_titan.control.folder import requests
 from monarch_titan.control.folder.checkpoint_files import (
     CONFIG,
     MODELS,
@@ -25,6 +24,7 @@ from monarch_titan.control.folder.checkpoint_files import (
     verified,
 )
 from monarch_titan.control.folder.run_folder import RunFolder
+from monarch_titan.control.signals import terminable
 from monarch_titan.errors import ConfigError
 from monarch_titan.titan import installed
 from monarch_titan.titan.inspection import inspecting
@@ -94,7 +94,7 @@ def _export_url(url: str, options: argparse.Namespace) -> None:
     def plan(checkpoint: Path, name: str) -> None:
         plans[checkpoint] = _planned_step(checkpoint, name, options)
 
-    with requests.terminable(), _folder_beside(options.output) as staging:
+    with terminable(), _folder_beside(options.output) as staging:
         checkpoint, name = download_weights(url, options.step, Path(staging, "step"), _say, plan)
         _require_whole(checkpoint, name)
         _carry_out(plans[checkpoint], name)

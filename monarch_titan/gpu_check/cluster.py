@@ -23,7 +23,7 @@ from monarch_titan.control.events import (
     JobNotCancelled,
     RdmaUnusable,
 )
-from monarch_titan.control.folder.requests import interruptible
+from monarch_titan.control.signals import interruptible, terminable
 from monarch_titan.gpu_check.cluster_sum import sum_between
 from monarch_titan.gpu_check.report import Finding, guarded, new_report, report_of, verdict
 from monarch_titan.launch.agents.agent_hosts import AgentLauncher
@@ -34,7 +34,7 @@ from monarch_titan.launch.network.links import LinkReport, LinkTest
 from monarch_titan.launch.network.probe import gigabits
 from monarch_titan.monitor.terminal import terminal
 from monarch_titan.options.sections import Monarch
-from monarch_titan.runtime.files import output_to
+from monarch_titan.runtime.files import output_to, raise_open_file_limit
 from monarch_titan.runtime.tasks import cancel
 
 SHOWN_LINKS = 10
@@ -59,7 +59,7 @@ def check_cluster(
         folder = Path(tempfile.mkdtemp(prefix="check-", dir=dump_folder))  # a run may be using dump_folder itself
         check = _ClusterCheck(monarch, backend, output)
         try:
-            with output_to(folder / "controller.log"):
+            with terminable(), output_to(folder / "controller.log"):
                 asyncio.run(check.run(folder, needs))
             check.findings.append(guarded("disk", lambda: timed_write(folder)))
         finally:
@@ -96,6 +96,7 @@ class _ClusterCheck:
         self.findings: list[Finding] = []
 
     async def run(self, folder: Path, needs: dict[str, Any]) -> None:
+        raise_open_file_limit()
         upstream.set_monarch_environment()
         async with launcher(self._monarch, folder, needs, self._on_event) as hosts:
             await interruptible(self._test(cast("AgentLauncher", hosts)), lambda _: False)

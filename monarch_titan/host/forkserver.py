@@ -8,8 +8,10 @@ most of their memory. Three kinds of processes take part, with one file each:
 - one client (``forkserver_client.py``) per proc is the proxy that Monarch starts, watches and kills.
 
 The server never outlives its owner, whose exit closes their socket pair, and the kernel kills the procs when the server
-dies. A client exits as its proc does, and killing a client kills its proc. GPU drivers do not survive a fork, so the
-server never initializes a GPU and refuses to start if an import does.
+dies. A client exits as its proc does, and killing a client kills its proc. Each proc leads a session, whose other
+processes are killed when it ends: a dataloader worker or a user's program could keep the memory of a GPU.
+
+GPU drivers do not survive a fork, so the server never initializes a GPU and refuses to start if an import does.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ server, forwards its environment, working directory, standard streams and signal
 or signal. To stay at 10 MB and 10 ms, it imports only a few standard modules and nothing from this package.
 """
 
+import contextlib
 import os
 import resource
 import signal
@@ -12,6 +13,8 @@ import socket
 import sys
 
 FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+
+NUMBER_BYTES = 4
 
 
 def run_proc(server: str) -> int:
@@ -24,12 +27,49 @@ def run_proc(server: str) -> int:
         sys.exit(f"no fork server at {server}: {error.strerror}")
     for number in FORWARDED:
         signal.signal(number, lambda signum, _: connection.send(bytes([signum])))
+    pid = _receive_number(connection)
+    if (code := _receive_number(connection)) is not None:
+        return code
+    if pid is not None:  # the server is dead, and the kernel kills only the proc itself
+        kill_session(pid)
+    return -signal.SIGKILL
+
+
+def _receive_number(connection: socket.socket) -> int | None:
+    """Return the next number of ``send_number``, or None if the server has died."""
     try:
-        status = connection.recv(2)
+        received = connection.recv(NUMBER_BYTES)
     except ConnectionResetError:
-        status = b""
-    # Without a status the server is dead, and the kernel has killed its procs.
-    return int.from_bytes(status, "big", signed=True) if status else -signal.SIGKILL
+        return None
+    return int.from_bytes(received, signed=True) if received else None
+
+
+def send_number(connection: socket.socket, number: int) -> None:
+    """In the server: send a client the id of its proc, or later the exit code."""
+    with contextlib.suppress(OSError):  # the client ended first
+        connection.send(number.to_bytes(NUMBER_BYTES, signed=True))
+
+
+def kill_session(leader: int) -> None:
+    """Kill all that the leader of a session has started, except programs that have begun a session of their own.
+
+    Killing a process group would miss programs such as ``timeout``, which lead their own group.
+    """
+    killed: set[int] = set()
+    while members := _members(leader) - killed:  # a member may have forked meanwhile
+        for pid in members:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGKILL)
+        killed |= members
+
+
+def _members(session: int) -> set[int]:
+    members = set()
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            if os.getsid(pid) == session:
+                members.add(pid)
+    return members
 
 
 def send_request(connection: socket.socket) -> None:

@@ -11,12 +11,13 @@ from pathlib import Path
 from monarch_titan import upstream
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
 from monarch_titan.options.given import SourcedValue, leaves
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
 
 logger = logging.getLogger(__name__)
 
-SET_BY_IMPORTS = {"TORCHINDUCTOR_CACHE_DIR", "HYPERACTOR_EXECUTION_ID"}
-"""Variables that torch and Monarch set when they are imported. They are no reason to start a server again."""
+MAY_CHANGE = ("TORCHINDUCTOR_CACHE_DIR", "HYPERACTOR_")
+"""Beginnings of the variables that are no reason to start a server again. Torch sets the first when it is imported, and
+only the forks import Monarch."""
 
 _waiting: list[tuple[ForkServer, dict[str, str]]] = []
 """The server that no run has taken yet, with its environment."""
@@ -36,8 +37,8 @@ def early_server() -> Generator[None]:
     server = ForkServer(PRELOADED, log)
     before = dict(os.environ)
     try:
-        upstream.set_monarch_environment(forks=True, here=True)
-        with sigterm.owning(upstream.socket_folder()):
+        upstream.set_monarch_environment(forks=True)
+        with stop_signals.owning(upstream.socket_folder()):
             server.start()
             _waiting.append((server, dict(os.environ)))
     finally:
@@ -64,7 +65,8 @@ def take_server(modules: Sequence[str], log: Path) -> ForkServer:
     """
     if _waiting and _waiting[0][0].modules == tuple(modules):
         server, environment = _waiting[0]
-        if not (changed := {name for name, _ in environment.items() ^ os.environ.items()} - SET_BY_IMPORTS):
+        changed = {name for name, _ in environment.items() ^ os.environ.items() if not name.startswith(MAY_CHANGE)}
+        if not changed:
             _waiting.clear()
             server.move_log(log)
             return server

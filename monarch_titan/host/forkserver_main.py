@@ -32,8 +32,10 @@ from setproctitle import getproctitle
 from monarch_titan import upstream
 from monarch_titan.errors import message_of
 from monarch_titan.host.forkserver import MODULE_VARIABLE, READY, ForkServerError
+from monarch_titan.host.forkserver_client import kill_session, send_number
 from monarch_titan.host.processes import end_with_parent
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
+from monarch_titan.runtime.files import raise_open_file_limit
 from monarch_titan.runtime.timeouts import GPU_CHECK_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -112,7 +114,8 @@ class Server:
             for key, _ in self.events.select():
                 key.data()
         for proc in self.procs:
-            os.kill(proc.pid, signal.SIGKILL)
+            os.kill(proc.pid, signal.SIGKILL)  # a new proc may not lead its session yet
+            kill_session(proc.pid)
         for proc in self.procs:
             os.waitpid(proc.pid, 0)
 
@@ -129,6 +132,7 @@ class Server:
             client.close()
             return
         self.procs.append(proc)
+        send_number(client, proc.pid)
         self.events.register(proc.pidfd, selectors.EVENT_READ, partial(self._proc_exited, proc))
         self.events.register(client, selectors.EVENT_READ, partial(self._forward_signals, proc))
 
@@ -144,15 +148,15 @@ class Server:
         return Proc(pid=pid, pidfd=FileIO(upstream.pidfd_open(pid)), client=client)
 
     def _proc_exited(self, proc: Proc) -> None:
-        """Reap a proc and send its exit code to its client and to the owner."""
+        """Kill what a proc has started, reap it, and send its exit code to its client and to the owner."""
+        kill_session(proc.pid)  # once it is reaped, another process may get its id
         _, status = os.waitpid(proc.pid, 0)
         proc.reaped = True
         self.procs.remove(proc)
         self.events.unregister(proc.pidfd)
         proc.pidfd.close()
         code = os.waitstatus_to_exitcode(status)
-        with contextlib.suppress(OSError):  # the client ended first
-            proc.client.send(code.to_bytes(2, "big", signed=True))
+        send_number(proc.client, code)
         with contextlib.suppress(OSError):  # never block on an owner that does not read
             self.lifeline.send(f"{proc.pid} {code}\n".encode(), socket.MSG_DONTWAIT)
 
@@ -182,6 +186,7 @@ def become_proc(request: Request, server: Server) -> NoReturn:
     """
     code = 1
     try:
+        os.setsid()
         end_with_parent()
         if os.getppid() == server.pid:  # otherwise the server died before the call above
             server.close_in_fork()
@@ -203,7 +208,7 @@ def run_proc(request: Request) -> int:
         if module := os.environ.pop(MODULE_VARIABLE, ""):
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         else:
-            sigterm.defer_to_owner()
+            stop_signals.defer_to_owner()
             monarch_bootstrap_main()
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else int(stop.code is not None)
@@ -289,7 +294,8 @@ def exit_when_closed(lifeline: socket.socket) -> Generator[None, None, None]:
 
 def main(path: str, *modules: str) -> int:
     """Serve on a new socket at ``path`` until the owner exits, then remove the socket and its folder."""
-    sigterm.defer_to_owner()
+    stop_signals.defer_to_owner()
+    raise_open_file_limit()  # an early server starts before its owner does so
     lifeline = socket.socket(fileno=os.dup(0))
     with open(os.devnull, "rb") as devnull:
         os.dup2(devnull.fileno(), 0)

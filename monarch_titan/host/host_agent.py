@@ -5,7 +5,7 @@ controller is unreachable. If it has died or stays away, the trainers save a che
 keeps its fork server and waits for a new controller.
 
 After SIGTERM, an agent that the controller has told to stay keeps serving until a checkpoint is saved. Any other
-agent exits.
+agent exits. SIGHUP and SIGUSR1 count as SIGTERM.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import contextlib
 import dataclasses
 import functools
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -24,13 +23,12 @@ from collections.abc import Callable, Coroutine, Generator
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from monarch_titan import upstream
 from monarch_titan.bucket.mover import run_mover
 from monarch_titan.errors import one_line
 from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
+from monarch_titan.host.forkserver_client import kill_session
 from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
@@ -49,9 +47,9 @@ from monarch_titan.launch.agents.session import AgentSession, Session, monarch_t
 from monarch_titan.launch.contracts import ADDRESS, host_name, job_log, job_owner, reserved_port
 from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.network.interfaces import NoInterface
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.addresses import host_port
-from monarch_titan.runtime.files import lossy
+from monarch_titan.runtime.files import lossy, raise_open_file_limit
 from monarch_titan.runtime.tasks import first_result
 from monarch_titan.runtime.timeouts import CONTROLLER_WAIT_SECONDS, RETEST_SECONDS, RUN_OVER_SECONDS
 
@@ -63,14 +61,16 @@ async def serve(folder: Path, job: str | None) -> int:
     if not folder.is_dir():
         print(f"this host cannot find the run's folder {folder}", flush=True)
         return 1
+    raise_open_file_limit()
     stop = asyncio.Event()
 
-    def on_sigterm() -> None:
-        sigterm.announce()
+    def on_signal() -> None:
+        stop_signals.announce()
         stop.set()
 
-    with sigterm.owning(upstream.socket_folder()):
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, on_sigterm)
+    with stop_signals.owning(upstream.socket_folder()):
+        for number in stop_signals.handled():
+            asyncio.get_running_loop().add_signal_handler(number, on_signal)
         return await _serve_until(stop, folder, job)
 
 
@@ -345,7 +345,7 @@ class _Stop:
         """Wait for SIGTERM, report it if the agent stays, and finally set ``leave``."""
         await self._signalled.wait()
         if not self._free.is_set():
-            print(time.strftime("%X"), "SIGTERM: this host stays for a checkpoint", flush=True)
+            print(time.strftime("%X"), "stopped by a signal: this host stays for a checkpoint", flush=True)
             self._session.send(stopping=True)
             self._session.shorten_timeout()
             await self._free.wait()
@@ -363,15 +363,7 @@ def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, s
             yield port, process
         finally:
             process.kill()
-            _kill_session(process.pid)
-
-
-def _kill_session(leader: int) -> None:
-    """Kill the processes that a worker has started. They outlive it, and would keep their GPUs."""
-    for pid in psutil.pids():
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            if os.getsid(pid) == leader:
-                os.kill(pid, signal.SIGKILL)
+            kill_session(process.pid)
 
 
 def _write_to(log: Path) -> None:

@@ -4,13 +4,13 @@ import sys
 
 from monarch_titan import upstream
 from monarch_titan.host.processes import end_with_parent
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
 
 
 def main(address: str) -> None:
     """Serve at an address such as ``tcp://10.0.0.7:41439`` until the host agent exits."""
     end_with_parent()
-    sigterm.defer_to_owner()
+    stop_signals.defer_to_owner()
     from monarch.actor import run_worker_loop_forever
 
     run_worker_loop_forever(address=upstream.worker_address(address), ca="trust_all_connections")

@@ -12,29 +12,24 @@ import os
 import socket
 import stat
 import tempfile
-import threading
 
 from monarch_titan import upstream
-from monarch_titan.host.processes import end_with_parent
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
 
 
 def allow_forks() -> None:
-    """Restore Python's default way to start processes. Call it on a thread that lasts as long as the rank."""
+    """Restore Python's default way to start processes."""
     rank = os.getpid()
-    thread = threading.get_ident()
 
     def detach() -> None:
         gc.freeze()  # the finalizers of inherited garbage would wait for threads that a fork lacks
         if os.getppid() != rank:
             return
-        if threading.get_ident() == thread:
-            end_with_parent()  # a fork keeps the GPU memory of a dead rank allocated
         _drop_connections()
         upstream.forget_thread_pools()
 
     os.register_at_fork(after_in_child=detach)
-    upstream.after_worker_signal_handlers(sigterm.defer_to_owner)
+    upstream.after_worker_signal_handlers(stop_signals.defer_to_owner)
     multiprocessing.set_start_method(None, force=True)  # a user's module may still choose one
     multiprocessing.set_forkserver_preload(["monarch_titan.host.dataloader_worker"])
     # Use the run's socket folder: a killed trainer cannot clean up, and socket paths must be short.

@@ -17,6 +17,7 @@ from monarch_titan.monitor.host_states import UNUSABLE
 from monarch_titan.monitor.outliers import DISCARDING, is_refused
 from monarch_titan.monitor.replica_summary import AFTER_FAILURE, ALIVE, Failure, ReplicaSummary, State
 from monarch_titan.monitor.run_state import RunState
+from monarch_titan.runtime import stop_signals
 
 MAX_ROW_NOTES = 10
 """Number of skipped rows that get their own note. Further rows are only counted."""
@@ -125,7 +126,8 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
             yield from _resumed(event, run)
         case events.RunEnding():
             action = "saving and stopping after the current step"
-            action += "" if event.reason == events.TOO_FEW_REPLICAS else REPEAT_TO_STOP
+            if event.reason not in (events.TOO_FEW_REPLICAS, *(number.name for number in stop_signals.NOTICES)):
+                action += REPEAT_TO_STOP
             yield "warning", f"{event.reason}: {action}"
         case events.RunFinished():
             if event.status == "succeeded" and run.resumed < run.step < run.steps and not run.data_ended:

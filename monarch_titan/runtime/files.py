@@ -9,6 +9,7 @@ import io
 import logging
 import os
 import re
+import resource
 import shutil
 import sys
 from collections.abc import Generator
@@ -17,6 +18,16 @@ from typing import Any, TextIO
 
 COLOURS = re.compile(r"\x1b\[[0-9;]*m")
 """ANSI colour codes."""
+
+MAX_OPEN_FILES = 2**20
+"""Some containers allow a billion files, and some programs close every possible descriptor when they start."""
+
+
+def raise_open_file_limit() -> None:
+    """Raise the soft limit of open files to the hard one. The usual 1,024 are used up by a controller of 330 hosts."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError):  # a sandbox may forbid it
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, MAX_OPEN_FILES)), hard))
 
 
 def write_atomically(path: Path, text: str | bytes, *, mode: int = 0o666) -> None:

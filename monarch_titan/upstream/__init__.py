@@ -9,11 +9,9 @@ Each entry gives its reason and the affected version. A test in ``tests/unit/ups
 from monarch_titan.upstream.compiler import on_compilation, share_compile_caches
 from monarch_titan.upstream.configuration import edit_hydra_files, quiet_libraries
 from monarch_titan.upstream.dataloading import (
-    WORKER_POLL_SECONDS,
     after_worker_signal_handlers,
     as_unfinished,
     dataset_states,
-    end_workers_with_their_trainer,
     install_loaded_positions,
 )
 from monarch_titan.upstream.devices import accelerator, hide_accelerators, pin_memory, unpin_memory, use_huge_pages
@@ -34,7 +32,6 @@ from monarch_titan.upstream.iteration import MakeIterator, iterating_with, sampl
 from monarch_titan.upstream.linux import LISTEN_BACKLOG, memfd_create, pidfd_open
 from monarch_titan.upstream.loopback import LOOPBACK, LOOPBACK_INTERFACE, bind_to_loopback, hide_manager_server
 from monarch_titan.upstream.monarch import (
-    LOCAL_START_TIMEOUTS,
     MONARCH_ENVIRONMENT,
     MONARCH_POLL,
     ORPHAN_TIMEOUT,
@@ -45,7 +42,7 @@ from monarch_titan.upstream.monarch import (
     close_abstract_socket,
     listen_with_tls,
     monarch_bootstrap_main,
-    monarch_cluster_timeouts,
+    monarch_run_timeouts,
     read_process_report,
     set_monarch_environment,
     socket_folder,
@@ -74,7 +71,6 @@ from monarch_titan.upstream.torchft import (
 __all__ = [
     "CONTEXT_PARALLEL_BLOCK",
     "LISTEN_BACKLOG",
-    "LOCAL_START_TIMEOUTS",
     "LOOPBACK",
     "LOOPBACK_INTERFACE",
     "MONARCH_ENVIRONMENT",
@@ -86,7 +82,6 @@ __all__ = [
     "TORCHFT_ENVIRONMENT",
     "UNPOLLED_SECONDS",
     "WATCHDOG_TIMEOUT",
-    "WORKER_POLL_SECONDS",
     "FsdpGroup",
     "MakeIterator",
     "NcclHandle",
@@ -106,7 +101,6 @@ __all__ = [
     "disable_nccl_monitor",
     "draw_whole_tensors",
     "edit_hydra_files",
-    "end_workers_with_their_trainer",
     "ends_with_its_run",
     "flight_record",
     "float8_grouped_mm",
@@ -124,7 +118,7 @@ __all__ = [
     "listen_with_tls",
     "memfd_create",
     "monarch_bootstrap_main",
-    "monarch_cluster_timeouts",
+    "monarch_run_timeouts",
     "nccl_abort_may_exit",
     "nonfatal_nccl_errors",
     "on_compilation",

@@ -3,13 +3,8 @@
 from __future__ import annotations
 
 import copy
-import multiprocessing
 from collections.abc import Callable
 from typing import Any
-
-WORKER_POLL_SECONDS = 1.0
-"""Interval at which an idle dataloader worker checks that its trainer is alive. A replica can restart in less than
-torch's default of 5 s."""
 
 
 def install_loaded_positions() -> None:
@@ -48,24 +43,6 @@ def dataset_states(state: dict[str, Any]) -> list[Any]:
         raise KeyError("_snapshot")
     workers = state["_snapshot"]["_worker_snapshots"]
     return [workers[f"worker_{number}"]["dataset_state"] for number in range(len(workers))]
-
-
-def end_workers_with_their_trainer() -> None:
-    """Make a dataloader worker exit with its trainer. Call it in the worker, before torch's loop starts.
-
-    Torch 2.13 checks whether the parent process has changed. With the start method ``forkserver``, the parent lives as
-    long as the workers, so they would outlive the trainer.
-    """
-    import torch.utils.data._utils.worker as torch_worker
-    import torchdata.stateful_dataloader.worker as torchdata_worker
-
-    def is_alive(_: object) -> bool:
-        trainer = multiprocessing.parent_process()
-        return trainer is not None and trainer.is_alive()
-
-    torch_worker.ManagerWatchdog.is_alive = is_alive  # type: ignore[method-assign]
-    for module in (torch_worker, torchdata_worker):
-        module.MP_STATUS_CHECK_INTERVAL = WORKER_POLL_SECONDS
 
 
 def after_worker_signal_handlers(callback: Callable[[], None]) -> None:

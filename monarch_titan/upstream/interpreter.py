@@ -49,13 +49,16 @@ def variables_read_through(read: Callable[[str, str | None, str], str | None]) -
 
 @contextlib.contextmanager
 def signal_handlers_skipped(on_skip: Callable[[int], None]) -> Generator[None]:
-    """Make ``signal.signal`` call ``on_skip`` with the signal where it would raise: outside the main thread."""
+    """Make ``signal.signal`` do nothing outside the main thread, where it would raise. Reports each signal once."""
     original = signal.signal
+    skipped = set()
 
     def install(number: int, handler: Any) -> Any:
         if threading.current_thread() is threading.main_thread():
             return original(number, handler)
-        on_skip(number)
+        if number not in skipped:
+            skipped.add(number)
+            on_skip(number)
         return signal.getsignal(number)
 
     signal.signal = install  # type: ignore[assignment]

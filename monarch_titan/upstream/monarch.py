@@ -32,8 +32,7 @@ MONARCH_ENVIRONMENT = {
     # Interval at which Monarch polls its processes outside a training run. A call to a dead process fails only then.
     MONARCH_POLL: "500ms",
     # Time after which an unresponsive process counts as failed. With 1 s, Monarch gives up on busy processes (32
-    # trainers on two cores). Local exits are seen immediately (actors/process_exit.py), so this matters only for other
-    # hosts and frozen processes.
+    # trainers on two cores). A training run has the values of monarch_run_timeouts instead.
     "HYPERACTOR_MESH_GET_PROC_STATE_MAX_IDLE": "10s",
     "HYPERACTOR_MESH_GET_ACTOR_STATE_MAX_IDLE": "10s",
     # Grace period before a stopping process is killed. The default is 10 s.
@@ -44,24 +43,15 @@ MONARCH_ENVIRONMENT = {
     WATCHDOG_TIMEOUT: f"{UNPOLLED_SECONDS}s",
 }
 
-LOCAL_START_TIMEOUTS = dict.fromkeys(
-    (
-        "HYPERACTOR_HOST_SPAWN_READY_TIMEOUT",
-        "HYPERACTOR_MESH_PROC_SPAWN_MAX_IDLE",
-        "HYPERACTOR_MESH_ACTOR_SPAWN_MAX_IDLE",
-    ),
-    "5m",
-)
-"""Startup timeouts when all processes are on this host. Monarch's 30 s is too short for many ranks on few cores."""
-
 TLS = "HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA"
 """Variables that name the certificate files for Monarch 0.7's ``tls`` addresses."""
 
 
-def monarch_cluster_timeouts(*, cut: float, save: float) -> dict[str, str]:
-    """Return the variables with which Monarch 0.7 outlasts an absent controller. Host agents detect failures instead.
+def monarch_run_timeouts(*, cut: float, save: float) -> dict[str, str]:
+    """Return the variables with which Monarch 0.7 outlasts a controller that is cut off or suspended, as by Ctrl-Z.
 
-    Monarch queues and resends messages, but ends their sender when one of these timeouts expires.
+    Monarch queues and resends messages, but ends their sender when one of these timeouts expires. A run does not need
+    them to notice failures, because it watches its processes and hosts itself.
 
     Args:
         cut: seconds for which messages may be delayed.
@@ -71,20 +61,20 @@ def monarch_cluster_timeouts(*, cut: float, save: float) -> dict[str, str]:
     lives = ("HYPERACTOR_MESSAGE_DELIVERY_TIMEOUT", "HYPERACTOR_CHANNEL_RECONNECT_TIMEOUT")
     return {
         **{f"HYPERACTOR_MESH_{name}_MAX_IDLE": f"{cut:.0f}s" for name in answers},
+        "HYPERACTOR_HOST_SPAWN_READY_TIMEOUT": f"{cut:.0f}s",
         **dict.fromkeys(lives, f"{cut + save:.0f}s"),
         # These count from the last poll before the cut, and a poll waits for two answers.
         **dict.fromkeys((ORPHAN_TIMEOUT, WATCHDOG_TIMEOUT), f"{UNPOLLED_SECONDS + 2 * cut + save:.0f}s"),
     }
 
 
-def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
+def set_monarch_environment(*, forks: bool = False) -> None:
     """Set defaults for Monarch's supervision, and remove TorchFT's variables so that the configuration applies.
 
     Monarch 0.7 reads its variables once, on import, and children inherit them: call this before the first import.
 
     Args:
         forks: whether a fork server starts all processes and reports their exits, as in a training run.
-        here: whether all processes are on this host.
     """
     for name in TORCHFT_ENVIRONMENT:
         os.environ.pop(name, None)
@@ -98,7 +88,7 @@ def set_monarch_environment(*, forks: bool = False, here: bool = False) -> None:
     if "monarch" in sys.modules:
         return
     poll = {MONARCH_POLL: f"{RUN_POLL_SECONDS}s"} if forks else {}
-    for name, value in (MONARCH_ENVIRONMENT | poll | (LOCAL_START_TIMEOUTS if here else {})).items():
+    for name, value in (MONARCH_ENVIRONMENT | poll).items():
         os.environ.setdefault(name, value)
 
 

@@ -22,7 +22,7 @@ import psutil
 
 import monarch_titan as mt
 from monarch_titan.control.events import Event, FaultInjected, LighthouseStarted, ReplicaFailed, ReplicaStarted
-from monarch_titan.control.folder.requests import Interrupted
+from monarch_titan.control.signals import Interrupted
 from tests.bench.common import DEBUG, Tables, spread
 from tests.bench.members import Config
 

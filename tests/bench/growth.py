@@ -26,7 +26,7 @@ import psutil
 import monarch_titan as mt
 from monarch_titan import upstream
 from monarch_titan.control.events import Event, LighthouseStarted, Metrics, ReplicaStarted, Step
-from monarch_titan.control.folder.requests import Interrupted
+from monarch_titan.control.signals import Interrupted
 from tests.bench import members
 from tests.bench.common import DEBUG, Tables, run, short_run
 
@@ -93,7 +93,7 @@ def _anonymous_bytes(pid: int) -> int:
 
 
 def _shorten_heartbeats() -> None:
-    upstream.set_monarch_environment(forks=True, here=True)
+    upstream.set_monarch_environment(forks=True)
     from monarch_titan.actors import replica_processes
 
     class Hasty(replica_processes.ReplicaActor):

@@ -5,6 +5,7 @@ go through Monarch.
 """
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -100,6 +101,39 @@ def test_killed_client_takes_its_proc_along(server):
     waiting.wait()
 
 
+PROGRAMS = """
+import subprocess
+for options in ({}, {"process_group": 0}, {"start_new_session": True}):
+    os.write(1, subprocess.check_output("sleep 60 > /dev/null & echo $!", shell=True, **options))
+sys.stdin.read()
+"""
+
+
+def is_alive(pid: int) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+@pytest.mark.parametrize("end", ["exit", "killed client", "stopped server", "killed server"])
+def test_programs_of_a_proc_end_with_it_unless_they_have_detached(server, end):
+    with client(server, PROGRAMS) as waiting:
+        *attached, detached = (int(waiting.stdout.readline()) for _ in range(3))
+        try:
+            assert all(map(is_alive, attached))
+            ends = {
+                "exit": waiting.stdin.close,
+                "killed client": waiting.kill,
+                "stopped server": server.stop,
+                "killed server": psutil.Process(server.pid).kill,
+            }
+            ends[end]()
+            wait_until(lambda: not any(map(is_alive, attached)))
+            assert is_alive(detached)
+        finally:
+            os.kill(detached, signal.SIGKILL)
+
+
 def test_client_forwards_signals(server):
     handler = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(7)); " + SLEEP
     waiting = client(server, handler)
@@ -124,7 +158,7 @@ def test_dead_server_takes_procs_and_clients_along_and_is_started_again(server):
     old = server.pid
     os.kill(old, signal.SIGKILL)
     assert waiting.wait(5) == -signal.SIGKILL
-    wait_until(lambda: not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
+    wait_until(lambda: not is_alive(pid))
     wait_until(lambda: server.pid is None)
     assert client(server, "pass").wait(5) == 1
     asyncio.run(server.ready(30))

@@ -1,6 +1,7 @@
 """Fixtures of several unit tests."""
 
 import os
+import signal
 
 import pytest
 import torch.distributed as dist
@@ -77,3 +78,13 @@ def elsewhere(tmp_path, bucket):
     from tests.support.buckets import Folder
 
     return Folder(tmp_path / "elsewhere", bucket)
+
+
+@pytest.fixture
+def default_signals():
+    """The handlers of a command in a terminal, also if the tests were started with nohup or in the background."""
+    before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGHUP, signal.SIGUSR1)}
+    before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    for number, handler in before.items():
+        signal.signal(number, handler)

@@ -1,6 +1,5 @@
 """The command's exit codes, and what it prints."""
 
-import asyncio
 import dataclasses
 import errno
 import os
@@ -18,10 +17,7 @@ from monarch_titan.cli import main, run_and_report
 from monarch_titan.config import loader
 from monarch_titan.control.events import OuterStep, RunFinished, RunStarted, Step
 from monarch_titan.control.faults import Fault, Faults
-from monarch_titan.control.folder import requests
-from monarch_titan.control.folder.requests import interruptible, terminable, uninterrupted
 from monarch_titan.errors import ConfigError
-from monarch_titan.runtime.timeouts import SIGTERM_ECHO_SECONDS
 from monarch_titan.training.trainer import MonarchTrainer
 from tests.support.checkpoints import seal
 
@@ -126,86 +122,6 @@ def test_ends_that_are_not_well_are_one_line(outcome, file, capfd, error, code, 
     assert "Files in" in printed.out  # the report
 
 
-@pytest.fixture
-def terminal():
-    """Whatever the tests were started with, such as nohup, or behind a script."""
-    hangup, interrupt = (signal.getsignal(number) for number in (signal.SIGHUP, signal.SIGINT))
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGHUP, hangup)
-    signal.signal(signal.SIGINT, interrupt)
-
-
-@pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_signals_stop_a_run(number):
-    async def interrupted():
-        os.kill(os.getpid(), number)
-        await asyncio.sleep(10)
-
-    with terminable(), pytest.raises(run.Interrupted) as stop:
-        asyncio.run(interruptible(interrupted(), lambda number: False))
-    assert stop.value.signal == number
-
-
-@pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_signals_stop_a_run_that_clears_away_what_it_leaves(number):
-    with pytest.raises(run.Interrupted) as stop, terminable():
-        asyncio.run(interruptible(asyncio.sleep(0), lambda number: False))
-        os.kill(os.getpid(), number)
-    assert stop.value.signal == number
-    assert signal.getsignal(number) == signal.SIG_DFL
-
-
-@pytest.mark.usefixtures("terminal")
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_a_signal_waits_for_the_end_of_an_uninterrupted_block(number):
-    ended = False
-    with pytest.raises(run.Interrupted) as stop, terminable(), uninterrupted():
-        signal.raise_signal(number)
-        ended = True
-    assert ended and stop.value.signal == number
-
-
-@pytest.mark.usefixtures("terminal")
-def test_first_signal_lets_a_run_end_by_itself_and_the_second_stops_it():
-    told = []
-
-    async def saving(count):
-        for _ in range(count):
-            os.kill(os.getpid(), signal.SIGTERM)
-            await asyncio.sleep(SIGTERM_ECHO_SECONDS + 0.1)
-        told.append("saved")
-
-    for count in (1, 2):
-        with pytest.raises(run.Interrupted):
-            asyncio.run(interruptible(saving(count), lambda number: told.append(number) or True))
-    assert told == [signal.SIGTERM, "saved", signal.SIGTERM]
-
-
-@pytest.mark.usefixtures("terminal")
-def test_sigterm_that_a_wrapper_forwards_is_no_second_signal(monkeypatch):
-    monkeypatch.setattr(requests, "SIGTERM_ECHO_SECONDS", 60)
-    told = []
-
-    async def saving():
-        for _ in range(2):
-            os.kill(os.getpid(), signal.SIGTERM)
-            await asyncio.sleep(0.01)
-        told.append("saved")
-
-    with pytest.raises(run.Interrupted):
-        asyncio.run(interruptible(saving(), lambda number: True))
-    assert told == ["saved"]
-
-
-def test_a_closed_terminal_does_not_stop_a_run_that_nohup_started(monkeypatch):
-    monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_IGN)
-    assert requests._termination_signals() == [signal.SIGTERM]
-
-
 def test_configuration_of_the_last_run_stays_where_there_is_no_room_for_a_new_one(tmp_path, monkeypatch):
     path = tmp_path / "config.toml"
     path.write_text("the last one")
@@ -308,7 +224,7 @@ class Soaked:
         time.sleep(60)
 
 
-@pytest.mark.usefixtures("terminal")
+@pytest.mark.usefixtures("default_signals")
 @pytest.mark.parametrize(
     ("first_batch", "code", "verdict"), [(10, 0, "Verdict: healthy"), (4, 1, "Verdict: not healthy")]
 )
@@ -320,7 +236,7 @@ def test_chaos_trains_for_its_time_and_judges(monkeypatch, file, capfd, first_ba
     assert (faults.mtbf_seconds, faults.seed, soaked.config.monarch.compare_replicas) == (7, 3, "outer_step")
 
 
-@pytest.mark.usefixtures("terminal")
+@pytest.mark.usefixtures("default_signals")
 def test_chaos_has_other_failures_each_time_and_says_how_to_repeat_them(monkeypatch, file, capfd):
     soaked, seeds = Soaked(monkeypatch, 10), set()
     for _ in range(2):

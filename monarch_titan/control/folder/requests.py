@@ -1,7 +1,7 @@
-"""External requests to a running job: commands and signals.
+"""Requests of commands to a running job.
 
 A lock file shows that the run is alive, and two files carry a command's request and answer. Files also work from other
-hosts that share the folder. The first signal lets the run save and end; a second one stops it immediately.
+hosts that share the folder.
 """
 
 from __future__ import annotations
@@ -12,20 +12,21 @@ import fcntl
 import json
 import logging
 import os
-import signal
 import sys
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 
 from monarch_titan.control.folder.run_folder import RunFolder
-from monarch_titan.runtime import sigterm
+from monarch_titan.released import moved_names
 from monarch_titan.runtime.files import write_atomically
-from monarch_titan.runtime.timeouts import ANSWER_SECONDS, SIGTERM_ECHO_SECONDS
+from monarch_titan.runtime.timeouts import ANSWER_SECONDS
 
 logger = logging.getLogger(__name__)
+
+__getattr__ = moved_names(__name__)
 
 LOCK = "run.lock"
 
@@ -39,15 +40,6 @@ class Refused(ValueError):
 
 class InUse(Exception):
     """Another run is using the folder; the message names its process."""
-
-
-class Interrupted(KeyboardInterrupt):
-    """The user or the system asked the run to stop; ``signal`` says how."""
-
-    def __init__(self, number: signal.Signals, reason: str = "") -> None:
-        super().__init__(reason or number.name)
-        self.signal = number
-        self.exit_code = 128 + number
 
 
 @contextlib.contextmanager
@@ -163,78 +155,3 @@ def _answer(request: Path, handle: Callable[[dict[str, Any]], str]) -> None:
         kind = "refused"
         reply = str(refused)
     write_atomically(request.with_suffix(".answer"), json.dumps({kind: reply}))
-
-
-async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], bool]) -> None:
-    """Await the run; raises Interrupted once it has ended because of a signal.
-
-    Args:
-        end: requests a clean stop and returns whether that is possible. If not, or on a second signal, the run is
-            cancelled.
-    """
-    loop = asyncio.get_running_loop()
-    task = asyncio.ensure_future(run)
-    received: list[signal.Signals] = []
-    echo_until = 0.0
-
-    def stop(number: signal.Signals) -> None:
-        nonlocal echo_until
-        if number == signal.SIGTERM:
-            if loop.time() < echo_until:
-                return
-            sigterm.announce()
-            echo_until = loop.time() + SIGTERM_ECHO_SECONDS
-        received.append(number)
-        if len(received) > 1 or not end(number):
-            task.cancel()
-
-    before = {number: signal.getsignal(number) for number in (signal.SIGINT, *_termination_signals())}
-    for number in before:
-        loop.add_signal_handler(number, stop, number)
-    try:
-        await task
-    except asyncio.CancelledError:
-        if not received:
-            raise
-    finally:
-        for number, handler in before.items():
-            loop.remove_signal_handler(number)
-            signal.signal(number, handler)  # asyncio restores the default handler, which would kill the run silently
-    if received:
-        raise Interrupted(received[0])
-
-
-@contextlib.contextmanager
-def terminable() -> Generator[None]:
-    """Raise Interrupted on SIGTERM and SIGHUP, like KeyboardInterrupt on SIGINT, even before the event loop starts."""
-
-    def interrupt(number: int, _: object) -> None:
-        raise Interrupted(signal.Signals(number))
-
-    before = {number: signal.signal(number, interrupt) for number in _termination_signals()}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-@contextlib.contextmanager
-def uninterrupted() -> Generator[None]:
-    """Hold back the signals that stop a run until the block has ended."""
-    held: list[int] = []
-    numbers = (signal.SIGINT, *_termination_signals())
-    before = {number: signal.signal(number, lambda received, _: held.append(received)) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        if held:
-            signal.raise_signal(held[0])
-
-
-def _termination_signals() -> list[signal.Signals]:
-    """Return SIGTERM, and SIGHUP unless it is ignored, as under nohup."""
-    ignored = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
-    return [signal.SIGTERM] if ignored else [signal.SIGTERM, signal.SIGHUP]

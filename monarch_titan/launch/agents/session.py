@@ -32,8 +32,8 @@ DISMISSED = "it has dismissed this host"
 
 
 def monarch_timeouts(timeout: float) -> dict[str, str]:
-    """Return the environment in which Monarch outlasts a session, given ``monarch.controller_timeout_seconds``."""
-    return upstream.monarch_cluster_timeouts(cut=timeout + RETRANSMIT_SECONDS, save=ORPHAN_SAVE_SECONDS)
+    """Return the variables with which Monarch outlasts ``monarch.controller_timeout_seconds``."""
+    return upstream.monarch_run_timeouts(cut=timeout + RETRANSMIT_SECONDS, save=ORPHAN_SAVE_SECONDS)
 
 
 class Session(abc.ABC):

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from monarch_titan import upstream
 from monarch_titan.errors import one_line
 from monarch_titan.launch.contracts import job_log
+from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.import_path import imported
 
@@ -100,7 +101,7 @@ def environment() -> dict[str, str]:
 
     The timeouts let a job outlast an outage of this machine for as long as the run does.
     """
-    timeouts = upstream.monarch_cluster_timeouts(cut=0, save=0)
+    timeouts = upstream.monarch_run_timeouts(cut=0, save=0)
     return {name: value for name, value in os.environ.items() if name in timeouts or not name.startswith("HYPERACTOR_")}
 
 
@@ -108,6 +109,8 @@ def keep(record: Record, factory: str, hosts: int, command: Sequence[str]) -> in
     """Run a command on the hosts of a new job until it ends, a host fails or it is cancelled. Return the exit code."""
     ends: queue.SimpleQueue[End] = queue.SimpleQueue()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a job may wait for its hosts while it is created
+    for number in stop_signals.NOTICES:
+        signal.signal(number, lambda *_: None)  # the run needs the job to save
     lock = os.open(record.stage_file, os.O_RDWR | os.O_CREAT)
     fcntl.flock(lock, fcntl.LOCK_EX)
     import monarch.actor

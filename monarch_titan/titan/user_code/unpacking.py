@@ -7,14 +7,12 @@ import importlib
 import io
 import logging
 import pickle
-import signal
 import sys
 import zlib
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
-from monarch_titan import upstream
 from monarch_titan.errors import one_line
 from monarch_titan.titan import installed, single_rank
 from monarch_titan.titan.registry import LOCAL_TEXT
@@ -36,17 +34,11 @@ def unpack(pickled: bytes, warn: Warn) -> Any:
     sys.path.extend(folder for folder in packed.program.folders if folder not in sys.path)
     defaults = torch_settings()
     read: dict[str, str | None] = {}
-
-    def on_handler(number: int) -> None:
-        remedy = "the run itself saves on SIGTERM, and a callback can call save_all() or end_all()"
-        warn(f'ranks do not install your handler of "{signal.strsignal(number)}": {remedy}')
-
-    with upstream.signal_handlers_skipped(on_handler):
-        own = _call_function(packed, read, warn) if packed.module else None
-        _import_patches(packed.program)
-        has_other_size = any(read[name] != packed.variables.get(name) for name in read.keys() & SIZES)
-        follows_rank = own is not None and (has_other_size or bool(read.keys() & RANKS))
-        config = _Unpickler(packed, own, warn, follows_rank=follows_rank).load()
+    own = _call_function(packed, read, warn) if packed.module else None
+    _import_patches(packed.program)
+    has_other_size = any(read[name] != packed.variables.get(name) for name in read.keys() & SIZES)
+    follows_rank = own is not None and (has_other_size or bool(read.keys() & RANKS))
+    config = _Unpickler(packed, own, warn, follows_rank=follows_rank).load()
     single_rank.may_be_patched = bool(packed.program.patches or read.items() - packed.variables.items())
     if follows_rank:
         _take_own_values(config, tree.differences(own, pickle.loads(zlib.decompress(packed.unchanged))), warn)

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 
 from monarch_titan import upstream
 
-upstream.set_monarch_environment(forks=True, here=True)
+upstream.set_monarch_environment(forks=True)
 
 from monarch.actor import concurrent_endpoint, this_host  # noqa: E402
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from monarch_titan import upstream
 
-upstream.set_monarch_environment(forks=True, here=True)
+upstream.set_monarch_environment(forks=True)
 
 from monarch.actor import Channel, endpoint, this_host  # noqa: E402
 

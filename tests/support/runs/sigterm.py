@@ -17,11 +17,11 @@ ENDLESS = (
 """Two replicas that neither take an outer step nor save unless they are asked to."""
 
 
-def terminate(*pids: int) -> None:
-    """Send SIGTERM to those of the processes that still exist."""
+def terminate(*pids: int, number: int = signal.SIGTERM) -> None:
+    """Send a signal to those of the processes that still exist."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGTERM)
+            os.kill(pid, number)
 
 
 def saved_steps(run: TrainingRun) -> list[int]:

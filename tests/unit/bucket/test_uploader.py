@@ -19,7 +19,7 @@ from monarch_titan.control.events import (
     UploadsRecovered,
 )
 from monarch_titan.control.folder.event_log import EventLog
-from monarch_titan.control.folder.requests import Interrupted
+from monarch_titan.control.signals import Interrupted
 from monarch_titan.errors import RunFailed
 from monarch_titan.runtime.tasks import first_result
 from tests.simulation.clock import VirtualTime, now

@@ -733,7 +733,9 @@ def test_what_this_machine_cannot_run(resolve, override, message):
 
 
 def test_linux_before_5_3_is_told_before_the_run(resolve, monkeypatch):
-    monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))))
+    monkeypatch.setattr(
+        "monarch_titan.upstream.pidfd_open", Mock(side_effect=OSError(errno.ENOSYS, os.strerror(errno.ENOSYS)))
+    )
     with pytest.raises(ConfigError, match=r"^Linux must be 5\.3 or newer here, to detect process exits: Function not"):
         check_here(resolve())
 

@@ -8,7 +8,7 @@ import pytest
 from monarch_titan import upstream
 from monarch_titan.host import forkserver_early
 from monarch_titan.host.forkserver_early import early_server, take_server
-from monarch_titan.runtime import sigterm
+from monarch_titan.runtime import stop_signals
 
 
 @pytest.mark.parametrize(("changes", "printed"), [({}, "early\n"), ({"GREETING": "late"}, "late\n")])
@@ -18,10 +18,10 @@ def test_server_imports_with_the_variables_of_the_run_and_logs_in_its_folder(tmp
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}{os.pathsep}{os.environ.get('PYTHONPATH', '')}")
     monkeypatch.setenv("GREETING", "early")
     before = dict(os.environ)
-    with early_server(), sigterm.owning(upstream.socket_folder()):
-        assert os.environ.keys() - before.keys() == {sigterm.ANNOUNCEMENT}
+    with early_server(), stop_signals.owning(upstream.socket_folder()):
+        assert os.environ.keys() - before.keys() == {stop_signals.ANNOUNCEMENT}
         os.environ.update(changes)
-        upstream.set_monarch_environment(forks=True, here=True)
+        upstream.set_monarch_environment(forks=True)
         server = take_server(["greeter"], tmp_path / "log")
         try:
             asyncio.run(server.ready(30))
@@ -29,4 +29,4 @@ def test_server_imports_with_the_variables_of_the_run_and_logs_in_its_folder(tmp
         finally:
             server.stop()
             os.environ.clear()
-            os.environ.update(before | {sigterm.ANNOUNCEMENT: ""})
+            os.environ.update(before | {stop_signals.ANNOUNCEMENT: ""})

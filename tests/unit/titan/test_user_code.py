@@ -157,12 +157,6 @@ def test_function_may_work_only_once(project):
     assert project.in_rank(project.load("assert len(CALLS) == 1; config.own = 5")).own == 5
 
 
-def test_signal_handler_does_not_end_the_function(project):
-    project.in_rank(project.load("signal.signal(signal.SIGURG, signal.SIG_DFL); CALLS.append(2)"))
-    assert sys.modules[project.name].CALLS == [1, 2]
-    assert "do not install your handler" in project.warnings[0]
-
-
 @pytest.mark.parametrize("value", ["threading.Lock()", "(n for n in [1])", "lambda: CALLS", "open(__file__)"])
 def test_object_is_the_ranks_own(project, value):
     config = project.in_rank(project.load(f"config.own = [{value}]; CALLS.extend(config.own)", "training.seq_len=64"))

@@ -1,8 +1,6 @@
 """Contracts with datasets, torchdata and the workers of torch's dataloader."""
 
 import inspect
-import multiprocessing
-from unittest import mock
 
 import datasets
 import pytest
@@ -60,25 +58,6 @@ def test_callback_follows_the_signal_handlers_of_a_worker(monkeypatch):
     upstream.after_worker_signal_handlers(lambda: calls.append("ours"))
     signal_handling._set_worker_signal_handlers()
     assert calls == ["torch", "ours"]
-
-
-def test_worker_sees_the_end_of_a_trainer_that_is_not_its_parent_only_with_the_patch(monkeypatch):
-    trainer = mock.Mock(**{"is_alive.return_value": False})
-    monkeypatch.setattr(multiprocessing, "parent_process", lambda: trainer)
-    monkeypatch.setattr(
-        torch_worker.ManagerWatchdog, "is_alive", torch_worker.ManagerWatchdog.is_alive
-    )  # to restore it
-    for module in (torch_worker, torchdata_worker):
-        assert module.MP_STATUS_CHECK_INTERVAL > upstream.WORKER_POLL_SECONDS, "WORKER_POLL_SECONDS can go."
-        monkeypatch.setattr(module, "MP_STATUS_CHECK_INTERVAL", module.MP_STATUS_CHECK_INTERVAL)
-    watchdog = torchdata_worker.ManagerWatchdog()
-    assert watchdog.is_alive(), (
-        "Torch watches the process that made a worker now: delete end_workers_with_their_trainer()."
-    )
-    upstream.end_workers_with_their_trainer()
-    assert not watchdog.is_alive()
-    trainer.is_alive.return_value = True
-    assert watchdog.is_alive()
 
 
 class Numbers(torch.utils.data.IterableDataset):

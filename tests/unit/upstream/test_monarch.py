@@ -81,19 +81,18 @@ def test_monarch_asks_seldom_where_a_fork_server_knows(monkeypatch):
 
 
 def test_processes_of_a_busy_machine_have_time_to_start():
-    code = MONARCH_CONFIG.replace("set_monarch_environment()", "set_monarch_environment(here=True)")
-    names = ("host_spawn_ready_timeout", "mesh_proc_spawn_max_idle", "actor_spawn_max_idle")
-    assert [json.loads(python(code))[name] for name in names] == ["5m"] * 3
-    assert [json.loads(python(MONARCH_CONFIG))[name] for name in names] == ["30s"] * 3, "for hosts that may be gone"
+    names = ("host_spawn_ready_timeout", "mesh_proc_spawn_max_idle", "actor_spawn_max_idle", "message_delivery_timeout")
+    ours = json.loads(python(MONARCH_CONFIG, **upstream.monarch_run_timeouts(cut=300, save=0)))
+    defaults = json.loads(python(MONARCH_CONFIG))
+    assert {(defaults[name], ours[name]) for name in names} == {("30s", "5m")}
 
 
-@pytest.fixture(params=["local", "cluster"])
-def run_environment(request, monkeypatch):
+@pytest.fixture
+def run_environment(monkeypatch):
     """Monarch's variables in the controller of a run."""
-    cluster = request.param == "cluster"
     monkeypatch.delitem(sys.modules, "monarch", raising=False)
-    monkeypatch.setattr(os, "environ", upstream.monarch_cluster_timeouts(cut=780, save=3600) if cluster else {})
-    upstream.set_monarch_environment(forks=True, here=not cluster)
+    monkeypatch.setattr(os, "environ", upstream.monarch_run_timeouts(cut=780, save=3600))
+    upstream.set_monarch_environment(forks=True)
     return os.environ
 
 
@@ -105,7 +104,7 @@ def test_actor_is_asked_several_times_before_it_takes_itself_for_an_orphan(run_e
 
 
 def test_actor_outlasts_a_cut_that_begins_just_before_a_poll():
-    timeouts = upstream.monarch_cluster_timeouts(cut=10**5, save=10**6)
+    timeouts = upstream.monarch_run_timeouts(cut=10**5, save=10**6)
     for name in (upstream.ORPHAN_TIMEOUT, upstream.WATCHDOG_TIMEOUT):
         assert seconds(timeouts[name]) > upstream.RUN_POLL_SECONDS + 10**5 + 10**6
 
@@ -194,14 +193,6 @@ def test_monarch_is_the_version_whose_polls_leak():
         "Run make bench-growth. If polls leak no more, delete RUN_POLL_SECONDS and UNPOLLED_SECONDS."
     )
     assert upstream.UNPOLLED_SECONDS > 3 * upstream.RUN_POLL_SECONDS
-
-
-def test_only_a_local_run_waits_longer_for_a_start(environment, monkeypatch):
-    monkeypatch.delitem(sys.modules, "monarch", raising=False)
-    upstream.set_monarch_environment()
-    assert not upstream.LOCAL_START_TIMEOUTS.keys() & environment.keys()
-    upstream.set_monarch_environment(here=True)
-    assert upstream.LOCAL_START_TIMEOUTS.items() <= environment.items()
 
 
 def test_monarch_takes_certificates_only_from_the_environment(environment, monkeypatch):

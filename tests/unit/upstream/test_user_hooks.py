@@ -46,6 +46,7 @@ def test_python_refuses_a_signal_handler_outside_the_main_thread():
     with ThreadPoolExecutor(1) as thread:
         with upstream.signal_handlers_skipped(skipped.append):
             thread.submit(install).result()
+            thread.submit(install).result()
         with pytest.raises(ValueError, match="main thread"):
             thread.submit(install).result()
     assert skipped == [signal.SIGURG]

@@ -1,0 +1,151 @@
+"""What a signal does to a run, in the controller.
+
+| the run is | a signal |
+|---|---|
+| starting | stops it at once, because there is nothing to save |
+| training | makes it save and end |
+| ending | lets it end, with the upload of its last checkpoint and the release of its hosts |
+
+Only the second of Ctrl-C and SIGTERM stops a run that is ending, and so does any Ctrl-C after training. SIGHUP and
+SIGUSR1 never count for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import signal
+import time
+from collections.abc import Awaitable, Callable, Generator, Iterable
+
+from monarch_titan.runtime import stop_signals
+from monarch_titan.runtime.timeouts import SIGTERM_ECHO_SECONDS
+
+
+class Interrupted(KeyboardInterrupt):
+    """The user or the system asked the run to stop; ``signal`` says how."""
+
+    def __init__(self, number: signal.Signals, reason: str = "") -> None:
+        super().__init__(reason or number.name)
+        self.signal = number
+        self.exit_code = 128 + number
+
+
+class _Signals:
+    """The signals that one run handles, and those that it has had."""
+
+    def __init__(self, *, is_command: bool) -> None:
+        self.handled = stop_signals.handled()
+        if callable(signal.getsignal(signal.SIGUSR1)) and not is_command:  # the program has its own use for it
+            self.handled.remove(signal.SIGUSR1)
+        self.has_begun_training = False
+        self._count = 0
+        self._last_sigterm = -math.inf
+
+    def note(self, number: signal.Signals) -> bool:
+        """Count a signal, and return whether it stops the run even while that is ending."""
+        if number in stop_signals.ALL:
+            stop_signals.announce()
+        if number in stop_signals.NOTICES:
+            return False
+        if number == signal.SIGTERM:
+            if time.monotonic() < self._last_sigterm + SIGTERM_ECHO_SECONDS:
+                return False
+            self._last_sigterm = time.monotonic()
+        self._count += 1
+        return self._count > 1
+
+
+_runs: list[_Signals] = []
+"""The signals of each open ``terminable`` block."""
+
+
+@contextlib.contextmanager
+def terminable(*, is_command: bool = False) -> Generator[None]:
+    """Raise Interrupted for a signal that stops the block at once, like KeyboardInterrupt for Ctrl-C.
+
+    Args:
+        is_command: whether this process exists only for the block. It then takes SIGUSR1 from the handler of a user's
+            module, and afterwards ignores the notices, so that it still prints its report.
+    """
+    signals = _Signals(is_command=is_command)
+    has_raised = False
+
+    def interrupt(number: signal.Signals) -> None:
+        nonlocal has_raised
+        is_ending = has_raised or signals.has_begun_training  # during the training, ``interruptible`` has the signals
+        if signals.note(number) or not is_ending:
+            has_raised = True
+            raise Interrupted(number)
+
+    if is_command:
+        for number in set(signals.handled).intersection(stop_signals.NOTICES):
+            signal.signal(number, lambda *_: None)  # the handler that the block restores
+    _runs.append(signals)
+    try:
+        with _handling(signals.handled, interrupt):
+            yield
+    finally:
+        _runs.pop()
+
+
+async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], bool]) -> None:
+    """Await the training or the last upload. Raises Interrupted afterwards if a signal has come.
+
+    Args:
+        end: called for the first signal. It requests a clean stop and returns whether that is possible. If not, ``run``
+            is cancelled.
+    """
+    loop = asyncio.get_running_loop()
+    task = asyncio.ensure_future(run)
+    signals = _current()
+    is_after_training = signals.has_begun_training
+    first: signal.Signals | None = None
+
+    def stop(number: signal.Signals) -> None:
+        nonlocal first
+        is_first = first is None
+        first = first or number
+        at_once = signals.note(number) or (is_after_training and number == signal.SIGINT)
+        if at_once or (is_first and not end(number)):
+            task.cancel()
+
+    # Not loop.add_signal_handler: its removal installs the default handler, with which a signal kills the process.
+    with _handling([signal.SIGINT, *signals.handled], lambda number: loop.call_soon_threadsafe(stop, number)):
+        signals.has_begun_training = True
+        for number in (signal.SIGINT, *signals.handled):
+            signal.siginterrupt(number, False)  # the threads of libraries may not repeat an interrupted call
+        try:
+            await task
+        except asyncio.CancelledError:
+            if first is None:
+                raise
+    if first is not None:
+        raise Interrupted(first)
+
+
+@contextlib.contextmanager
+def uninterrupted() -> Generator[None]:
+    """Hold back the signals that stop a run until the block has ended."""
+    held: list[signal.Signals] = []
+    try:
+        with _handling([signal.SIGINT, *_current().handled], held.append):
+            yield
+    finally:
+        if held:
+            signal.raise_signal(held[0])
+
+
+def _current() -> _Signals:
+    return _runs[-1] if _runs else _Signals(is_command=False)
+
+
+@contextlib.contextmanager
+def _handling(numbers: Iterable[signal.Signals], handle: Callable[[signal.Signals], object]) -> Generator[None]:
+    before = {number: signal.signal(number, lambda received, _: handle(signal.Signals(received))) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
