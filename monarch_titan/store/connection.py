@@ -121,11 +121,15 @@ class Connection:
 
 
 def connect(address: StoreAddress | str, secret: str = "", timeout: float | None = COPY_SILENCE_SECONDS) -> Connection:
-    """Connect to a TCP address or a Unix socket. ``timeout`` limits each silence. Raises OSError."""
+    """Connect to a TCP address or a Unix socket. Raises OSError.
+
+    ``timeout`` limits each silence over TCP. On a Unix socket, the kernel reports the server's death, and a silent
+    server is only suspended, as the controller of a local run is after Ctrl-Z.
+    """
     local = isinstance(address, str)
     with contextlib.ExitStack() as on_error:
         stream = socket.socket(socket.AF_UNIX) if local else socket.create_connection(address, COPY_CONNECT_SECONDS)
-        on_error.enter_context(stream).settimeout(timeout)
+        on_error.enter_context(stream).settimeout(None if local else timeout)
         if local:
             stream.connect(address)
         connection = Connection(stream, secret, serves=False)
@@ -137,7 +141,7 @@ async def stream_to_host(path: str, verb: str, **arguments: Any) -> socket.socke
     """Send a request to this host's server. Return the socket, for an event loop's ``sock_`` methods."""
 
     def request() -> socket.socket:
-        connection = connect(path, timeout=None)
+        connection = connect(path)
         connection.send(verb=verb, **arguments)
         connection.stream.setblocking(False)
         return connection.stream

@@ -505,3 +505,11 @@ def test_memory_that_cannot_be_pinned_is_used_with_a_warning(new_store, monkeypa
     slots = slots_in(new_store(), warn=warnings.__setitem__)
     write(slots, 1)
     assert stored(slots) == {1: [1]} and warnings["pinned memory"].endswith("cannot be pinned: the driver's error 2")
+
+
+def test_store_on_this_host_may_be_suspended_for_longer_than_the_timeout(new_store):
+    server = new_store()
+    server.verbs["pause"] = lambda connection: (time.sleep(0.1), connection.send(is_back=True))
+    with connect(server.path, timeout=0.01) as connection:
+        connection.send(verb="pause")
+        assert connection.receive() == {"is_back": True}
