@@ -1,6 +1,7 @@
 """A short training for ``check``: ``python -m monarch_titan.commands.trial LAYERS RECIPE ...``.
 
-Under torchrun it runs TorchTitan's trainer alone, and writes the events of its steps as a run would.
+Under torchrun it runs TorchTitan's trainer alone, and writes the events of its steps as a run would. A trial of a
+single step has no speed to measure, and writes its gradients too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from monarch_titan.api import train
 from monarch_titan.control.events import Step, to_json
 from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.errors import ConfigError, RunFailed
+from monarch_titan.gpu_check.gradients import save_gradients
 from monarch_titan.gpu_check.runs import Job
 from monarch_titan.titan import installed
 from monarch_titan.titan.compat import plain_trainer
@@ -53,6 +55,10 @@ def _train_alone(config: MonarchTrainer.Config) -> None:
     if os.environ["RANK"] == "0":
         folder.mkdir(parents=True, exist_ok=True)
         trainer.metrics_processor.logger = _StepEvents(RunFolder(folder).events, options.step_batch * options.seq_len)
+    if options.steps == 1:
+        parts = titan.Adapter(trainer, is_plain=True)
+        optimizer = parts.optimizers.optimizers[0]
+        optimizer.register_step_pre_hook(lambda *_: save_gradients(parts.model_parts[0], folder))
     trainer.train()
     trainer.close()
     torch.distributed.destroy_process_group()  # or a rank could exit before its last bytes have reached the others

@@ -135,7 +135,7 @@ def _findings(
         if count > 1:
             yield from host.links()
         yield host.operations()
-        fault = host.experts_fault() if table else ""
+        fault = host.experts_fault()
         if table:
             yield Finding(
                 subject="FP8 experts", message=f"not available: {fault}" if fault else "their product is right"
@@ -149,7 +149,8 @@ def _findings(
             yield host.lost_peer(table=table)
     runner = host.runner()
     trainings = Trainings(runner, count, host.gpu, rates(), has_float8=not fault)
+    if upstream.accelerator() == "cuda":  # only CUDA and ROCm compile
+        yield from trainings.compiled_gradients()
     yield from trainings.table() if table else [guarded("training", trainings.short)]
     for subject, reason in runner.fallbacks.items():
-        if subject != "ROCm":  # rocm_findings() has reported this fallback
-            yield Finding(subject=subject, note=True, message=reason)
+        yield Finding(subject=subject, note=True, message=reason)

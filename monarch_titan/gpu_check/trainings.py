@@ -1,4 +1,4 @@
-"""The tests of ``check`` that train: one short run with a kill, or the runs of ``--table``."""
+"""The tests of ``check`` that train: compiled gradients, and one short run with a kill or the runs of ``--table``."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ import shutil
 import statistics
 import tempfile
 from collections.abc import Iterator
+from dataclasses import replace
+
+import torch
 
 from monarch_titan.control.events import (
     CheckpointSaved,
@@ -28,6 +31,7 @@ from monarch_titan.estimate.job import GIB, measure
 from monarch_titan.estimate.plan import Assumptions, Plan, plan
 from monarch_titan.estimate.rates import Rates
 from monarch_titan.estimate.throughput import gpu_model
+from monarch_titan.gpu_check import gradients
 from monarch_titan.gpu_check.devices import Measurement
 from monarch_titan.gpu_check.probe_process import ProbeFailed
 from monarch_titan.gpu_check.report import Finding, Row, guarded
@@ -36,6 +40,11 @@ from monarch_titan.monitor.summary import RunSummary
 
 LOSS_DIFFERENCE = 0.02
 """The largest difference between the losses of two equal runs. A GPU's kernels add in varying order."""
+
+ALONE = ("monarch.num_replicas=1", "fault_tolerance.enable=false", "training.disable_cuda_graphs=true")
+
+FIRST_STEP = ("training.steps=1", "lr_scheduler.total_steps=1000", "training.max_norm=1e30")
+"""A step without clipping, which would spread the error of one gradient to all."""
 
 KILLED_AT = 8
 
@@ -83,6 +92,25 @@ class Trainings:
             assumed=assumed,
         )
 
+    def compiled_gradients(self) -> Iterator[Finding]:
+        """Yield the comparison of compiled and uncompiled gradients for Llama, and for DeepSeek with its experts."""
+        yield guarded("compiled", lambda: self._gradients("llama", replace(self._job, layers=2), gradients.LIMIT))
+        yield guarded("compiled", self.deepseek_gradients)
+
+    def deepseek_gradients(self) -> Finding:
+        """Compare a dense block and one with experts. Its routing is fixed, or rounding would decide near ties."""
+        job = self._deepseek_job(2, "debug.moe_force_load_balance=true", "float8_comm=off")
+        return self._gradients("deepseek", job, gradients.LIMIT if self._float8 == "off" else gradients.FLOAT8_LIMIT)
+
+    def _gradients(self, name: str, job: Job, limit: float) -> Finding:
+        def first_step(kind: str, *options: str) -> dict[str, torch.Tensor]:
+            run = self._runner.run(f"{name}_{kind}", job, *ALONE, *FIRST_STEP, *options, torchrun=self._ranks)
+            return gradients.take_gradients(run.folder)
+
+        compiled = first_step("compiled", "compile.enable=true", "compile.components=[model,loss]")
+        uncompiled = first_step("uncompiled", "compile.enable=false")
+        return gradients.compare(job.name, compiled, uncompiled, limit)
+
     def short(self) -> Finding:
         """Train for ten steps and measure memory. With two replicas, also kill a rank and time the recovery."""
         job = self._job
@@ -111,8 +139,7 @@ class Trainings:
         yield guarded("DeepSeek", self._deepseek)
 
     def _against_torchrun(self) -> Finding:
-        options = "training.steps=25", "monarch.num_replicas=1", "fault_tolerance.enable=false"
-        options += ("training.disable_cuda_graphs=true",)
+        options = "training.steps=25", *ALONE
         plain = self._runner.run("torchrun", self._job, *options, torchrun=self._ranks)
         self._alone = plain.step_seconds()
         tokens = plain.of(Step)[0].tokens / self._ranks
@@ -188,20 +215,33 @@ class Trainings:
         ]
         return Finding(subject=subject, message=f"returned from: {source.source}; the replicas ended equal", rows=rows)
 
+    @property
+    def _float8(self) -> str:
+        """The option of the recipes' group ``float8`` that this host can train with."""
+        if not importlib.util.find_spec("torchao"):
+            return "off"
+        return "on" if self._has_float8 else "emulated"
+
+    def _deepseek_job(self, layers: int, *options: str, has_room: bool = True) -> Job:
+        """Return the 671B recipe with the first layers of the 16B model, or of the debug model if those do not fit."""
+        options += (f"float8={self._float8}", f"parallelism.expert_parallel_degree={math.gcd(8, self._ranks)}")
+        make = functools.partial(
+            local_job, layers, "deepseek_v3_671b_float8", min(2, self._count), self._ranks, *options
+        )
+        job = make("model=deepseek_v3_16b")
+        if has_room and job.fits(self._gpu.memory):
+            return job
+        return make("model=deepseek_v3_debug", "training.seq_len=128", "training.local_batch_size=1")
+
     def _deepseek(self) -> Finding:
-        float8 = "on" if self._has_float8 else "emulated" if importlib.util.find_spec("torchao") else "off"
-        experts = math.gcd(8, self._ranks)
-        options = f"float8={float8}", f"parallelism.expert_parallel_degree={experts}", "fault_tolerance.sync_steps=5"
-        options += (
+        options = (
+            "fault_tolerance.sync_steps=5",
             "checkpoint.enable=true",
             "checkpoint.interval=10",
             "lr_scheduler.total_steps=20",
             "lr_scheduler.warmup_steps=2",
         )
-        make = functools.partial(local_job, 3, "deepseek_v3_671b_float8", min(2, self._count), self._ranks, *options)
-        job = make("model=deepseek_v3_16b")
-        if not job.fits(self._gpu.memory) or shutil.disk_usage(tempfile.gettempdir()).free < DEEPSEEK_BYTES:
-            job = make("model=deepseek_v3_debug", "training.seq_len=128", "training.local_batch_size=1")
+        job = self._deepseek_job(3, *options, has_room=shutil.disk_usage(tempfile.gettempdir()).free >= DEEPSEEK_BYTES)
         self._runner.run("deepseek", job, "training.steps=10")
         run = self._runner.run("deepseek", job, "training.steps=20")
         predicted = self._plan(job)
@@ -219,7 +259,7 @@ class Trainings:
             "emulated": "emulated FP8 layers, no FP8 experts",
             "off": "no torchao",
         }
-        message = f"{job.name}, FP8 communication, {layers[float8]}: saved at step 10 and resumed"
+        message = f"{job.name}, FP8 communication, {layers[self._float8]}: saved at step 10 and resumed"
         return Finding(subject="DeepSeek", message=message, rows=rows, wrong=not steps[-1].loss < steps[0].loss)
 
 

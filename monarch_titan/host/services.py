@@ -30,8 +30,6 @@ class HostServices:
         self.fork_server = fork_server
         self._warn = warn
         self.server = HostServer(upstream.socket_folder(), Store(shared=shared))
-        if costs := [fault.describe() for fault in upstream.rocm_faults().values() if fault.warns]:
-            warn("ROCm", f"torch has ROCm {upstream.rocm_version()}: {'; '.join(costs)}")
 
     async def start_command(self, *, single_rank: bool, fallback: bool) -> tuple[list[str], dict[str, str]]:
         """Wait for the fork server, and return the command that starts a process, with the variables that it needs.

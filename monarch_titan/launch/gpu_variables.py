@@ -21,8 +21,9 @@ NVIDIA = "NVIDIA"
 NVIDIA_DRIVER = Path("/proc/driver/nvidia")
 """The folder by which NVIDIA's GPUs are detected. Every command does so, and must not wait for nvidia-smi."""
 
-EXPANDABLE = (NVIDIA, "gfx90a", "gfx942", "gfx950")
-"""The GPUs that get expandable segments. On a Radeon, they have caused NaN losses: pytorch/pytorch#195202."""
+INSTINCT = ("gfx90a", "gfx942", "gfx950")
+
+BUFFER_OPS = "AMDGCN_USE_BUFFER_OPS"
 
 
 class Variable(NamedTuple):
@@ -35,8 +36,6 @@ class Variable(NamedTuple):
     source: str
     other_names: tuple[str, ...] = ()
     """Names under which the user may have set it, and which take precedence."""
-    unless: str = ""
-    """The name of a fault in ``upstream.ROCM_FAULTS`` with which this default does harm."""
 
     def current(self) -> tuple[str, str]:
         """Return the name and the value that apply in this process."""
@@ -48,16 +47,15 @@ VARIABLES = (
     Variable(
         "PYTORCH_ALLOC_CONF",
         "expandable_segments:True",
-        EXPANDABLE,
+        (NVIDIA,),  # ROCm can hang with them on an older driver: ROCm/rocm-systems#9820
         "Activations of changing size fragment the memory without it",
         "TorchTitan's run_train.sh",
         other_names=("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF"),
-        unless="file descriptors",
     ),
     Variable(
         "NCCL_GRAPH_REGISTER",
         "0",
-        EXPANDABLE,
+        (NVIDIA, *INSTINCT),  # a user may turn expandable segments on
         "Collectives in a CUDA graph can hang if NCCL registers expandable segments",
         "https://github.com/pytorch/torchtitan/issues/3306",
     ),
@@ -75,20 +73,34 @@ VARIABLES = (
         "RCCL requires it with older firmware, and is slow or aborts without it",
         "validHsaScratchEnvSetting in RCCL's rccl_wrap.cc",
     ),
+    Variable(
+        BUFFER_OPS,
+        "0",
+        ("gfx942",),
+        "Triton's buffer stores can write wrong gradients",
+        "https://github.com/AMD-AGI/Primus/pull/962",
+    ),
+    Variable(
+        "TORCHINDUCTOR_EMULATE_PRECISION_CASTS",
+        "1",
+        INSTINCT,
+        "Compiled bf16 models can get NaN gradients without it",
+        "https://github.com/AMD-AGI/Primus/pull/962",
+    ),
 )
 
 
 def needed_variables() -> list[Variable]:
     """Return the defaults for this host's GPUs, without initializing them."""
     present = {compiled.amd_architecture(), NVIDIA if NVIDIA_DRIVER.exists() else None}
-    faults = upstream.rocm_faults()
-    return [each for each in VARIABLES if present.intersection(each.architectures) and each.unless not in faults]
+    return [each for each in VARIABLES if present.intersection(each.architectures)]
 
 
 def set_gpu_environment() -> None:
     """Set the variables that this host's GPUs need, unless they are set. Call it before a GPU is used."""
     for variable in needed_variables():
         os.environ.setdefault(*variable.current())
+    upstream.key_compile_caches_by(BUFFER_OPS)
     # SLURM lists a job's GPUs in both variables. ROCm applies one after the other, which leaves none of GPUs 4 to 7.
     if CUDA in os.environ and os.environ[CUDA] == os.environ.get(ROCR) and upstream.rocm_version():
         del os.environ[CUDA]

@@ -6,7 +6,7 @@ imported only when a function needs it.
 Each entry gives its reason and the affected version. A test in ``tests/unit/upstream`` fails when it can go.
 """
 
-from monarch_titan.upstream.compiler import on_compilation, share_compile_caches
+from monarch_titan.upstream.compiler import key_compile_caches_by, on_compilation, share_compile_caches
 from monarch_titan.upstream.configuration import edit_hydra_files, quiet_libraries
 from monarch_titan.upstream.dataloading import (
     after_worker_signal_handlers,
@@ -114,6 +114,7 @@ __all__ = [
     "install_loaded_positions",
     "iterating_with",
     "keep_top_k",
+    "key_compile_caches_by",
     "limit_nccl_connecting",
     "listen_with_tls",
     "memfd_create",

@@ -24,6 +24,17 @@ def share_compile_caches(environment: dict[str, str], folder: str) -> None:
     environment.setdefault("TRITON_CACHE_AUTOTUNING", "1")
 
 
+def key_compile_caches_by(variable: str) -> None:
+    """Keep new processes from loading kernels that were compiled with another value of one of Triton's variables.
+
+    The caches of torch 2.13 and 2.16 hold Triton's machine code, but their keys lack Triton's variables.
+    """
+    if variable in os.environ:
+        name = "TORCH_COMPILE_CACHE_KEY_TAG"
+        users_tag = os.environ.get(name, "").partition(f"+{variable}=")[0]
+        os.environ[name] = f"{users_tag}+{variable}={os.environ[variable]}"
+
+
 def on_compilation(listener: Callable[[], None]) -> None:
     """Call ``listener``, on any thread, when torch or Triton begins to compile or to tune. It replaces an earlier one.
 

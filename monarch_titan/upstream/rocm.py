@@ -21,8 +21,6 @@ class RocmFault:
     effect: str
     workaround: str
     source: str
-    warns: bool = False
-    """Whether the workaround can keep a job from training, so that each start shows it."""
 
     def describe(self) -> str:
         """Return one sentence without its full stop."""
@@ -36,13 +34,6 @@ ROCM_FAULTS = {
         effect="RCCL cannot interrupt a collective that waits for a peer to connect",
         workaround="each quorum opens all its connections before its first sum",
         source="https://github.com/pytorch/pytorch/pull/194774",
-    ),
-    "file descriptors": RocmFault(
-        fixed_in=(10, 0),
-        effect="expandable segments can need a file descriptor for each 20 MiB",
-        workaround="they are off by default, and GPU memory may fragment",
-        source="https://github.com/ROCm/legacy-rocm-build/issues/6661",
-        warns=True,
     ),
     "blocking connect": RocmFault(
         fixed_in=(10, 1),

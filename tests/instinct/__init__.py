@@ -39,7 +39,6 @@ def environment(gpus: int, rocm: str = IMAGE) -> dict[str, str]:
         "STAND_IN_ROCM": rocm,
         "STAND_IN_TOPOLOGY": str(folder / "topology"),
         "TORCHINDUCTOR_COMPILE_THREADS": "1",  # or each rank starts workers that get no kernel
-        "PYTORCH_ALLOC_CONF": "expandable_segments:False",  # the stand-in's driver cannot map memory
     }
 
 

@@ -1,22 +1,38 @@
 """``check`` on a host with ROCm."""
 
+import json
 import re
 import sys
 
 import pytest
 
 from monarch_titan import upstream
+from monarch_titan.gpu_check.gradients import FLOAT8_LIMIT
 from tests.support.runs.harness import TrainingRun
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1200)]
+
+
+def check(folder, variables):
+    command = (sys.executable, "-m", "monarch_titan", "check", "-o", "report.json")
+    small = {"STAND_IN_GPUS": "2", "STAND_IN_MEBIBYTES": "512"}
+    return TrainingRun(folder, command=command, environment=variables | small)
 
 
 def test_check_passes_and_names_the_faults_of_the_version(tmp_path, mi325x):
-    command = (sys.executable, "-m", "monarch_titan", "check", "-o", "report.json")
-    small = {"STAND_IN_GPUS": "2", "STAND_IN_MEBIBYTES": "512"}
-    with TrainingRun(tmp_path, command=command, environment=mi325x | small) as run:
-        assert run.finish() == 0, run.terminal()
+    with check(tmp_path, mi325x) as run:
+        assert run.finish(1100) == 0, run.terminal()
     fault = upstream.ROCM_FAULTS["blocking connect"].describe()
     assert re.findall(r"(\w.*?) +NOTE +(.*)", run.terminal()) == [("ROCm", f"10.0.0: {fault}")]
     for line in (r"GPU 1 +ok +AMD Instinct MI325X", r"exchange +ok +RCCL sums", r"training +ok .* was back after \d"):
         assert re.search(line, run.terminal())
+    assert re.findall(r"compiled +ok +(\w+)", run.terminal()) == ["llama3", "deepseek_v3"]
+
+
+def test_check_finds_a_wrong_gradient_of_one_expert(tmp_path, mi325x):
+    with check(tmp_path, mi325x | {"STAND_IN_WRONG_EXPERT": "3"}) as run:
+        assert run.finish(1100) == 1, run.terminal()
+    (finding,) = (each for each in json.loads((tmp_path / "report.json").read_text())["findings"] if each["wrong"])
+    wrong = [name for name, difference in finding["figures"].items() if difference > FLOAT8_LIMIT]
+    assert wrong and all(re.search(r"experts[\w.]+\[3]", name) for name in wrong)
+    assert re.search(r"compiled +WRONG .*\[3].* Train with compile.enable=false", run.terminal())

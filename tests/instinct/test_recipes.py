@@ -122,6 +122,8 @@ def test_llama_8b(tmp_path, mi325x):
     ("recipe", "layers", "experts"),
     [
         ("deepseek_v3_16b_float8", {FNUZ}, {FNUZ}),
+        ("deepseek_v3_16b_float8_mi325x", {FNUZ}, {FNUZ}),
+        ("llama3_8b_mi325x", set(), set()),
         ("llama3_70b_diloco", set(), set()),
         ("llama3_405b", {FNUZ}, set()),
         ("qwen3_32b_diloco", set(), set()),

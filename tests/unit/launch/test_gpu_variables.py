@@ -2,7 +2,7 @@
 
 import os
 import re
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from packaging.specifiers import SpecifierSet
@@ -11,11 +11,11 @@ from monarch_titan import versions
 from monarch_titan.cli import main
 from monarch_titan.float8 import compiled
 from monarch_titan.gpu_check.check import rocm_findings, variable_findings
-from monarch_titan.host.services import HostServices
 from monarch_titan.launch import gpu_variables
 from monarch_titan.launch.gpu_variables import CUDA, HIP, ROCR, VARIABLES, set_gpu_environment
 from monarch_titan.launch.local import Devices
 from tests.support import ROOT
+from tests.support.interpreter import python
 
 ALLOCATOR = ("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF")
 
@@ -44,8 +44,8 @@ def test_commands_set_the_variables_of_the_architecture(properties, version, val
 
 @pytest.mark.parametrize(
     ("version", "nvidia", "expandable"),
-    [(0, False, False), (0, True, True), (90402, False, True), (120001, False, False), (100306, True, True)],
-    ids=["CPU", "NVIDIA", "MI325X", "Radeon", "NVIDIA beside a processor's own GPU"],
+    [(0, False, False), (0, True, True), (120001, False, False), (100306, True, True)],
+    ids=["CPU", "NVIDIA", "Radeon", "NVIDIA beside a processor's own GPU"],
 )
 def test_gpus_get_the_allocator_of_torchtitans_script(properties, version, nvidia, expandable):
     properties.write_text(f"gfx_target_version {version}\n")
@@ -56,32 +56,29 @@ def test_gpus_get_the_allocator_of_torchtitans_script(properties, version, nvidi
     assert values == (["expandable_segments:True", "0"] if expandable else [None, None])
 
 
-@pytest.mark.parametrize(
-    ("rocm", "expandable", "statuses"),
-    [
-        ("7.2.0", False, ["NOTE"] * 3),
-        ("7.14.0", False, ["NOTE"] * 2),
-        ("10.0.0", True, ["NOTE"]),
-        ("10.1", True, ["ok"]),
-    ],
-)
-def test_old_rocm_gets_no_expandable_segments_and_start_and_check_say_so(
-    properties, monkeypatch, rocm, expandable, statuses
-):
+@pytest.mark.parametrize(("rocm", "statuses"), [("7.2.0", ["NOTE"] * 2), ("10.0.0", ["NOTE"]), ("10.1", ["ok"])])
+def test_no_rocm_gets_expandable_segments_and_check_lists_its_faults(properties, monkeypatch, rocm, statuses):
     properties.write_text("gfx_target_version 90402\n")
     monkeypatch.setattr("torch.version.rocm", rocm)
     set_gpu_environment()
-    assert ("PYTORCH_ALLOC_CONF" in os.environ) == expandable
+    assert not os.environ.keys() & ALLOCATOR
     assert [finding.line().split()[1] for finding in rocm_findings()] == statuses
-    warnings = {}
-    HostServices(Mock(), shared=True, warn=warnings.__setitem__).close()
-    assert list(warnings) == ([] if expandable else ["ROCm"])
+
+
+@pytest.mark.slow
+@pytest.mark.both_versions
+def test_triton_and_inductor_read_the_repairs_of_an_mi325x(properties):
+    properties.write_text("gfx_target_version 90402\n")
+    set_gpu_environment()
+    values = "triton.knobs.amd.use_buffer_ops, inductor.emulate_precision_casts, torch.compiler.config.cache_key_tag"
+    printed = python(f"import torch._inductor.config as inductor, torch.compiler.config, triton; print({values})")
+    assert printed.split() == ["False", "True", "+AMDGCN_USE_BUFFER_OPS=0"]
 
 
 @pytest.mark.parametrize("name", ALLOCATOR)
 @pytest.mark.parametrize("value", ["max_split_size_mb:64", ""])
 def test_allocator_of_the_user_stays_under_any_name(properties, name, value):
-    properties.write_text("gfx_target_version 90402\n")
+    gpu_variables.NVIDIA_DRIVER.mkdir()
     os.environ[name] = value
     set_gpu_environment()
     assert {each: os.environ[each] for each in ALLOCATOR if each in os.environ} == {name: value}
@@ -93,7 +90,7 @@ def test_value_of_the_user_stays_and_check_shows_it(properties):
     os.environ["RCCL_WARP_SPEED_AUTO"] = "1"
     set_gpu_environment()
     shown = [finding.message.partition(":")[0] for finding in variable_findings()]
-    assert shown[2:] == ["RCCL_WARP_SPEED_AUTO=1 (your value; the default is 0)", "HSA_NO_SCRATCH_RECLAIM=1"]
+    assert shown[1:3] == ["RCCL_WARP_SPEED_AUTO=1 (your value; the default is 0)", "HSA_NO_SCRATCH_RECLAIM=1"]
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """Contracts with torch.compile and Triton."""
 
+import os
 import tempfile
 from unittest import mock
 
@@ -57,3 +58,20 @@ def test_tritons_compiler_and_tuner_are_noticed(monkeypatch, tmp_path):
             tuned[(1,)](torch.ones(1))
     finally:
         upstream.on_compilation(lambda: None)
+
+
+def test_key_of_a_compiled_graph_has_the_tag_but_not_tritons_variable(monkeypatch):
+    from torch._inductor.codecache import compiled_fx_graph_hash
+
+    def key():
+        return compiled_fx_graph_hash(None, [], {}, [])[0]
+
+    before = key()
+    monkeypatch.setenv("TORCH_COMPILE_CACHE_KEY_TAG", "mine")
+    for value in "10":
+        monkeypatch.setenv("AMDGCN_USE_BUFFER_OPS", value)
+        upstream.key_compile_caches_by("AMDGCN_USE_BUFFER_OPS")
+    assert key() == before, "Torch's key has Triton's variables now: delete key_compile_caches_by()."
+    assert os.environ["TORCH_COMPILE_CACHE_KEY_TAG"] == "mine+AMDGCN_USE_BUFFER_OPS=0"
+    with torch.compiler.config.patch(cache_key_tag="other"):
+        assert key() != before

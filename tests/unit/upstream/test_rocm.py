@@ -14,8 +14,8 @@ from tests.support import ROOT
     ("rocm", "hip", "faults"),
     [
         (None, None, []),
-        (None, "7.2.53211-abc", ["no revoke", "file descriptors", "blocking connect"]),
-        ("7.14.0", "7.14.60850", ["file descriptors", "blocking connect"]),
+        (None, "7.2.53211-abc", ["no revoke", "blocking connect"]),
+        ("7.14.0", "7.14.60850", ["blocking connect"]),
         ("10.0.0", "7.15.26333", ["blocking connect"]),
         ("10.1.0a20260902", "7.16.0", []),
     ],
