@@ -41,7 +41,8 @@ def train(
     Raises:
         ConfigError: the configuration cannot be run; nothing was started.
         RunFailed: the run could not continue.
-        Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless a second signal came.
+        Interrupted: a signal or a time limit stopped the run, after a final checkpoint unless it was told to stop at
+            once.
     """
     if isinstance(config, str | os.PathLike):
         config = load(config)

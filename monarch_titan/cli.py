@@ -441,7 +441,7 @@ def _parser() -> argparse.ArgumentParser:
     completed(command.add_argument("config", nargs="?", metavar="CONFIG", help=CONFIG), configs)
     overrides(command, OVERRIDES)
     command.add_argument("--accelerators", type=int, metavar="N", help="expected number of GPUs (default: as detected)")
-    table = "measure for 15 minutes, and print a Markdown table with the predictions of plan"
+    table = "measure for 20 minutes, and print a Markdown table with the predictions of plan"
     command.add_argument("--table", action="store_true", help=table)
     command.add_argument(
         "-o", "--output", type=Path, metavar="FILE.json", help="result file (default: monarch-titan-check-DATE.json)"

@@ -141,7 +141,7 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
         _write_config(text, folder.config)
         if options.bucket:  # replace the URL with the local folder, because trainers write only there
             options.checkpoint_location = options.checkpoint_folder
-        started = _run_started(config, saved, [*data.lines, *start_notes], exportable=exportable)
+        started = _run_started(config, saved, data, start_notes, exportable=exportable)
         # The run uses a copy of the user's recovery policy. At the end, the original gets that copy's attributes.
         stack.callback(return_own_state, monarch.recovery, original.monarch.recovery)
         first_events: list[Event] = [started]
@@ -249,7 +249,9 @@ def _write_config(text: str, path: Path) -> None:
         ) from error
 
 
-def _run_started(config: MonarchTrainer.Config, saved: SavedRun, lines: list[str], *, exportable: bool) -> RunStarted:
+def _run_started(
+    config: MonarchTrainer.Config, saved: SavedRun, data: RunData, lines: list[str], *, exportable: bool
+) -> RunStarted:
     options = installed.titan_options(config)
     ranks = config.monarch.ranks_per_replica
     start_id = saved.start
@@ -266,7 +268,8 @@ def _run_started(config: MonarchTrainer.Config, saved: SavedRun, lines: list[str
         versions=_versions(),
         spares=config.monarch.spares,
         rank_tokens=options.step_batch * options.seq_len // ranks if options.is_language_model else 0,
-        notes=[*lines, *notes(config)],
+        notes=[*data.lines, *lines, *notes(config)],
+        warnings=data.warnings,
         exportable=exportable,
         run_id=run_id or start_id,
         start_id=start_id,

@@ -28,7 +28,8 @@ from monarch_titan.launch.contracts import MeshLauncher
 from monarch_titan.prepare import RunPlan, prepare
 from monarch_titan.released import moved_names
 from monarch_titan.runtime.files import output_to, raise_open_file_limit
-from monarch_titan.runtime.tasks import alongside, suspend_running_loop
+from monarch_titan.runtime.rotation import rotate_shared
+from monarch_titan.runtime.tasks import alongside, run_in_thread, suspend_running_loop
 from monarch_titan.runtime.timeouts import LIMIT_SIGNAL_SECONDS, TELL_SECONDS
 from monarch_titan.titan import installed
 from monarch_titan.training.trainer import MonarchTrainer
@@ -39,6 +40,8 @@ __getattr__ = moved_names(__name__)
 
 TIME_LIMIT = "the job's time limit"
 STOP_COMMAND = "monarch-titan stop"
+
+ROTATION_SECONDS = 10.0
 
 
 def run(
@@ -143,6 +146,7 @@ async def _run_controller(
             time_limit,
             asyncio.create_task(requests.serve(folder, functools.partial(_handle_request, controller, stop_command))),
             asyncio.create_task(injector.inject_at_random()),
+            asyncio.create_task(_rotate_logs(plan)),
         ]
         training = (
             controller.run() if transfers is None else alongside(controller.run(), checkpoints.download(transfers))
@@ -204,6 +208,19 @@ def build_controller(
         max_replicas=monarch.data_shards,
         ledger=checkpoints.ledger(first),
     )
+
+
+async def _rotate_logs(plan: RunPlan) -> None:
+    """Limit the logs of the controller and the hosts. Never returns."""
+
+    def rotate() -> None:
+        with contextlib.suppress(OSError):  # the folder may be temporarily unreachable
+            for log in plan.saved.folder.shared_logs():
+                rotate_shared(log, plan.config.monarch.log_megabytes * 10**6)
+
+    while True:
+        await run_in_thread(rotate)
+        await asyncio.sleep(ROTATION_SECONDS)
 
 
 async def _end_before_time_limit(plan: RunPlan, controller: Controller) -> bool:

@@ -91,7 +91,7 @@ class MonarchCluster:
     async def __aenter__(self) -> MonarchCluster:
         self._cleanup.enter_context(stop_signals.owning(upstream.socket_folder()))
         if self._config.monarch.scheduler == "local":
-            fork_server = take_server(self._modules, self._folder / "forkserver.log")
+            fork_server = take_server(self._modules, RunFolder(self._folder).fork_server_log)
             self._local = HostServices(fork_server, shared=True, warn=self._note_fallback)
         self._exits = ProcessExits(self._local)
         monarch.actor.unhandled_fault_hook = self._exits.on_fault

@@ -38,7 +38,8 @@ from monarch_titan.host.rank_forks import allow_forks
 from monarch_titan.host.stacks import enable_dumps
 from monarch_titan.launch.contracts import ADDRESS
 from monarch_titan.launch.network.probe import Probe
-from monarch_titan.runtime.files import Log, lossy
+from monarch_titan.runtime.files import lossy
+from monarch_titan.runtime.rotation import Log
 from monarch_titan.runtime.tasks import run_in_thread
 from monarch_titan.runtime.timeouts import RETRANSMIT_SECONDS
 from monarch_titan.titan import compat, installed
@@ -151,10 +152,12 @@ class TrainerActor(Actor):
 
     def _build(self, folder: Path) -> Any:
         import monarch_titan.host.preload  # noqa: F401
+        from monarch_titan.titan.observability import limit_structured_log, number_traces_by
         from monarch_titan.titan.user_code.calls import ELASTIC
         from monarch_titan.titan.user_code.unpacking import check_patches, unpack
         from monarch_titan.training.context import Assignment
         from monarch_titan.training.progress import Progress
+        from monarch_titan.training.trainer import rank_of
 
         if os.environ[ADDRESS] == upstream.LOOPBACK:
             upstream.bind_to_loopback()
@@ -169,6 +172,7 @@ class TrainerActor(Actor):
         config.dump_folder = str(folder)
         options = installed.titan_options(config)
         self.will_save = self.will_save and options.checkpoints
+        limit_structured_log(self.setup.log_bytes)
         compat.start_structured_log(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:
@@ -178,6 +182,7 @@ class TrainerActor(Actor):
         self._deliver_context()
         trainer = config.build(place=self.assignment)
         check_patches(self.setup.config, self._warn)
+        number_traces_by(lambda: rank_of(trainer).step, config)
         return trainer
 
     def _warn(self, reason: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import json
 import re
 from dataclasses import dataclass
@@ -13,7 +12,7 @@ from rich.text import Text
 
 from monarch_titan import titan, versions
 from monarch_titan.config import legacy
-from monarch_titan.config.loader import Loaded, build, check_sections, load_given
+from monarch_titan.config.loader import Loaded, load_given
 from monarch_titan.control.folder.checkpoints import ResumePoint
 from monarch_titan.errors import ConfigError, options_in
 from monarch_titan.options.given import (
@@ -21,11 +20,8 @@ from monarch_titan.options.given import (
     SourcedValue,
     applied_rows,
     is_within,
-    leaves,
     located,
     lookup,
-    merge,
-    nested,
     with_location,
 )
 from monarch_titan.titan import installed
@@ -88,23 +84,20 @@ def validate_options(given: SourcedValue) -> Validation:
     rows = []
     errors = []
     loaded: Loaded | None = None
-    native = given
     try:
         if legacy.is_legacy(given):
             dialect = "TorchTitan 0.1 and 0.2"
-            translation = legacy.translate(given)
-            native = translation.native
-            rows = translation.rows
+            rows = legacy.translate(given).rows
         else:
             rows = applied_rows(given)
         loaded = load_given(given)
     except ConfigError as error:
-        rows = _with_refused(rows, native)
-        refused = [row for row in rows if row.status == "refused"]
-        errors = [f"{row.where}: {row.reason}" for row in refused] or [str(error)]
-        if refused:
-            known = [ConfigError(row.reason, option=row.old) for row in refused]
-            errors += map(str, _further_errors(known, given, rows))
+        # The translation of a legacy file has refused all its unknown keys at once.
+        known = [ConfigError(row.reason, option=row.old, where=row.where) for row in rows if row.status == "refused"]
+        known = known or [error]
+        for each in [*known, *_further_errors(known, given, rows)]:
+            rows = [_refused_by(row, each) for row in rows]
+            errors.append(str(each))
     if loaded is None:
         none = {"config": None, "notes": [], "estimate": None, "host_error": ""}
         return Validation(dialect=dialect, rows=rows, errors=errors, **none)
@@ -178,37 +171,6 @@ def _refused_by(row: OptionStatus, error: ConfigError) -> OptionStatus:
     return dataclasses.replace(row, status="refused") if rejected else row
 
 
-def _with_refused(rows: list[OptionStatus], native: SourcedValue) -> list[OptionStatus]:
-    """Apply each option separately to the base configuration, and mark the failing ones as refused."""
-    values = dict(leaves(native))
-    base = dataclasses.replace(native, value={})
-    base = functools.reduce(merge, (nested(name, values[name]) for name in BASE if name in values), base)
-    if _error_of(base):
-        return rows  # the base configuration itself is invalid
-    result = []
-    for row in rows:
-        option = values.get(row.new)
-        if row.status == "applied" and option is not None and row.new not in BASE:
-            single = merge(base, nested(row.new, option))
-            if error := _error_of(single):
-                is_own = error.where.startswith(row.where)  # an item of a list has a line of its own
-                where, reason = (error.where, error.message) if is_own else (row.where, str(error))
-                result.append(dataclasses.replace(row, status="refused", reason=reason, where=where))
-                continue
-        result.append(row)
-    return result
-
-
-def _error_of(given: SourcedValue) -> ConfigError | None:
-    """Return the error from applying the options, if any."""
-    try:
-        check_sections(given)
-        build(given)
-    except ConfigError as error:
-        return error
-    return None
-
-
 def _check_and_measure(
     config: MonarchTrainer.Config,
     previous: ResumePoint,
@@ -233,6 +195,7 @@ def _check_and_measure(
             notes += require_same_vocabulary(config, previous) + template_notes(config, previous)
             listed = list_data(config, previous)
             data += [*listed.lines, *listed.sample.splitlines()]
+            notes += listed.warnings
             is_exportable(config, notes, previous)
             config.monarch.target_gpu = config.monarch.target_gpu or local_gpu()
             try:

@@ -43,6 +43,8 @@ class RunData:
     inventories: list[tuple[Dataset, Inventory]]
     lines: list[str]
     """What is read and what is ignored, one line for each source."""
+    warnings: list[str]
+    """Reasons why the model may not learn what the user intends, each with its remedy."""
     sample: str = ""
     """The first chat, with its trained spans marked."""
 
@@ -111,7 +113,10 @@ def list_data(config: MonarchTrainer.Config, point: ResumePoint = NEW_RUN) -> Ru
     if len(inventories) == 2:
         lines += _compare(inventories[0][1], inventories[1][1], resumes=previous is not None)
     sample = next((check.sample for check in checks.values()), "")
-    return RunData(inventories=inventories, lines=lines, sample=sample)
+    warnings = [line for _, inventory in inventories for line in inventory.warnings]
+    if end_tokens := {token for check in checks.values() for token in check.end_tokens}:
+        warnings += titan.lora_warnings(config, end_tokens)
+    return RunData(inventories=inventories, lines=lines, warnings=warnings, sample=sample)
 
 
 def _released_fingerprint(source: Configured) -> str:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from monarch_titan import upstream
+from monarch_titan import titan, upstream
 from monarch_titan.config import legacy, published
 from monarch_titan.config.copies import copy_config
 from monarch_titan.config.defaults import derive_defaults, has_replica_options, needs_checkpoints
@@ -24,9 +24,11 @@ from monarch_titan.config.previous import previous_in
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
 from monarch_titan.errors import ConfigError
 from monarch_titan.options.given import (
+    NO_EFFECT,
     OptionStatus,
     SourcedValue,
     applied_rows,
+    is_within,
     leaves,
     located,
     lookup,
@@ -140,7 +142,17 @@ def load_given(given: SourcedValue) -> Loaded:
     config = build(published.with_settings(given, settings) if settings else given, base)
     rows = installed.options().renamed_rows(base, given, rows)
     rows = [_with_lost_run(row, config.dump_folder) for row in rows]
+    rows = _not_applied(rows, titan.options_without_effect(config))
     return Loaded(config=config, rows=rows, notes=reinterpreted + notes(config), settings=settings)
+
+
+def _not_applied(rows: list[OptionStatus], options: list[str]) -> list[OptionStatus]:
+    """Return the rows, with the keys of some options marked as having no effect."""
+    result = []
+    for row in rows:
+        is_marked = row.status == "applied" and any(is_within(row.new, option) for option in options)
+        result.append(dataclasses.replace(row, status="not applied", reason=NO_EFFECT) if is_marked else row)
+    return result
 
 
 def _with_lost_run(row: OptionStatus, used: str) -> OptionStatus:

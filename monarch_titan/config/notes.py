@@ -34,6 +34,7 @@ def notes(config: MonarchTrainer.Config) -> list[str]:
     ]
     return [
         *unused,
+        *(f"{option} has no effect here: {reason}" for option, reason in titan.unmet_choices(config).items()),
         *no_checkpoint_notes(config),
         *loss_notes(config),
         *checkpoint_delay_notes(config),

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 OF_THE_CLUSTER = (
     *("dump_folder", "hf_assets_path", "training.steps", "monarch", "parallelism", "comm"),
-    *("checkpoint", "checkpointer", "metrics", "profiler"),
+    *("checkpoint", "checkpointer", "metrics", "profiler", "debug.enable_structured_logging"),
 )
 """The options that may differ when a run moves. Any other difference makes a start an experiment."""
 

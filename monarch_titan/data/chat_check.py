@@ -38,6 +38,8 @@ class ChatCheck:
         self._skipped: list[Unusable] = []
         self._warnings: Counter[str] = Counter()
         self._first_rows: dict[str, str] = {}
+        self.end_tokens: set[int] = set()
+        """The special tokens that end the answers."""
         self.sample = ""
         """The first sequence that is trained, with one line for each stretch."""
         for document in itertools.islice(documents, CHECKED_ROWS):
@@ -59,6 +61,8 @@ class ChatCheck:
                 self._skipped.append(sequence)
                 break
             sequences.append(sequence)
+            if sequence.end_token is not None:
+                self.end_tokens.add(sequence.end_token)
             done = sequence.done
             self._tokens += len(sequence.inputs)
             self.sample = self.sample or _shown(sequence, chat.where)

@@ -64,10 +64,14 @@ def is_chat(row: Mapping[str, Any]) -> bool:
     return any(is_message_list(row.get(field)) for field in MESSAGE_LISTS)
 
 
+def other_fields(row: Mapping[str, Any], field: str) -> dict[str, Any]:
+    """Return a row without one of its fields, and without the empty ones."""
+    return {name: value for name, value in row.items() if name != field and value not in (None, "", [])}
+
+
 def read_chat(row: Mapping[str, Any], field: str, where: str) -> Chat:
     """Return the chat whose answers are in a field. Raises ValueError with the end of a sentence about the row."""
-    unread = {name: value for name, value in row.items() if value not in (None, "", [])}
-    unread.pop(field, None)
+    unread = other_fields(row, field)
     if isinstance(unread.get("label"), bool) and not unread.pop("label"):
         raise NotForTraining('has "label": false, which marks an unwanted answer')
     saved = _saved_messages(row[field], field, unread)

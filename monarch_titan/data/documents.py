@@ -8,7 +8,15 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
-from monarch_titan.data.chat_rows import MESSAGE_LISTS, MESSAGES, Chat, chat_field, is_message_list, read_chat
+from monarch_titan.data.chat_rows import (
+    MESSAGE_LISTS,
+    MESSAGES,
+    Chat,
+    chat_field,
+    is_message_list,
+    other_fields,
+    read_chat,
+)
 from monarch_titan.data.content import UTF_8, bom_encoding
 from monarch_titan.data.messages import NotForTraining
 from monarch_titan.errors import ConfigError
@@ -82,6 +90,8 @@ class ReadOptions:
     eos_id: int | None = None
     run_folder: str | None = None
     """The run's ``dump_folder``, which is never data."""
+    on_unused: Callable[[list[str]], None] | None = None
+    """Called with the other fields of each row that is read as plain text, unless they are empty."""
 
     @property
     def held_out(self) -> bool:
@@ -180,6 +190,8 @@ def read_row(row: Mapping[str, Any], where: str, options: ReadOptions) -> str | 
     elif field not in row:
         return None
     elif not (options.chats and _holds_messages(row[field], options)):
+        if options.on_unused is not None:
+            options.on_unused(list(other_fields(row, field)))
         return valid_text(row[field], where, field)
     try:
         return read_chat(row, field, where)

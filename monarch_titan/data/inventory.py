@@ -22,6 +22,7 @@ from monarch_titan.errors import ConfigError
 
 SHOWN_REASONS = 4
 SHOWN_FOLDERS = 6
+SHOWN_KEYS = 12
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -35,6 +36,7 @@ class Inventory:
     """Real path of each file that is read -> the option that names it."""
     first_files: list[str]
     """One file of each source that is read."""
+    warnings: list[str] = field(default_factory=list)
     chats: list[Corpus] = field(default_factory=list)
     """The sources that begin with chats, which only the tokenizer can check."""
     first_ids: dict[str, Counter[int]] = field(default_factory=dict)
@@ -191,6 +193,21 @@ def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -
         remedy = f'to train their answers after their questions, set {options.beside("text_field")} = "{MESSAGES}"'
         line = f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
         inventory.lines.append(line)
+    elif unused := corpus.unused_keys():
+        # Most corpora have metadata beside "text". A field that the user has picked may be only an answer.
+        lines = inventory.lines if options.text_field == "text" else inventory.warnings
+        lines.append(_describe_unused(source, unused))
+
+
+def _describe_unused(source: Configured, keys: list[str]) -> str:
+    options = source.options
+    names = ", ".join(f'"{key[:80]}"' for key in keys[:SHOWN_KEYS])
+    if len(keys) > SHOWN_KEYS:
+        names += f" and {len(keys) - SHOWN_KEYS} more"
+    remedy = 'if it answers a question, call the two fields "prompt" and "completion"'
+    if options.text_field != "text":
+        remedy += f", and remove {options.beside('text_field')}"
+    return f'data: {source.path}: "{options.text_field}" is read as plain text, without {names}; {remedy}'
 
 
 def _has_unread_chats(source: Configured, listed: ListedSource) -> bool:

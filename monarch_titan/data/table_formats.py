@@ -115,7 +115,7 @@ class Parquet:
             metadata = parquet.metadata
         # pandas writes an empty table without the types of its columns.
         self._names = _columns(schema, file.path, options, ".parquet") if metadata.num_rows else []
-        self._all_names = schema.names
+        self.columns = schema.names
         fields = [schema.field(name) for name in self._names if name == options.text_field]
         self.holds_text = not options.chat_field(self._names) and not any(
             each.name in MESSAGE_LISTS or each.type.num_fields or _is_json(each.type) for each in fields
@@ -149,7 +149,7 @@ class Parquet:
             where = f"{self._path!r} row {self._first[index] + row}"
             if isinstance(texts := column(), str):
                 return Unusable(where, f"is in a damaged row group: {texts}")
-            return _document(texts, row, self._all_names, where, self._options)
+            return _document(texts, row, self.columns, where, self._options)
 
         return Block(self.rows[index], read)
 
@@ -182,7 +182,7 @@ class Arrow:
             has_footer = first_bytes(path, 6) == b"ARROW1"
             reader = ipc.open_file(file) if has_footer else ipc.open_stream(file)
             self._names = _columns(reader.schema, path, self._options, ".arrow")
-            self._all_names = reader.schema.names
+            self.columns = reader.schema.names
             yield from map(reader.get_batch, range(reader.num_record_batches)) if has_footer else reader
 
     def block(self, index: int, line: int | None = None) -> Block | None:
@@ -202,7 +202,7 @@ class Arrow:
         first = self._first
         path = self._file.path
         return Block(
-            len(texts), lambda row: _document(texts, row, self._all_names, f"{path!r} row {first + row}", self._options)
+            len(texts), lambda row: _document(texts, row, self.columns, f"{path!r} row {first + row}", self._options)
         )
 
     def check(self) -> None:

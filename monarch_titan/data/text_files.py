@@ -10,6 +10,7 @@ Nothing here needs torch, so that a path can be checked before a process starts.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import errno
 import hashlib
@@ -31,6 +32,8 @@ from monarch_titan.data.listing import list_files
 from monarch_titan.data.manifest import ListedSource, probe
 from monarch_titan.data.released_listing import released_files
 from monarch_titan.errors import ConfigError
+
+ROW_FORMATS = ("jsonl", "parquet", "arrow")
 
 CHECKED = 100
 """Number of files whose content is sampled before a run."""
@@ -187,13 +190,25 @@ class Corpus:
 
     def begins_with_chats(self) -> bool:
         """Return whether most of the first rows are chats. A row group of text is not read for that."""
-        if self.files[0].format not in ("jsonl", "parquet", "arrow"):
+        if self.files[0].format not in ROW_FORMATS:
             return False
         if isinstance(file := self.open(self.files[0]), table_formats.Parquet) and file.holds_text:
             return False
         first = (document for _, document in itertools.islice(self.read(Cursor()), text_formats.CHECKED_LINES))
         kinds = Counter(Chat if isinstance(each, Unusable) and each.is_chat else type(each) for each in first)
         return kinds[Chat] > kinds[str]
+
+    def unused_keys(self) -> list[str]:
+        """Return the other keys of the first rows that are read as plain text. A row group is not read for that."""
+        if self.files[0].format not in ROW_FORMATS:
+            return []
+        if isinstance(file := self.open(self.files[0]), table_formats.Parquet):
+            return [name for name in file.columns if name != self.options.text_field]
+        keys: list[str] = []
+        watched = copy.copy(self)
+        watched.options = dataclasses.replace(self.options, on_unused=keys.extend)
+        list(itertools.islice(watched.read(Cursor()), text_formats.CHECKED_LINES))
+        return list(dict.fromkeys(keys))
 
     def first_ids(self) -> Counter[int]:
         """Count the ids at the start of the first file, if only an end token can divide it into documents."""

@@ -21,7 +21,8 @@ from monarch_titan.control.folder.run_folder import RunFolder
 from monarch_titan.monitor.event_file import EventFile
 from monarch_titan.monitor.report import print_report
 from monarch_titan.monitor.terminal import TerminalView
-from monarch_titan.runtime.files import COLOURS, Log, rotated_path
+from monarch_titan.runtime.files import COLOURS
+from monarch_titan.runtime.rotation import OLDER, rotated_path
 
 POLL_SECONDS = 0.25
 
@@ -129,7 +130,7 @@ class _Log:
 
 def _rotated_files(log: Path) -> list[Path]:
     """Return the files of a rotated log, oldest first."""
-    older = [rotated_path(log, age) for age in range(Log.OLDER, 0, -1)]
+    older = [rotated_path(log, age) for age in range(OLDER, 0, -1)]
     return [file for file in (*older, log) if file.exists()]
 
 

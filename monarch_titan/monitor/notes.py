@@ -122,6 +122,8 @@ def notes_on(event: events.Event, run: RunState) -> Lines:
         case events.RunStarted():
             for text in event.notes:
                 yield "info", text
+            for text in event.warnings:
+                yield "warning", text
         case events.Resumed():
             yield from _resumed(event, run)
         case events.RunEnding():

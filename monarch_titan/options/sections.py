@@ -60,10 +60,10 @@ class Base:
     """Use only the shape and the tokenizer of ``model``, and start from random weights."""
 
     attn_backend: str = ""
-    """Attention kernel of ``flavor`` or ``model``: ``flex`` or ``varlen``. If empty, the module chooses."""
+    """Attention kernel of the model: ``flex`` or ``varlen``. If empty, the module chooses."""
 
     moe_comm_backend: str = ""
-    """Backend that sends tokens to the experts of ``flavor`` or ``model``: ``standard``, ``deepep`` or ``hybridep``.
+    """Backend that sends tokens to the model's experts: ``standard``, ``deepep`` or ``hybridep``.
     If empty, the module chooses."""
 
     optimizer: Literal["adamw", "muon"] = "adamw"
@@ -416,7 +416,8 @@ class Monarch(Watched, metaclass=OldNames):
     each outer step compares quick checksums."""
 
     log_megabytes: int = 100
-    """Rotate the log of a rank at this size, in MB. Two older files are kept: ``rank_0.log.1`` and ``.2``."""
+    """Rotate the logs of ranks, hosts and the controller at this size, in MB. Two older files are kept, such as
+    ``rank_0.log.1`` and ``.2``. TorchTitan's ``structured_logs`` keep as much for each rank."""
 
     max_quorum_wait_seconds: int = DAY
     """Time that a replica waits for a quorum before it fails. It must be longer than a window; ``recovery`` detects

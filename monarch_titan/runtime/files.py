@@ -1,4 +1,4 @@
-"""Atomic and durable writes, streams that ignore write errors, log rotation and output redirection."""
+"""Atomic and durable writes, streams that ignore write errors, the limit of open files and output redirection."""
 
 from __future__ import annotations
 
@@ -104,44 +104,6 @@ def escape_unencodable() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.errors == "strict":
             stream.reconfigure(errors="backslashreplace")
-
-
-class Log:
-    """Redirects this process's stdout and stderr to a rotating log file.
-
-    Args:
-        max_bytes: size at which ``turn`` rotates the file.
-    """
-
-    OLDER = 2
-    """Number of rotated files to keep. ``rank_0.log.1`` is the most recent."""
-
-    def __init__(self, path: Path, max_bytes: int) -> None:
-        self._path = path
-        self._max_bytes = max_bytes
-        self._open()
-
-    def _open(self) -> None:
-        log = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        for stream in (1, 2):
-            os.dup2(log, stream)
-        os.close(log)
-
-    def rotate_if_large(self) -> None:
-        """Rotate the file if it is too large. If renaming fails, the file keeps growing."""
-        with contextlib.suppress(OSError):
-            if os.fstat(1).st_size < self._max_bytes:
-                return
-            paths = [self._path, *(rotated_path(self._path, age) for age in range(1, self.OLDER + 1))]
-            for newer, older in zip(reversed(paths[:-1]), reversed(paths), strict=False):
-                if newer.exists():
-                    newer.replace(older)
-            self._open()
-
-
-def rotated_path(log: Path, age: int) -> Path:
-    """Return the path of a log after ``age`` rotations."""
-    return log.with_name(f"{log.name}.{age}")
 
 
 @contextlib.contextmanager

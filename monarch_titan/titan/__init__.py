@@ -25,6 +25,7 @@ if TYPE_CHECKING:
         model_notes,
     )
     from monarch_titan.titan.compat import install_cpu_device, main
+    from monarch_titan.titan.effects import options_without_effect, unmet_choices
     from monarch_titan.titan.hf.assets import replace_lost_files, use_own_folder
     from monarch_titan.titan.hf.published_weights import (
         check_published,
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
         published_notes,
         use_published_weights,
     )
-    from monarch_titan.titan.lora import check_lora
+    from monarch_titan.titan.lora import check_lora, lora_warnings
     from monarch_titan.titan.model_parts import RankModel
     from monarch_titan.titan.model_size import costs, parameter_counts
     from monarch_titan.titan.muon import allocate_state, check_muon
@@ -47,9 +48,10 @@ HOMES = {
     "checks.common_rules": "build_tokenizer check_ids check_test_data separator_notes",
     "checks.weight_checks": "check_resumed check_weights first_weights initial_weights model_notes",
     "compat": "install_cpu_device main",
+    "effects": "options_without_effect unmet_choices",
     "hf.assets": "replace_lost_files use_own_folder",
     "hf.published_weights": "check_published fetch_published published_notes use_published_weights",
-    "lora": "check_lora",
+    "lora": "check_lora lora_warnings",
     "model_parts": "RankModel",
     "model_size": "costs parameter_counts",
     "muon": "allocate_state check_muon",

@@ -245,13 +245,16 @@ def float8_dispatch() -> Float8Dispatch:
 
 
 class Routers(Protocol):
-    """Changes to the configuration of a router, for ``titan/routing.py``."""
+    """The configurations of routers, for ``titan/routing.py``, and of token dispatchers."""
 
     def with_loss(self, router: Any, weight: float, step_tokens: int) -> Any:
         """Return the router's configuration with an auxiliary loss that balances the experts' load."""
 
     def use_sigmoid(self, router: Any) -> None:
         """Replace softmax scores in place."""
+
+    def dispatcher_config(self, backend: str) -> type:
+        """Return the class of configuration for a ``torchtitan.moe_comm_backend``. Raises ValueError."""
 
 
 def routers() -> Routers:

@@ -31,10 +31,15 @@ def _experts(model: Any) -> list[Any]:
     return list(filter(None, map(moe_of, blocks_of(model)))) if class_name(model) in FAMILIES else []
 
 
+def has_known_routers(model: Any) -> bool:
+    """Return whether ``torchtitan.routing`` applies to a model."""
+    return bool(_experts(model))
+
+
 def with_routers(config: TrainerConfig) -> Any:
     """Return the configuration of the model, or a duplicate with the routers of ``transformers``."""
     options = installed.titan_options(config)
-    if _chosen(config) != ROUTING.new or not _experts(options.model):
+    if _chosen(config) != ROUTING.new or not has_known_routers(options.model):
         return options.model
     model = deep_copy(options.model)
     for moe in _experts(model):

@@ -12,3 +12,5 @@ profiler:
   enable_profiling: false  # some of TorchTitan's functions trace every rank every 100 steps
 comm:
   init_timeout_seconds: 1800  # the first step compiles, and ranks of a replica heal at different speeds
+debug:
+  enable_structured_logging: false  # 15 kB per rank and step

@@ -193,3 +193,12 @@ def error_of(tmp_path_factory, base, key, value):
 
 def test_keys_of_the_tests_are_options():
     assert set(KEYS[NEW]) - {key for key in KEYS[NEW] if key.startswith("activation")} <= native_paths()
+
+
+def test_unknown_key_does_not_refuse_keys_that_are_valid_together(write):
+    model = '[model]\nname = "deepseek_v3"\nflavor = "debugmodel"\nhf_assets_path = "byte_tokenizer"\nof_a_fork = 1\n'
+    found = validate_options(
+        find(write(f"{model}[parallelism]\nexpert_parallel_degree = 2\n[monarch]\nprocs_per_host = 2"))
+    )
+    assert [name for name, status in statuses(found).items() if status == "refused"] == ["model.of_a_fork"]
+    assert len(found.errors) == 1

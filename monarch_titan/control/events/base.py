@@ -38,11 +38,11 @@ def to_json(event: Event) -> str:
     """Return one line of ``events.jsonl``, without the newline."""
     name = next(name for name, cls in Event.kinds.items() if cls is type(event))
     body: dict[str, Any] = {key: getattr(event, key) for key in _fields(type(event))}
-    # JSON has no NaN and no infinity, which a loss can be. from_json reads both as NaN.
-    body = {
-        key: None if isinstance(value, float) and not math.isfinite(value) else value for key, value in body.items()
-    }
-    return json.dumps({"time": round(body.pop("time"), 3), "event": name, **body})
+    line = {"time": round(body.pop("time"), 3), "event": name, **body}
+    try:
+        return json.dumps(line, allow_nan=False)
+    except ValueError:  # JSON has no NaN and no infinity, which a loss or a metric can be
+        return json.dumps(json.loads(json.dumps(line), parse_constant=lambda _: None))
 
 
 def from_json(line: str) -> Event:
@@ -53,7 +53,14 @@ def from_json(line: str) -> Event:
         raise ValueError(f"unknown event {name!r}; this version knows {', '.join(Event.kinds)}.")
     known = _fields(cls)
     body = {key: value for key, value in body.items() if key in known}
-    body.update({key: math.nan for key, value in body.items() if value is None and known[key] == "float"})
+    body.update({key: _with_nan(value) for key, value in body.items() if known[key].rstrip("]").endswith("float")})
     if "pids" in body:
         body["pids"] = {int(rank): pid for rank, pid in body["pids"].items()}
     return cls(**body)
+
+
+def _with_nan(value: Any) -> Any:
+    """Return a float, or a table of floats, with NaN for each null."""
+    if isinstance(value, dict):
+        return {name: _with_nan(item) for name, item in value.items()}
+    return math.nan if value is None else value

@@ -34,6 +34,8 @@ class RunStarted(Event):
     """Tokens per step and rank; 0 in older files, and for models that take no tokens."""
     notes: list[str] = field(default_factory=list)
     """Notes on options whose effect may be surprising, one line each."""
+    warnings: list[str] = field(default_factory=list)
+    """Reasons why the model may not learn what the user intends, each with its remedy."""
     exportable: bool = True
     """Whether ``monarch-titan export`` can write the model for ``transformers``; true in older files."""
     run_id: str = ""

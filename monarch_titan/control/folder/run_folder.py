@@ -67,6 +67,14 @@ class RunFolder:
         return self.path / "controller.log"
 
     @property
+    def fork_server_log(self) -> Path:
+        return self.path / "forkserver.log"
+
+    def shared_logs(self) -> list[Path]:
+        """Return the logs of the controller and the hosts, to each of which several processes append."""
+        return [self.controller_log, self.fork_server_log, *self.path.glob("hosts/*.log")]
+
+    @property
     def first_model(self) -> Path:
         """The identity of ``torchtitan.model``."""
         return self.path / FIRST_MODEL

@@ -102,7 +102,9 @@ class Ssh:
         """Return the last line that ssh or a host has printed for a job."""
         path, start = self._logs[job]
         with contextlib.suppress(OSError), path.open("rb") as log:
-            log.seek(max(start, path.stat().st_size - LAST_BYTES))
+            size = path.stat().st_size
+            was_rotated = size < start
+            log.seek(max(0 if was_rotated else start, size - LAST_BYTES))
             return log.read().decode(errors="replace").strip().rpartition("\n")[2].strip()
         return ""
 

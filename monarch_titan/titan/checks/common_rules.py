@@ -238,7 +238,7 @@ def attention_notes(options: TitanOptions) -> list[str]:
         return []
     return [
         "gpt-oss with varlen attention needs FlashAttention 4: otherwise torch 2.13 computes a wrong gradient, and "
-        '2.16 fails; set torchtitan.flavor and torchtitan.attn_backend = "flex"'
+        '2.16 fails; set torchtitan.attn_backend = "flex"'
     ]
 
 

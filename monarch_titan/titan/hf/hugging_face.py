@@ -6,6 +6,7 @@ may describe a model of a different size.
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -174,14 +175,25 @@ def save_generation_config(folder: Path, assets: Path, ids: dict[str, int | None
         settings = {name: number for name, number in token_ids.items() if number is not None}
     if ids["bos_token_id"] is None:
         settings.pop("bos_token_id", None)
-    stops = settings.get("eos_token_id")
-    if stops is None:
-        stops = []
-    elif not isinstance(stops, list):
-        stops = [stops]
+    stops = _stops(settings)
     if missing := [each for each in dict.fromkeys([eos, *ends]) if each is not None and each not in stops]:
         settings["eos_token_id"] = [*stops, *missing]
     write_json(folder / GENERATION_CONFIG, settings)
+
+
+def stop_tokens(folder: Path) -> set[int]:
+    """Return the tokens at which the model in a folder stops, as far as its files can be read and name any."""
+    tokens: set[int] = set()
+    for name in ("config.json", GENERATION_CONFIG):
+        with contextlib.suppress(OSError, ValueError):
+            tokens.update(_stops(read_json(folder / name)))
+    return tokens
+
+
+def _stops(settings: dict[str, Any]) -> list[int]:
+    if (stops := settings.get("eos_token_id")) is None:
+        return []
+    return stops if isinstance(stops, list) else [stops]
 
 
 def read_json(path: Path) -> dict[str, Any]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 import importlib
 import importlib.util
 import inspect
+import itertools
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
@@ -49,11 +52,27 @@ def base_config(base: Base) -> Any:
     registry = _registry(base.module)
     if not base.config:
         return _default_config(_model(base), registry)
-    config = call_function(registry, base.config)
+    config = _call_with_choices(registry, base)
     require_trainer_config(config)
     model = _model(base) if base.flavor else config.model_spec
     # A new object, because a configuration function may return the same object again.
     return dataclasses.replace(config, model_spec=model, loss=loss_for(config.loss, model.model))
+
+
+def _choices(base: Base) -> dict[str, str]:
+    """Return the arguments of a model's flavor that ``[torchtitan]`` sets."""
+    return {name: value for name in ("attn_backend", "moe_comm_backend") if (value := getattr(base, name))}
+
+
+def _call_with_choices(registry: ModuleType, base: Base) -> Any:
+    """Call the configuration function, and give the file's choices to each flavor that it builds."""
+    if (choices := _choices(base)) and not base.flavor:
+        # Version 0.4.0 trained with any value. ``titan.effects`` reports a choice that the model lacks.
+        with contextlib.suppress(ConfigError):
+            return call_function(
+                registry, base.config, functools.partial(compat.flavors_built_with, choices), **choices
+            )
+    return call_function(registry, base.config)
 
 
 def debug_config(module: str) -> Any:
@@ -103,24 +122,23 @@ def _registry(module: str) -> ModuleType:
 # Models --------------------------------------------------------------------------------------------------------------
 
 
-def _model(base: Base, **arguments: Any) -> Any:
+def _model(base: Base) -> Any:
     """Return the model that the module's ``model_registry`` builds for the flavor."""
     package = _registry(base.module).__name__.removesuffix(".config_registry")
     registry = getattr(importlib.import_module(package), "model_registry", None)
     if registry is None:
         raise ConfigError.about("torchtitan.flavor", f"{base.module} has no model_registry, so it has no flavors.")
     accepted = inspect.signature(registry).parameters
-    for name in ("attn_backend", "moe_comm_backend"):
-        if value := getattr(base, name):
-            if name not in accepted:
-                raise ConfigError.about(
-                    f"torchtitan.{name}", f"the models of {base.module} have no such choice, got {value!r}."
-                )
-            arguments[name] = value
+    choices = _choices(base)
+    for name, value in choices.items():
+        if name not in accepted:
+            raise ConfigError.about(
+                f"torchtitan.{name}", f"the models of {base.module} have no such choice, got {value!r}."
+            )
     try:
-        return registry(base.flavor, **arguments)
+        return registry(base.flavor, **choices)
     except KeyError as error:
-        hint = nearest(base.flavor, _flavors(package))
+        hint = nearest(base.flavor, itertools.chain(*compat.flavor_tables(importlib.import_module(package))))
         raise ConfigError.about("torchtitan.flavor", f"{base.module} has no {base.flavor!r}{hint}") from error
     except (ImportError, ValueError, NotImplementedError) as error:
         raise ConfigError.about(
@@ -145,14 +163,6 @@ def _published_config(base: Base) -> Any:
     config.dataloader = LocalTextDataLoader.Config()
     config.training.disable_cuda_graphs = True  # as on TorchTitan 0.4; they would rule out expert parallelism
     return config
-
-
-def _flavors(package: str) -> list[str]:
-    """Return the flavors of a TorchTitan module: the keys of its dictionaries named ``*_configs``."""
-    tables = {
-        name: table for name, table in vars(importlib.import_module(package)).items() if name.endswith("_configs")
-    }
-    return [flavor for table in tables.values() if isinstance(table, dict) for flavor in table]
 
 
 def _default_config(model: Any, registry: ModuleType) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import sys
 import types
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
@@ -52,6 +53,35 @@ def fake_world(rank: int, world_size: int, spmd_backend: str) -> Generator[None]
             yield
         finally:
             utils.set_spmd_backend(backend)
+
+
+def flavor_tables(package: types.ModuleType) -> list[dict[str, Any]]:
+    """Return the dictionaries in which a model's package has the function of each flavor."""
+    return [table for name, table in vars(package).items() if name.endswith("_configs") and isinstance(table, dict)]
+
+
+@contextlib.contextmanager
+def flavors_built_with(choices: dict[str, str]) -> Generator[None]:
+    """Give arguments, such as ``attn_backend``, to each flavor of the imported models that takes them.
+
+    A configuration function builds its model with fixed choices, and may then convert or change it.
+    """
+
+    def build(flavor: Callable[..., Any], *values: Any, **arguments: Any) -> Any:
+        call = inspect.signature(flavor).bind(*values, **arguments)
+        call.arguments.update({name: value for name, value in choices.items() if name in call.signature.parameters})
+        return flavor(*call.args, **call.kwargs)
+
+    packages = [module for name, module in list(sys.modules.items()) if name.startswith("torchtitan.models.")]
+    tables = [table for package in packages for table in flavor_tables(package)]
+    entries = [(table, name, flavor) for table in tables for name, flavor in table.items() if callable(flavor)]
+    for table, name, flavor in entries:
+        table[name] = functools.partial(build, flavor)
+    try:
+        yield
+    finally:
+        for table, name, flavor in entries:
+            table[name] = flavor
 
 
 def build_block_masks_with(build: Callable[..., Any]) -> None:

@@ -1,4 +1,4 @@
-"""The routers of ``titan/routing.py`` in TorchTitan 0.3, which has no auxiliary loss of its own."""
+"""The routers of ``titan/routing.py``, and the token dispatchers, in TorchTitan 0.3, which has no auxiliary loss."""
 
 # ruff: noqa: N803 (TorchTitan's sharding finds the arguments by these names)
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
+from torchtitan.models.common.config_utils import make_token_dispatcher_config
 from torchtitan.models.common.moe import TokenChoiceTopKRouter
 
 from monarch_titan.options.overlay import derive
@@ -66,3 +67,8 @@ def use_sigmoid(router: Any) -> None:
     if router.score_func == "softmax":
         router.score_func = "sigmoid"
         router.route_norm = True
+
+
+def dispatcher_config(backend: str) -> type:
+    """Return the class of configuration for a ``torchtitan.moe_comm_backend``. Raises ValueError."""
+    return type(make_token_dispatcher_config(num_experts=1, top_k=1, comm_backend=backend))

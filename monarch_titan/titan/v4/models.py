@@ -119,13 +119,19 @@ def tokens_per_rank(config: Any) -> int:
     return config.training.num_tokens_per_microbatch_per_dp_rank // max(1, ranks)
 
 
+def dispatcher(backend: str) -> Any:
+    """Return the class that ``torchtitan.moe_comm_backend`` names. Raises ConfigError."""
+    rule = f"be one of {', '.join(DISPATCHERS)} on TorchTitan 0.4"
+    require(backend in DISPATCHERS, "torchtitan.moe_comm_backend", rule, backend)
+    return DISPATCHERS[backend]
+
+
 def use_dispatcher(model: Any, backend: str, tokens: int) -> None:
     """Switch to the dispatcher that ``torchtitan.moe_comm_backend`` names, for ``tokens`` per rank."""
     option = "torchtitan.moe_comm_backend"
     present = parts(model, token_dispatcher.LocalTokenDispatcher)
-    require(backend in DISPATCHERS, option, f"be one of {', '.join(DISPATCHERS)} on TorchTitan 0.4", backend)
+    kind = dispatcher(backend)
     require(bool(present) or backend == "standard", option, "be empty for a model without experts", backend)
-    kind = DISPATCHERS[backend]
     if kind in BUFFERED and not parts(model, kind):
         TokenDispatcherTransform(dispatcher=kind, num_max_tokens_per_rank=tokens).transform(model)
     elif kind not in BUFFERED and parts(model, *BUFFERED):

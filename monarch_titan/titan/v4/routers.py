@@ -1,4 +1,4 @@
-"""The routers of ``titan/routing.py`` in TorchTitan 0.4."""
+"""The routers of ``titan/routing.py``, and the token dispatchers, in TorchTitan 0.4."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Any
 
 from torchtitan.models.common.activation import Sigmoid, Softmax
 from torchtitan.models.common.moe.moe import BatchWiseLoadBalanceLoss
+
+from monarch_titan.titan.v4.models import dispatcher
 
 
 def with_loss(router: Any, weight: float, step_tokens: int) -> Any:
@@ -18,3 +20,8 @@ def use_sigmoid(router: Any) -> None:
     if isinstance(router.score_func, Softmax.Config):
         router.score_func = Sigmoid.Config()
         router.route_norm = True
+
+
+def dispatcher_config(backend: str) -> type:
+    """Return the class of configuration for a ``torchtitan.moe_comm_backend``. Raises ValueError."""
+    return dispatcher(backend).Config

@@ -1,11 +1,16 @@
 """What a start says about data that can be read, but probably not as its user means it."""
 
+import json
+
 import numpy
+import pyarrow.feather
+import pyarrow.parquet
 import pytest
 
 from monarch_titan.config.data import list_data
 from monarch_titan.config.loader import load
-from tests.support.published import save_model
+from tests.support.chats import PLAIN, listed, write_rows
+from tests.support.published import edit_config, save_model
 
 END, TURN = 256, 257
 
@@ -37,3 +42,33 @@ def test_run_of_the_first_version_keeps_its_validation_files(tmp_path):
     assert "reads 2 .jsonl files, 1 .md file" in lines("null", *options, "monarch.filter_validation_files=false")
     with pytest.raises(ValueError, match="must hold one split"):
         lines("null", *options)
+
+
+@pytest.mark.parametrize("suffix", ["jsonl", "json", "parquet", "arrow"])
+def test_answer_without_its_prompt_gets_a_warning(tmp_path, suffix):
+    rows = [{"prompt": "Where?", "chosen": "Here.", "rejected": "No."}] * 20
+    write_rows(tmp_path / "rows.jsonl", rows)
+    (tmp_path / "rows.json").write_text(json.dumps(rows, indent=1))
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), tmp_path / "rows.parquet")
+    pyarrow.feather.write_feather(pyarrow.Table.from_pylist(rows), tmp_path / "rows.arrow")
+    config = load("llama3_debug", f"dataloader.dataset_path={tmp_path}/rows.{suffix}", "dataloader.text_field=chosen")
+    (warning,) = list_data(config).warnings
+    assert '"chosen" is read as plain text, without "prompt", "rejected"; if it answers' in warning
+
+
+def test_metadata_beside_a_text_is_named_without_a_warning(tmp_path):
+    path = write_rows(tmp_path / "rows.jsonl", [{"text": "Some words.", "url": "here", "title": ""}])
+    data = list_data(load("llama3_debug", f"dataloader.dataset_path={path}"))
+    assert 'without "url";' in data.lines[-1] and not data.warnings
+
+
+@pytest.mark.both_versions
+@pytest.mark.parametrize(("rank", "stops", "warns"), [(4, TURN, True), (4, [TURN, END], False), (0, TURN, False)])
+def test_lora_on_a_model_that_has_never_ended_an_answer_gets_a_warning(tmp_path, rank, stops, warns):
+    model = save_model(tmp_path / "model", "llama_tied")
+    edit_config(model, eos_token_id=TURN)
+    (model / "generation_config.json").write_text(json.dumps({"eos_token_id": stops}))
+    (model / "chat_template.jinja").write_text(PLAIN)
+    path = write_rows(tmp_path / "rows.jsonl", [{"prompt": "Where?", "completion": "Here."}])
+    warnings = listed(model, path, f"torchtitan.lora.rank={rank}").warnings
+    assert ["end its answers with <end>" in each for each in warnings] == ([True] if warns else [])

@@ -279,6 +279,14 @@ def test_loss_that_is_not_finite_is_null_in_the_file() -> None:
     assert math.isnan(from_json(line).loss)
 
 
+def test_number_that_is_not_finite_is_null_at_any_depth() -> None:
+    traffic = {"NaN": {"error": -math.inf, "bytes": 0.1}}
+    line = to_json(Step(replica=0, step=1, loss=1.0, tokens=1, seconds=1.0, float8=traffic))
+    assert json.loads(line)["float8"] == {"NaN": {"error": None, "bytes": 0.1}}
+    assert math.isnan(from_json(line).float8["NaN"]["error"]) and from_json(line).grad_norm is None
+    assert from_json(line.replace('"error": null', '"error": -Infinity')).float8 == traffic, "as 0.4.0 wrote it"
+
+
 class FullDisk:
     """Stands in for a file: takes so many bytes, and then none."""
 
