@@ -47,6 +47,7 @@ from monarch_titan.launch.gpu_variables import set_gpu_environment
 from monarch_titan.launch.schedulers import own_job
 from monarch_titan.monitor.observers import build_observers
 from monarch_titan.monitor.terminal import messages
+from monarch_titan.options.sections import Monarch
 from monarch_titan.runtime.files import write_atomically
 from monarch_titan.runtime.timeouts import LOCK_SECONDS
 from monarch_titan.saved.run import SavedRun
@@ -154,10 +155,18 @@ def prepare(original: MonarchTrainer.Config, observers: Sequence[Callable[[Event
             first_events=tuple(first_events),
             observers=(*configured, *observers),
             host_requirements=host_requirements(config, data, checkpoint),
-            environment=monarch_timeouts(monarch.controller_timeout_seconds),
+            environment=_monarch_environment(monarch),
             seconds_left=own_job.seconds_left,
             is_kubernetes_job=own_job.is_kubernetes_job(),
         )
+
+
+def _monarch_environment(monarch: Monarch) -> dict[str, str]:
+    """Return Monarch's timeouts. A user's own values stay in a local run, whereas a cluster's hosts must all agree."""
+    timeouts = monarch_timeouts(monarch.controller_timeout_seconds)
+    if monarch.scheduler == "local":
+        return {name: os.environ.get(name, value) for name, value in timeouts.items()}
+    return timeouts
 
 
 def _adapt_to_host(config: MonarchTrainer.Config) -> None:

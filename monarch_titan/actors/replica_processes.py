@@ -24,6 +24,8 @@ from monarch_titan.runtime.timeouts import START_SECONDS
 COMMUNICATION_ERROR = re.compile(r"Dist\w*Error|gloo|[nr]ccl|timed out|SIGABRT", re.IGNORECASE)
 """Exceptions that a bad link can explain. Torch raises many of them as RuntimeError, so only their text tells."""
 
+NOT_STARTED = f"it hung: its processes did not start within {START_SECONDS:.0f} s"
+
 
 class ReplicaProcesses:
     """The controller's handle on a replica or spare; implements ``control.contracts.Replica``.
@@ -70,10 +72,17 @@ class ReplicaProcesses:
             first_host = mesh.slice(**dict.fromkeys(mesh.extent.labels, 0))
             self._proc = first_host.spawn_procs(name=name, bootstrap_command=command)
             self._actor = self._proc.spawn("replica", ReplicaActor, self._trainers, setup, launch, port)
-            await asyncio.gather(self._trainers.initialized, self._proc.initialized)
+            await self._wait_for_processes()
         except BaseException:
             await self.stop()
             raise
+
+    async def _wait_for_processes(self) -> None:
+        """Wait within our own limit. Monarch 0.7 misses processes that start while the controller is suspended."""
+        try:
+            await asyncio.wait_for(asyncio.gather(self._trainers.initialized, self._proc.initialized), START_SECONDS)
+        except TimeoutError:
+            raise TimeoutError(NOT_STARTED) from None
 
     async def run(self) -> Failure | None:
         """Train. Return None once all ranks are released, or why the replica failed."""
@@ -135,7 +144,7 @@ class ReplicaProcesses:
             try:
                 await asyncio.wait_for(awaited(self._actor.remote_pids.call_one()), START_SECONDS)
             except TimeoutError:
-                return Failure(cause=f"it hung: its processes did not start within {START_SECONDS:.0f} s")
+                return Failure(cause=NOT_STARTED)
         return await asyncio.Future()  # waits forever
 
     async def assign(self, launch: Launch) -> None:

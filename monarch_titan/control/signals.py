@@ -15,9 +15,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import re
 import signal
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable
+from pathlib import Path
 
 from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.timeouts import SIGTERM_ECHO_SECONDS
@@ -37,8 +39,8 @@ class _Signals:
 
     def __init__(self, *, is_command: bool) -> None:
         self.handled = stop_signals.handled()
-        if callable(signal.getsignal(signal.SIGUSR1)) and not is_command:  # the program has its own use for it
-            self.handled.remove(signal.SIGUSR1)
+        if _has_handler(signal.SIGUSR1) and not is_command:  # the program has its own use for it
+            self.handled = [number for number in self.handled if number != signal.SIGUSR1]
         self.has_begun_training = False
         self._count = 0
         self._last_sigterm = -math.inf
@@ -71,6 +73,7 @@ def terminable(*, is_command: bool = False) -> Generator[None]:
     """
     signals = _Signals(is_command=is_command)
     has_raised = False
+    postponed: list[signal.Signals] = []
 
     def interrupt(number: signal.Signals) -> None:
         nonlocal has_raised
@@ -78,6 +81,7 @@ def terminable(*, is_command: bool = False) -> Generator[None]:
         if signals.note(number) or not is_ending:
             has_raised = True
             raise Interrupted(number)
+        postponed.append(number)
 
     if is_command:
         for number in set(signals.handled).intersection(stop_signals.NOTICES):
@@ -88,6 +92,8 @@ def terminable(*, is_command: bool = False) -> Generator[None]:
             yield
     finally:
         _runs.pop()
+    if postponed and not (has_raised or is_command):  # a program must not start its next run
+        raise Interrupted(postponed[0])
 
 
 async def interruptible(run: Awaitable[object], end: Callable[[signal.Signals], bool]) -> None:
@@ -135,6 +141,14 @@ def uninterrupted() -> Generator[None]:
     finally:
         if held:
             signal.raise_signal(held[0])
+
+
+def _has_handler(number: signal.Signals) -> bool:
+    """Ask the kernel, because ``signal.getsignal`` does not know the handlers of ``faulthandler`` or of C code."""
+    caught = re.search(rb"^SigCgt:\s*(\w+)", Path("/proc/self/status").read_bytes(), re.MULTILINE)
+    if caught is None:  # a sandbox such as gVisor
+        return callable(signal.getsignal(number))
+    return bool(int(caught[1], 16) & 1 << (number - 1))
 
 
 def _current() -> _Signals:

@@ -3,6 +3,7 @@
 Monarch runs this file by its path with ``python -I -S``, once per proc. The client requests the real proc from the fork
 server, forwards its environment, working directory, standard streams and signals, and exits with the proc's exit code
 or signal. To stay at 10 MB and 10 ms, it imports only a few standard modules and nothing from this package.
+So the code that it shares with the server is here.
 """
 
 import contextlib
@@ -11,10 +12,14 @@ import resource
 import signal
 import socket
 import sys
+import time
 
 FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 NUMBER_BYTES = 4
+
+CLEANUP_SECONDS = 2.0
+POLL_SECONDS = 0.02
 
 
 def run_proc(server: str) -> int:
@@ -31,7 +36,7 @@ def run_proc(server: str) -> int:
     if (code := _receive_number(connection)) is not None:
         return code
     if pid is not None:  # the server is dead, and the kernel kills only the proc itself
-        kill_session(pid)
+        Leftovers(pid).wait()
     return -signal.SIGKILL
 
 
@@ -50,26 +55,66 @@ def send_number(connection: socket.socket, number: int) -> None:
         connection.send(number.to_bytes(NUMBER_BYTES, signed=True))
 
 
-def kill_session(leader: int) -> None:
-    """Kill all that the leader of a session has started, except programs that have begun a session of their own.
+class Leftovers:
+    """Kills all that the leader of a session has started, except programs that have begun a session of their own.
 
-    Killing a process group would miss programs such as ``timeout``, which lead their own group.
+    Killing a process group would miss programs such as ``timeout``, which lead their own group. A process that ignores
+    SIGTERM is only killed by ``poll``, after ``CLEANUP_SECONDS``: Python's resource tracker is one, which frees shared
+    memory once the others have died.
     """
-    killed: set[int] = set()
-    while members := _members(leader) - killed:  # a member may have forked meanwhile
-        for pid in members:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
-        killed |= members
+
+    def __init__(self, leader: int) -> None:
+        self._session = leader
+        self._deadline = time.monotonic() + CLEANUP_SECONDS
+        self._spared = self._kill(spares=True)
+
+    def poll(self) -> bool:
+        """Return whether all have ended or been killed."""
+        if not any(map(self._is_running, self._spared)):  # the session's id may belong to another by now
+            return True
+        if time.monotonic() < self._deadline:
+            return False
+        self._kill(spares=False)
+        return True
+
+    def wait(self) -> None:
+        while not self.poll():
+            time.sleep(POLL_SECONDS)
+
+    def _kill(self, *, spares: bool) -> set[int]:
+        """Return the processes that were spared."""
+        seen: set[int] = set()
+        spared = set()
+        has_killed = True
+        while has_killed:  # a process may have forked just before
+            has_killed = False
+            pids = set(map(int, filter(str.isdigit, os.listdir("/proc"))))
+            for pid in filter(self._is_running, pids - seen):
+                seen.add(pid)
+                with contextlib.suppress(OSError):
+                    if spares and _ignores_sigterm(pid):
+                        spared.add(pid)
+                    else:
+                        os.kill(pid, signal.SIGKILL)
+                        has_killed = True
+        return spared
+
+    def _is_running(self, pid: int) -> bool:
+        """Return whether a process is a living member of the session."""
+        try:
+            return os.getsid(pid) == self._session and "zombie" not in _status(pid)["State"]
+        except OSError:
+            return False
 
 
-def _members(session: int) -> set[int]:
-    members = set()
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            if os.getsid(pid) == session:
-                members.add(pid)
-    return members
+def _ignores_sigterm(pid: int) -> bool:
+    ignored = int(_status(pid).get("SigIgn", "0"), 16)
+    return bool(ignored & 1 << (signal.SIGTERM - 1))
+
+
+def _status(pid: int) -> dict[str, str]:
+    with open(f"/proc/{pid}/status", encoding="latin-1", newline="\n") as file:
+        return dict(line.split(":", 1) for line in file)
 
 
 def send_request(connection: socket.socket) -> None:

@@ -32,7 +32,7 @@ from setproctitle import getproctitle
 from monarch_titan import upstream
 from monarch_titan.errors import message_of
 from monarch_titan.host.forkserver import MODULE_VARIABLE, READY, ForkServerError
-from monarch_titan.host.forkserver_client import kill_session, send_number
+from monarch_titan.host.forkserver_client import POLL_SECONDS, Leftovers, send_number
 from monarch_titan.host.processes import end_with_parent
 from monarch_titan.runtime import stop_signals
 from monarch_titan.runtime.files import raise_open_file_limit
@@ -103,6 +103,7 @@ class Server:
         self.pid = os.getpid()
         self.orphaned = False
         self.procs: list[Proc] = []
+        self.leftovers: list[Leftovers] = []
         # Not epoll: its kernel object would be shared with the forked procs.
         self.events = selectors.PollSelector()
         self.events.register(lifeline, selectors.EVENT_READ, self._owner_exited)
@@ -111,11 +112,14 @@ class Server:
     def serve(self) -> None:
         """Fork procs until the owner exits, then kill the remaining procs."""
         while not self.orphaned:
-            for key, _ in self.events.select():
+            for key, _ in self.events.select(POLL_SECONDS if self.leftovers else None):
                 key.data()
+            self.leftovers = [each for each in self.leftovers if not each.poll()]
         for proc in self.procs:
             os.kill(proc.pid, signal.SIGKILL)  # a new proc may not lead its session yet
-            kill_session(proc.pid)
+            self.leftovers.append(Leftovers(proc.pid))
+        for each in self.leftovers:
+            each.wait()
         for proc in self.procs:
             os.waitpid(proc.pid, 0)
 
@@ -149,7 +153,7 @@ class Server:
 
     def _proc_exited(self, proc: Proc) -> None:
         """Kill what a proc has started, reap it, and send its exit code to its client and to the owner."""
-        kill_session(proc.pid)  # once it is reaped, another process may get its id
+        self.leftovers.append(Leftovers(proc.pid))  # once it is reaped, another process may get its id
         _, status = os.waitpid(proc.pid, 0)
         proc.reaped = True
         self.procs.remove(proc)

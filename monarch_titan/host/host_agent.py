@@ -28,7 +28,7 @@ from monarch_titan.bucket.mover import run_mover
 from monarch_titan.errors import one_line
 from monarch_titan.float8 import compiled
 from monarch_titan.host.forkserver import PRELOADED, ForkServer
-from monarch_titan.host.forkserver_client import kill_session
+from monarch_titan.host.forkserver_client import Leftovers
 from monarch_titan.host.host_check import CHECKS_EXPERTS, GpuCheck, identity, unmet_requirement
 from monarch_titan.host.orphans import AGENT_SOCKET, LocalRanks
 from monarch_titan.host.probe_server import ProbeServer
@@ -363,7 +363,7 @@ def _worker(address: str, environment: dict[str, str]) -> Generator[tuple[int, s
             yield port, process
         finally:
             process.kill()
-            kill_session(process.pid)
+            Leftovers(process.pid).wait()
 
 
 def _write_to(log: Path) -> None:

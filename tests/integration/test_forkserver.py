@@ -103,7 +103,10 @@ def test_killed_client_takes_its_proc_along(server):
 
 PROGRAMS = """
 import subprocess
-for options in ({}, {"process_group": 0}, {"start_new_session": True}):
+from multiprocessing.shared_memory import SharedMemory
+print(SharedMemory(create=True, size=1).name, flush=True)
+stubborn = {"preexec_fn": lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN)}
+for options in ({}, stubborn, {"process_group": 0}, {"start_new_session": True}):
     os.write(1, subprocess.check_output("sleep 60 > /dev/null & echo $!", shell=True, **options))
 sys.stdin.read()
 """
@@ -118,9 +121,10 @@ def is_alive(pid: int) -> bool:
 @pytest.mark.parametrize("end", ["exit", "killed client", "stopped server", "killed server"])
 def test_programs_of_a_proc_end_with_it_unless_they_have_detached(server, end):
     with client(server, PROGRAMS) as waiting:
-        *attached, detached = (int(waiting.stdout.readline()) for _ in range(3))
+        memory = Path("/dev/shm", waiting.stdout.readline().strip())
+        *attached, detached = (int(waiting.stdout.readline()) for _ in range(4))
         try:
-            assert all(map(is_alive, attached))
+            assert all(map(is_alive, attached)) and memory.exists()
             ends = {
                 "exit": waiting.stdin.close,
                 "killed client": waiting.kill,
@@ -129,7 +133,7 @@ def test_programs_of_a_proc_end_with_it_unless_they_have_detached(server, end):
             }
             ends[end]()
             wait_until(lambda: not any(map(is_alive, attached)))
-            assert is_alive(detached)
+            assert is_alive(detached) and not memory.exists()
         finally:
             os.kill(detached, signal.SIGKILL)
 

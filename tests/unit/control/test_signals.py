@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import faulthandler
 import itertools
 import signal
 from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
@@ -114,3 +115,24 @@ def test_program_keeps_its_handler_of_sigusr1_but_a_commands_module_does_not():
         assert phase(SIGUSR1) == ([SIGUSR1], True)
     signal.raise_signal(SIGUSR1)
     assert calls == [SIGUSR1]
+
+
+def test_program_keeps_its_dump_of_stacks(tmp_path):
+    with (tmp_path / "stacks").open("w") as file:
+        faulthandler.register(SIGUSR1, file)
+        try:
+            with terminable():
+                phase(SIGHUP, SIGUSR1)
+        finally:
+            faulthandler.unregister(SIGUSR1)
+    assert "in work" in (tmp_path / "stacks").read_text()
+
+
+@EACH
+def test_program_hears_of_a_signal_after_training_once_the_run_has_ended(number):
+    ended = False
+    with pytest.raises(Interrupted, match=number.name), terminable():
+        phase()
+        signal.raise_signal(number)
+        ended = True
+    assert ended
