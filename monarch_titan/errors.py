@@ -42,7 +42,11 @@ class ConfigError(ValueError):
         return cls(f"{option}: {problem}", option=option)
 
 
-class UnknownOption(ConfigError):
+class WrongKey(ConfigError):
+    """A key's name, or the type of its value, does not fit its table."""
+
+
+class UnknownOption(WrongKey):
     """A key is no option."""
 
     suggestion = ""

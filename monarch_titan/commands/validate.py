@@ -14,7 +14,7 @@ from monarch_titan import titan, versions
 from monarch_titan.config import legacy
 from monarch_titan.config.loader import Loaded, load_given
 from monarch_titan.control.folder.checkpoints import ResumePoint
-from monarch_titan.errors import ConfigError, options_in
+from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, options_in
 from monarch_titan.options.given import (
     OptionStatus,
     SourcedValue,
@@ -49,6 +49,9 @@ GROUPS = (
     ("data", "hf_assets_path"),
 )
 """Beginnings of the options that are checked together, although a message does not name them all."""
+
+SELECTORS = ("dataset", "mode")
+"""The keys that select the class of their table, and so decide which other keys it has."""
 
 STYLES = {"applied": "green", "default": "dim", "not applied": "yellow", "refused": "bold red"}
 
@@ -132,25 +135,40 @@ def _further_errors(known: list[ConfigError], given: SourcedValue, rows: list[Op
     while True:
         for error in last:
             own = [row for row in rows if row.old and lookup(given, row.old) is not None]
-            options = filter(None, (error.option, *error.related))
-            row = next((row for each in options for row in own if each == row.old or is_within(each, row.new)), None)
-            if row is None or row.new in BASE:
+            if (row := _row_of(error, own)) is None or row.new in BASE:
                 return found
+            key = error.option if _is_in_wrong_table(row, error) else row.old
             meant = re.findall(r"did you mean ([\w.]+)\?", error.message)
-            given = _without(given, row.old)
-            missing = missing | {row.old, row.new or row.old, *meant}
+            given = _without(given, key)
+            missing = missing | {key, row.new or row.old, *meant}
         try:
-            with located(rows, given.source):
-                check(load_given(given).config)
+            check(load_given(given).config)
             return found
         except ConfigError as error:
-            last = [error]
+            last = [error if error.where else with_location(error, rows, given.source)]
             if not _may_follow(error, missing):
-                found.append(error)
+                found += last
+
+
+def _row_of(error: ConfigError, rows: list[OptionStatus]) -> OptionStatus | None:
+    """Return the key that an error is about: by one of its options, or else as the only key at its place."""
+    for option in filter(None, (error.option, *error.related)):
+        for row in rows:
+            if option == row.old or is_within(option.partition("[")[0], row.new) or _is_in_wrong_table(row, error):
+                return row
+    here = [row for row in rows if row.where == error.where]
+    return here[0] if len(here) == 1 else None
+
+
+def _is_in_wrong_table(row: OptionStatus, error: ConfigError) -> bool:
+    return isinstance(error, WrongKey) and is_within(row.old, error.option)
 
 
 def _may_follow(error: ConfigError, missing: set[str]) -> bool:
-    """Return whether an error's rule names one of the missing options, or is in one group with it."""
+    """Return whether an error may only be due to the options that are missing."""
+    if isinstance(error, WrongKey):
+        table = error.option.rpartition(".")[0]
+        return isinstance(error, UnknownOption) and any(f"{table}.{name}" in missing for name in SELECTORS)
     named = {error.option, *error.related, *options_in(error.message), *re.findall(r"(?<![\w.])\w+", error.message)}
     if any({option, option.rpartition(".")[2]} & named for option in missing):
         return True
@@ -167,7 +185,10 @@ def _without(given: SourcedValue, key: str) -> SourcedValue:
 
 def _refused_by(row: OptionStatus, error: ConfigError) -> OptionStatus:
     """Mark an option as refused if one of the checks has rejected its value."""
-    rejected = (row.where, row.old) == (error.where, error.option)
+    if isinstance(error, WrongKey):
+        rejected = _is_in_wrong_table(row, error) or is_within(error.option.partition("[")[0], row.new)
+    else:
+        rejected = (row.where, row.old) == (error.where, error.option)
     return dataclasses.replace(row, status="refused") if rejected else row
 
 

@@ -22,7 +22,7 @@ from monarch_titan.config.notes import notes
 from monarch_titan.config.origins import REPLICA_SECTIONS, record_loading, sources_in, values_of
 from monarch_titan.config.previous import previous_in
 from monarch_titan.config.sources import COMMAND_LINE, gather, with_overrides
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, WrongKey
 from monarch_titan.options.given import (
     NO_EFFECT,
     OptionStatus,
@@ -257,7 +257,7 @@ def check_sections(given: SourcedValue) -> None:
     for name, section in SECTIONS.items():
         item = given.value.get(name)
         if item is not None and not isinstance(item.value, dict):
-            raise ConfigError(f"{name} must be a table, got {item.plain()!r}.", where=item.where)
+            raise WrongKey(f"{name} must be a table, got {item.plain()!r}.", option=name, where=item.where)
         if item is not None:
             apply(section(), item, name)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from rich.filesize import decimal
 
 from monarch_titan.data.changes import Listed, holds, list_again, list_new, list_released
-from monarch_titan.data.chat_rows import MESSAGES
+from monarch_titan.data.chat_rows import MESSAGES, PAIRS
 from monarch_titan.data.documents import TO_CHANGE_DATA
 from monarch_titan.data.files import fingerprint, suffixes
 from monarch_titan.data.listing import Listing, list_files
@@ -194,8 +194,9 @@ def _add(inventory: Inventory, source: Configured, listed: Listed, known: int) -
         line = f'chats: {source.path}: only the field "{options.text_field}" is read, as plain text; {remedy}'
         inventory.lines.append(line)
     elif unused := corpus.unused_keys():
-        # Most corpora have metadata beside "text". A field that the user has picked may be only an answer.
-        lines = inventory.lines if options.text_field == "text" else inventory.warnings
+        # The keys are always named, but most corpora have metadata beside "text", which needs no warning.
+        may_be_answer = options.text_field != "text" or any(question in unused for question in PAIRS.values())
+        lines = inventory.warnings if may_be_answer else inventory.lines
         lines.append(_describe_unused(source, unused))
 
 

@@ -95,12 +95,13 @@ class Trainings:
     def compiled_gradients(self) -> Iterator[Finding]:
         """Yield the comparison of compiled and uncompiled gradients for Llama, and for DeepSeek with its experts."""
         yield guarded("compiled", lambda: self._gradients("llama", replace(self._job, layers=2), gradients.LIMIT))
-        yield guarded("compiled", self.deepseek_gradients)
+        yield guarded("compiled", self._deepseek_gradients)
 
-    def deepseek_gradients(self) -> Finding:
+    def _deepseek_gradients(self) -> Finding:
         """Compare a dense block and one with experts. Its routing is fixed, or rounding would decide near ties."""
-        job = self._deepseek_job(2, "debug.moe_force_load_balance=true", "float8_comm=off")
-        return self._gradients("deepseek", job, gradients.LIMIT if self._float8 == "off" else gradients.FLOAT8_LIMIT)
+        float8 = "on" if self._float8 == "on" else "off"  # TorchTitan does not compile emulated FP8
+        job = self._deepseek_job(2, f"float8={float8}", "float8_comm=off", "debug.moe_force_load_balance=true")
+        return self._gradients("deepseek", job, gradients.FLOAT8_LIMIT if float8 == "on" else gradients.LIMIT)
 
     def _gradients(self, name: str, job: Job, limit: float) -> Finding:
         def first_step(kind: str, *options: str) -> dict[str, torch.Tensor]:
@@ -224,7 +225,7 @@ class Trainings:
 
     def _deepseek_job(self, layers: int, *options: str, has_room: bool = True) -> Job:
         """Return the 671B recipe with the first layers of the 16B model, or of the debug model if those do not fit."""
-        options += (f"float8={self._float8}", f"parallelism.expert_parallel_degree={math.gcd(8, self._ranks)}")
+        options += (f"parallelism.expert_parallel_degree={math.gcd(8, self._ranks)}",)
         make = functools.partial(
             local_job, layers, "deepseek_v3_671b_float8", min(2, self._count), self._ranks, *options
         )
@@ -235,6 +236,7 @@ class Trainings:
 
     def _deepseek(self) -> Finding:
         options = (
+            f"float8={self._float8}",
             "fault_tolerance.sync_steps=5",
             "checkpoint.enable=true",
             "checkpoint.interval=10",

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union
 
-from monarch_titan.errors import ConfigError, UnknownOption, closest, message_of
+from monarch_titan.errors import ConfigError, UnknownOption, WrongKey, closest, message_of
 from monarch_titan.options.given import SourcedValue, with_source
 
 T = TypeVar("T")
@@ -123,8 +123,10 @@ def _convert(given: SourcedValue, hint: Any, current: Any, option: str) -> Any:
     if _kinds(hint)[1] and given.value in (None, "null"):
         return None
     if not expressible(hint):
-        raise ConfigError(
-            f"{option} is code and cannot be set here; it comes from torchtitan.config.", where=given.where
+        raise WrongKey(
+            f"{option} is code and cannot be set here; it comes from torchtitan.config.",
+            option=option,
+            where=given.where,
         )
     if given.verbatim and [*_kinds(hint)[0]] == [str]:
         return given.text
@@ -164,7 +166,11 @@ def _items_of(given: SourcedValue, kind: Any, current: list[Any], option: str) -
     result = list(current)
     for key, item in given.value.items():
         if not key.isdecimal() or int(key) >= len(current):
-            raise ConfigError(f"{option} has {len(current)} item(s), counted from 0; got {key!r}.", where=item.where)
+            raise WrongKey(
+                f"{option} has {len(current)} item(s), counted from 0; got {key!r}.",
+                option=f"{option}.{key}",
+                where=item.where,
+            )
         result[int(key)] = _convert(item, kind, current[int(key)], f"{option}.{key}")
     return result
 
@@ -233,8 +239,10 @@ def _with_tuples(new: Any, old: Any) -> Any:
 
 def _type_error(given: SourcedValue, hint: Any, option: str) -> ConfigError:
     shown = textwrap.shorten(json.dumps(given.plain(), ensure_ascii=False, default=str), 80, placeholder=" ...")
-    option = f"{given.legacy_name} ({option} now)" if given.legacy_name else option
-    return ConfigError.must(option, f"be {_rule(hint)}", shown, where=given.where)
+    name = f"{given.legacy_name} ({option} now)" if given.legacy_name else option
+    error = WrongKey.must(name, f"be {_rule(hint)}", shown, where=given.where)
+    error.option = option
+    return error
 
 
 def _rule(hint: Any) -> str:
@@ -303,7 +311,7 @@ def unknown_option(name: str, table: str, below: list[str], where: str) -> Confi
     names = [path for path in below if "." not in path]
     if reason := DERIVED.get(prefix + name):
         problem = f"is derived by the controller ({reason}) and cannot be set; use monarch.num_replicas."
-        return ConfigError(f"{prefix}{name} {problem}", where=where)
+        return WrongKey(f"{prefix}{name} {problem}", option=prefix + name, where=where)
     # The name may be right, but in the wrong table.
     near = closest(name, names) or next((path for path in below if path.rpartition(".")[2] == name), "")
     return UnknownOption.named(prefix + name, near and prefix + near, among=names, where=where)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from monarch_titan.errors import ConfigError
+from monarch_titan.errors import ConfigError, WrongKey
 from monarch_titan.options.given import SourcedValue, with_source
 from monarch_titan.options.overlay import apply
 
@@ -30,7 +30,9 @@ def check_tables(given: SourcedValue, names: Collection[str], defaults: Callable
     """
     for name, table in given.value.items():
         if name not in names:
-            raise ConfigError(f"{OPTION}.{name} must be one of {', '.join(names)}.", where=table.where)
+            raise WrongKey(
+                f"{OPTION}.{name} must be one of {', '.join(names)}.", option=f"{OPTION}.{name}", where=table.where
+            )
         _converter_config(name, table, defaults)
 
 
@@ -46,7 +48,7 @@ def enabled_tables(tables: Mapping[str, Any], names: Collection[str], defaults: 
 def _converter_config(name: str, table: SourcedValue, defaults: Callable[[str], Any]) -> Any:
     path = f"{OPTION}.{name}"
     if not isinstance(table.value, dict):
-        raise ConfigError(f"{path} must be a table, got {table.plain()!r}.", where=table.where)
+        raise WrongKey(f"{path} must be a table, got {table.plain()!r}.", option=path, where=table.where)
     given = dict(table.value)
     if (enable := given.pop(ENABLE, None)) is not None and not isinstance(enable.value, bool):
         raise ConfigError.must(f"{path}.{ENABLE}", "be true or false", repr(enable.plain()), where=enable.where)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from torchtitan.models.common.config_utils import get_attention_config
@@ -26,9 +25,9 @@ def unmet_choices(config: TrainerConfig) -> dict[str, str]:
     model = installed.titan_options(config).model
     reasons = {}
     if base.attn_backend:
-        reasons["attn_backend"] = _lacks(model, base.attn_backend, lambda name: type(get_attention_config(name)))
+        reasons["attn_backend"] = _lacks(model, "attn_backend", base.attn_backend)
     if base.moe_comm_backend:
-        reason = _lacks(model, base.moe_comm_backend, installed.routers().dispatcher_config)
+        reason = _lacks(model, "moe_comm_backend", base.moe_comm_backend)
         reasons["moe_comm_backend"] = reason if _has(model, MoE.Config) else NO_EXPERTS
     for name, table in base.converters.items():
         if name.endswith("_experts") and table.get(ENABLE, True) and not _has(model, MoE.Config):
@@ -57,10 +56,17 @@ def options_without_effect(config: TrainerConfig) -> list[str]:
     return [*unmet_choices(config), *(f"torchtitan.{name}" for name in names)]
 
 
-def _lacks(model: Any, backend: str, config_class: Callable[[str], type]) -> str:
+def backend_class(option: str, backend: str) -> type:
+    """Return the class of configuration for a value of ``attn_backend`` or ``moe_comm_backend``. Raises ValueError."""
+    if option == "attn_backend":
+        return type(get_attention_config(backend))
+    return installed.routers().dispatcher_config(backend)
+
+
+def _lacks(model: Any, option: str, backend: str) -> str:
     """Return the reason why a model does not use a backend, or ""."""
     try:
-        return "" if _has(model, config_class(backend)) else OWN_MODEL
+        return "" if _has(model, backend_class(option, backend)) else OWN_MODEL
     except ValueError as error:
         return message_of(error)
 

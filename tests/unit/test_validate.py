@@ -202,3 +202,19 @@ def test_unknown_key_does_not_refuse_keys_that_are_valid_together(write):
     )
     assert [name for name, status in statuses(found).items() if status == "refused"] == ["model.of_a_fork"]
     assert len(found.errors) == 1
+
+
+@pytest.mark.parametrize(
+    "mistakes",
+    [
+        "trainig.steps=3 metrics.log_frq=1 monarch.sparez=1",
+        "parallelism.tensor_parallel_degre=2 parallelism.expert_parallel_degre=2 parallelism.context_parallel_degree=x",
+        "checkpoint.enable=maybe compile.enable=maybe compile.components=[{a:1}]",
+        "fault_tolerance.replica_id=1 torchtitan.converters.fp4.enable=true optimizer.param_groups.3.pattern=a",
+    ],
+)
+def test_each_wrong_name_or_type_is_reported_once_with_its_place(mistakes):
+    found = validate_options(find("llama3_debug", mistakes.split()))
+    refused = {name for name, status in statuses(found).items() if status == "refused"}
+    assert refused == {each.partition("=")[0] for each in mistakes.split()}
+    assert [error.count("command line") for error in found.errors] == [1, 1, 1]

@@ -66,13 +66,16 @@ def _choices(base: Base) -> dict[str, str]:
 
 def _call_with_choices(registry: ModuleType, base: Base) -> Any:
     """Call the configuration function, and give the file's choices to each flavor that it builds."""
-    if (choices := _choices(base)) and not base.flavor:
-        # Version 0.4.0 trained with any value. ``titan.effects`` reports a choice that the model lacks.
-        with contextlib.suppress(ConfigError):
-            return call_function(
-                registry, base.config, functools.partial(compat.flavors_built_with, choices), **choices
-            )
-    return call_function(registry, base.config)
+    from monarch_titan.titan.effects import backend_class
+
+    choices = {}
+    for name, value in _choices(base).items():
+        with contextlib.suppress(ValueError):  # jobs with such a value have trained, so it only gets a note
+            backend_class(name, value)
+            choices[name] = value
+    if base.flavor or not choices:
+        return call_function(registry, base.config)
+    return call_function(registry, base.config, functools.partial(compat.flavors_built_with, choices), **choices)
 
 
 def debug_config(module: str) -> Any:

@@ -56,10 +56,11 @@ def test_answer_without_its_prompt_gets_a_warning(tmp_path, suffix):
     assert '"chosen" is read as plain text, without "prompt", "rejected"; if it answers' in warning
 
 
-def test_metadata_beside_a_text_is_named_without_a_warning(tmp_path):
-    path = write_rows(tmp_path / "rows.jsonl", [{"text": "Some words.", "url": "here", "title": ""}])
+@pytest.mark.parametrize(("key", "warns"), [("url", False), ("prompt", True)])
+def test_other_keys_beside_a_text_are_named(tmp_path, key, warns):
+    path = write_rows(tmp_path / "rows.jsonl", [{"text": "Some words.", key: "here", "title": ""}])
     data = list_data(load("llama3_debug", f"dataloader.dataset_path={path}"))
-    assert 'without "url";' in data.lines[-1] and not data.warnings
+    assert f'without "{key}";' in [*data.lines, *data.warnings][-1] and bool(data.warnings) == warns
 
 
 @pytest.mark.both_versions

@@ -147,3 +147,9 @@ def test_start_names_a_kernel_that_the_model_will_not_use(base, option, value, r
     result = loaded(*BASES[base], f"torchtitan.{option}={value}")
     assert not counts_as_applied(result, option)
     assert any(note.startswith(f"torchtitan.{option} has no effect here: {reason}") for note in result.notes)
+
+
+@pytest.mark.titan3_only
+def test_unknown_choice_leaves_the_other_one_alone():
+    result = loaded("deepseek_v3_debug", "torchtitan.moe_comm_backend=fast", "torchtitan.attn_backend=varlen")
+    assert counts_as_applied(result, "attn_backend") and not counts_as_applied(result, "moe_comm_backend")
