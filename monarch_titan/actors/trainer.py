@@ -168,11 +168,11 @@ class TrainerActor(Actor):
         os.environ.update(ELASTIC, TORCHELASTIC_RUN_ID=self.setup.dump_folder.name)
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(0 if self.launch is None else self.launch.attempt)
         installed.compat().start_logging()
+        limit_structured_log(self.setup.log_bytes)
         config = unpack(self.setup.config, self._warn)
         config.dump_folder = str(folder)
         options = installed.titan_options(config)
         self.will_save = self.will_save and options.checkpoints
-        limit_structured_log(self.setup.log_bytes)
         compat.start_structured_log(config)
         logging.getLogger("monarch_titan").setLevel(logging.INFO)
         if self.setup.spare is not None:

@@ -60,7 +60,8 @@ def number_traces_by(last_step: Callable[[], int], config: TrainerConfig) -> Non
     It counts the steps of its process, and would overwrite the traces of the earlier steps with those numbers.
     """
     kind = owner(type(config.profiler))
-    step = kind.step
+    if (step := getattr(kind, "step", None)) is None:  # a user's own profiler
+        return
 
     @functools.wraps(step)
     def catch_up_and_step(profiler: Any, *arguments: Any, **keywords: Any) -> Any:
